@@ -34,6 +34,7 @@ from _nodes import Running, free_port, nodes
 from _report import finish, progress, table
 from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from sklearn.metrics import r2_score, roc_auc_score
+from sklearn.preprocessing import TargetEncoder
 
 import p2pfl
 from p2pfl.config import NodeConfig, TableConfig
@@ -51,6 +52,7 @@ Rows = list[dict[str, Any]]
 
 HEART_AUC = 0.88
 STEP_S = 0.001
+BOOSTING_LEVELS_MAX = 255
 
 
 class NoRecorder:
@@ -117,16 +119,24 @@ def score(case: cases.Case, model: Any, rows: pd.DataFrame | None = None) -> flo
 
 
 def boosting(case: cases.Case) -> float:
-    """The score of default boosting on the pooled rows; it gets the parts of dates as columns."""
+    """The score of default boosting on the pooled rows.
+
+    It gets the parts of dates as columns, and a category with too many levels target-encoded.
+    """
     pooled = pd.concat([*case.sites, case.test], ignore_index=True)
     y = pooled.pop("y")
     for name in pooled.select_dtypes("datetime"):
         moment = pooled.pop(name).dt
         parts = {"month": moment.month, "weekday": moment.day_of_week, "hour": moment.hour}
         pooled = pooled.assign(**parts, day=moment.year * 366 + moment.day_of_year)
+    end = len(pooled) - len(case.test)
+    for name in pooled.select_dtypes(exclude="number"):
+        if pooled[name].nunique() > BOOSTING_LEVELS_MAX:
+            encoder = TargetEncoder(random_state=0)
+            known = encoder.fit_transform(pooled[[name]][:end], y[:end])
+            pooled[name] = np.r_[known, encoder.transform(pooled[[name]][end:])][:, 0]
     pooled = pooled.astype(dict.fromkeys(pooled.select_dtypes(exclude="number"), "category"))
     kind = HistGradientBoostingRegressor if case.is_regression else HistGradientBoostingClassifier
-    end = len(pooled) - len(case.test)
     return score(case, kind(random_state=0).fit(pooled[:end], y[:end]), pooled[end:])
 
 

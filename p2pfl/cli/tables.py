@@ -38,6 +38,12 @@ Examples:
 @click.option(
     "--out", type=click.Path(path_type=Path), help="A .csv or .tsv file. Default: standard output."
 )
+@click.option(
+    "--threshold",
+    multiple=True,
+    metavar="CLASS=P",
+    help="Name a class from this probability on, and not only where it is the likeliest.",
+)
 @model_option
 @config_options(*FORMAT_OPTIONS)
 @overwrite_option
@@ -48,6 +54,7 @@ def predict(
     table: Path,
     model: str | None,
     out: Path | None,
+    threshold: tuple[str, ...],
     overwrite: bool,
     as_json: bool,
     quiet: bool,
@@ -62,6 +69,7 @@ def predict(
     from p2pfl.tables.model.predictions_file import predictions_csv
     from p2pfl.tables.model.predictor import predictor_of
     from p2pfl.tables.model.site import read_options
+    from p2pfl.tables.model.thresholds import chosen_classes, parse_thresholds, rare_class_note
 
     if out is None and as_json:
         raise ConfigError("--json describes a written file; add --out FILE")
@@ -71,12 +79,16 @@ def predict(
         check_new(out, overwrite=overwrite, inputs=(table,))
     saved = read_model(source, model)
     predictor = predictor_of(saved, source)
+    classes = predictor.spec.classes
+    thresholds = parse_thresholds(threshold, classes)
     rows, cells = predictor.read(table, read_options(_table_config(options)))
     outputs = predictor.outputs(rows)
-    classes = predictor.spec.classes
+    chosen = chosen_classes(outputs, thresholds) if classes else None
     separator = "\t" if out is not None and out.suffix.lower() == ".tsv" else cells.separator
-    data = predictions_csv(cells, classes, outputs, separator)
+    data = predictions_csv(cells, classes, outputs, separator, chosen)
     notes = [*rows.notes, *rows.warnings, *predictor.cautions(rows)]
+    if classes and not thresholds and (rare := rare_class_note(outputs, classes)):
+        notes.append(rare)
     if saved.chosen is not None:
         notes += choice_notes(source, saved.chosen, model)
     for note in () if quiet else notes:
@@ -85,7 +97,7 @@ def predict(
         _print_table(data)
         return
     write_new(out, data)
-    counts = Counter(classes[at] for at in outputs.argmax(axis=1)) if classes else Counter[str]()
+    counts = Counter(classes[at] for at in (() if chosen is None else chosen))
     if as_json:
         facts = {"file": str(out), "rows": rows.rows, "label": predictor.label, "classes": counts}
         echo(json.dumps(facts))
@@ -122,6 +134,11 @@ Examples:
     is_flag=True,
     help="The small model that --epsilon trains; lets sites without --epsilon mix with those.",
 )
+@click.option(
+    "--spec-version",
+    type=click.IntRange(1, 2),
+    help="1 is for sites that run p2pfl 0.3. Default: the lowest that the tables need.",
+)
 @overwrite_option
 @json_option
 @quiet_option
@@ -129,6 +146,7 @@ def spec(
     sources: tuple[str, ...],
     out: Path,
     private: bool,
+    spec_version: int | None,
     overwrite: bool,
     as_json: bool,
     quiet: bool,
@@ -145,6 +163,8 @@ def spec(
     check_new(out, overwrite=overwrite, inputs=tuple(map(Path, sources)))
     config = _table_config(options)
     found, warnings = _spec_of(sources, config, private=private, quiet=quiet or as_json)
+    if spec_version == 1:
+        found = found.as_version_1()
     write_new(out, spec_text(found.for_privacy() if private else found).encode())
     if as_json:
         facts = {"file": str(out), "label": found.label.name, "columns": found.kinds}
@@ -163,7 +183,7 @@ def spec(
 def samples(folder: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
     """Write tables to try p2pfl with into FOLDER: three clinics, and new patients.
 
-    The data are made up: skin lesions, of whose patterns each clinic sees only a third often.
+    The data are made up: skin lesions, of whose patterns each clinic knows only a third well.
     """
     from p2pfl.tables.task.samples import CLINICS, LABEL, NEW_PATIENTS, sample_files
 

@@ -49,6 +49,11 @@ class NodeView:
         """The digest and size of each model that a node has introduced, by that node's id."""
         return self._node.puller.uploads.introduced
 
+    @property
+    def announcements(self) -> Mapping[str, tuple[int, float]]:
+        """The capabilities of the peers that it has synced documents with, and when that was."""
+        return self._node.documents.announcements
+
     def acquaintances(self) -> set[str]:
         """The members that it remembers, present or not, also those only heard of."""
         return {member.node for member in self._node.members.members()}

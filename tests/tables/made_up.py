@@ -30,6 +30,20 @@ def patients(count, seed=0, wards=("east", "west"), ages=(20, 80), severe=False)
     return rows
 
 
+def orders(count, seed=0, suppliers=400):
+    """Rows whose `state` is late for every second supplier, of whom there are too many to list."""
+    rng = np.random.default_rng(seed)
+    return [
+        {
+            "weight": int(rng.integers(1, 9)),
+            "supplier": f"S{supplier}",
+            "state": "late" if supplier % 2 else "early",
+            "cost": round(float(rng.exponential(30)) * (supplier % 2), 2),
+        }
+        for supplier in rng.integers(suppliers, size=count)
+    ]
+
+
 def write(path, rows):
     with path.open("w", newline="", encoding="utf-8") as file:
         writer = csv.DictWriter(file, rows[0])

@@ -220,3 +220,24 @@ def test_a_run_of_release_0_3_goes_on_with_its_split_and_its_kinds_and_warns(tmp
         assert "the same 'patient_id' lie on both sides of the hold-out" in caplog.text
         summary = Summary.unpack(node.documents.store.named("summary")[node.id].data)
         assert summary.features["zip"].kind == "number"
+
+
+def test_predict_names_a_class_from_its_threshold_on(model, tmp_path):
+    table = write(tmp_path / "new.csv", patients(50, 1))
+    predictor = p2pfl.load(model)
+    ill = int((predictor.predict_proba(table)[:, 0] >= 0.05).sum())
+    assert ill > (predictor.predict(table) == "ill").sum()
+    assert (predictor.predict(table, threshold={"ill": 0.05}) == "ill").sum() == ill
+    out = tmp_path / "out.csv"
+    facts = json_output("predict", model, table, "--threshold", "ill=0.05", "--out", out)
+    assert facts["classes"]["ill"] == ill
+    with out.open(newline="") as file:
+        assert sum(row["prediction"] == "ill" for row in csv.DictReader(file)) == ill
+
+
+def test_a_spec_of_version_1_can_be_asked_for(tmp_path):
+    table = write(tmp_path / "a.csv", patients(100))
+    for more, version, low in (((), 2, 0), (("--spec-version", "1"), 1, None)):
+        out = tmp_path / f"{version}.toml"
+        output("spec", table, "--label", "cost", "--out", out, *more)
+        assert (read_spec(out).version, read_spec(out).label.low) == (version, low)

@@ -17,6 +17,8 @@ class Capability(IntFlag):
     """Reads `Packet.extensions`, and ignores unknown fields and messages."""
     DOCUMENTS = 1 << 4
     """Answers `Sync`, whatever the sender's layout."""
+    SPEC_2 = 1 << 6
+    """Reads version 2 of the spec of a table."""
     NO_DATA = 1 << 8
     """Mixes without training. Only a member without data announces it."""
     MOMENTS = 1 << 3

@@ -55,6 +55,7 @@ class DocumentGossip:
     Attributes:
         store: this node's copy of them; read and publish there.
         is_active: whether the node starts syncs when it runs; it always answers them.
+        announcements: the capabilities in each peer's latest reply and its time, of any layout.
     """
 
     me: str
@@ -70,6 +71,7 @@ class DocumentGossip:
     spawn: Spawn
     store: DocumentStore = field(init=False)
     is_active: bool = False
+    announcements: dict[str, tuple[int, float]] = field(default_factory=dict)
     _contacted: set[str] = field(default_factory=set)
     _syncing: set[str] = field(default_factory=set)
     _can_sync: dict[str, bool] = field(default_factory=dict)
@@ -203,8 +205,12 @@ class DocumentGossip:
                 self._contacted.discard(address)
         elif result.seconds < _TIMEOUTS_S[0] / 2:  # a slow link keeps its longer timeout
             self._failures.pop(address, None)
-        is_of_swarm = result.packet is not None and result.packet.swarm == self.config.swarm
-        return result.packet if is_of_swarm else None
+        reply = result.packet
+        if reply is None or reply.swarm != self.config.swarm:
+            return None
+        heard = reply.capabilities, self.clock()
+        put_bounded(self.announcements, reply.sender, heard, self.incompatible.limit)
+        return reply
 
     def _message(self, kind: type[M], theirs: tuple[Holding, ...] | None) -> M:
         room = min(_PIECE_BYTES_MAX, self.config.limits.header_bytes * 3 // 8)

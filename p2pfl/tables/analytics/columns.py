@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.columns.schema import Record
-from p2pfl.tables.columns.table import level_key
+from p2pfl.tables.columns.spellings import LevelIndex
 from p2pfl.tables.kinds import KINDS
-from p2pfl.tables.kinds.category import CategorySummary, merge_categories, number_of
+from p2pfl.tables.kinds.category import CategorySummary, level_order, merge_categories
 from p2pfl.tables.kinds.date import DateSummary
 from p2pfl.tables.kinds.number import NumberSummary, merge_numbers
 from p2pfl.tables.kinds.protocol import ColumnSummary
@@ -100,20 +100,21 @@ def _categories(columns: Mapping[str, CategorySummary]) -> ColumnReport:
     merged = merge_categories(list(columns.values()))
     levels = list(merged.levels)[:LEVELS_SHOWN]
     if len(levels) <= _FEW_LEVELS:
-        levels.sort(key=lambda level: (number_of(level), level_key(level)))
+        levels.sort(key=level_order)
+    index = LevelIndex(list(merged.levels))
     return ColumnReport(
         name=merged.name,
         kind="category",
         levels=tuple(levels),
-        overall=_level_figures(merged, levels),
-        sites={site: _level_figures(column, levels) for site, column in columns.items()},
+        overall=_level_figures(merged, index, levels),
+        sites={site: _level_figures(column, index, levels) for site, column in columns.items()},
     )
 
 
-def _level_figures(column: CategorySummary, levels: Sequence[str]) -> Figures:
-    rows = {level_key(level): count for level, count in column.levels.items()}
+def _level_figures(column: CategorySummary, index: LevelIndex, levels: Sequence[str]) -> Figures:
+    rows = index.counts(column.levels.items())
     uncounted = None if column.others else 0
-    counts = tuple(rows.get(level_key(level)) or uncounted for level in levels)
+    counts = tuple(rows[place] or uncounted for place in index.places(levels))
     others = column.rows - sum(filter(None, counts))
     return Figures(values=column.rows, missing=column.missing, counts=counts, others=others)
 

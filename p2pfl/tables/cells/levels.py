@@ -44,7 +44,17 @@ def count_levels(
     index = {key: code for code, key in enumerate(ordered)}
     recoded = np.array([index.get(key, MISSING) for key in keys], np.int32)[codes]
     levels = tuple(" ".join(commonest[key].split()) for key in ordered)
-    return Levels(Categories(column.name, levels, recoded), len(codes) == len(column.cells))
+    kept = [
+        " ".join(one.split()) if key in index else None
+        for one, key in zip(spellings, keys, strict=True)
+    ]
+    spelled = sorted(set(filter(None, kept)))
+    apart = None
+    if len(spelled) > len(levels):
+        places = {spelling: code for code, spelling in enumerate(spelled)}
+        by_cell = np.array([places[one] if one else MISSING for one in kept], np.int32)
+        apart = Categories(column.name, tuple(spelled), by_cell[codes])
+    return Levels(Categories(column.name, levels, recoded, apart), len(codes) == len(column.cells))
 
 
 def _numbers_first(key: str) -> tuple[bool, float, str]:

@@ -8,9 +8,16 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable
-from typing import Annotated, Self, TypeAlias
+from typing import Annotated, Any, ClassVar, Self, TypeAlias
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    SerializerFunctionWrapHandler,
+    ValidationError,
+    model_serializer,
+)
 
 from p2pfl.errors import WireError
 
@@ -56,6 +63,24 @@ class StrictRecord(Record):
     """A record that refuses unknown keys, since they would change what it means."""
 
     model_config = ConfigDict(extra="forbid")
+
+
+class Extended(Record):
+    """A record with fields that release 0.3 lacks; while they are unused, its JSON is the same."""
+
+    added: ClassVar[tuple[str, ...]]
+
+    def without_added(self) -> Self:
+        """The same with these fields at their defaults."""
+        return self.model_copy(update=self._defaults())
+
+    def _defaults(self) -> dict[str, Any]:
+        return {name: type(self).model_fields[name].default for name in self.added}
+
+    @model_serializer(mode="wrap")
+    def _without_unused(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        unused = {name for name, value in self._defaults().items() if getattr(self, name) == value}
+        return {name: value for name, value in serialize(self).items() if name not in unused}
 
 
 def require_distinct(what: str, keys: Iterable[str]) -> None:

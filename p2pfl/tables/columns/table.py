@@ -6,8 +6,6 @@ Names and levels keep the user's spelling. Two spellings mean the same if their 
 from __future__ import annotations
 
 import hashlib
-import re
-import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -16,6 +14,8 @@ from typing import ClassVar, Protocol, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.tables.columns.spellings import are_codes
+from p2pfl.tables.columns.spellings import level_key as level_key
 from p2pfl.tables.readers.grid import name_key as name_key
 
 Kind: TypeAlias = str
@@ -23,19 +23,6 @@ Kind: TypeAlias = str
 
 MISSING = -1
 """The code of a missing value in `Categories.codes`."""
-
-_LOOKALIKES = str.maketrans("‘’“”‐–—−", "''\"\"----", "\u200b\u200e\u200f\xad")
-_NUMBER = re.compile(r"(-?)0*([0-9]+?)(?:(?:\.|,(?![0-9]{3}$))([0-9]+))?")
-
-
-def level_key(level: str) -> str:
-    """The form in which levels are compared: `Male.` is `male`, and `1.0` and `01` are `1`."""
-    plain = unicodedata.normalize("NFKC", level).translate(_LOOKALIKES)
-    key = " ".join(plain.casefold().split()).rstrip(". ")
-    if len(key) < 40 and (number := _NUMBER.fullmatch(key)):
-        sign, whole, fraction = number.groups("")
-        return f"{sign}{whole}.{fraction}".rstrip("0").removesuffix(".")
-    return key
 
 
 def text_hash(text: str) -> int:
@@ -145,12 +132,19 @@ class Categories:
         levels: the most frequent spelling of each; their keys differ. Numbers come first, by
             value, then texts by key.
         codes: (rows,) int32, an index into `levels`, or `MISSING`.
+        spellings: the same rows with a level for each spelling; None if no level has several.
     """
 
     kind: ClassVar[Kind] = "category"
     name: str
     levels: tuple[str, ...]
     codes: NDArray[np.int32]
+    spellings: Categories | None = None
+
+    @property
+    def spelled(self) -> Categories:
+        """The column with a level for each spelling."""
+        return self.spellings or self
 
     @property
     def keys(self) -> tuple[str, ...]:
@@ -169,7 +163,8 @@ class Categories:
 
     def take(self, rows: NDArray[np.intp]) -> Categories:
         """The column of these rows only, with the same levels."""
-        return Categories(self.name, self.levels, self.codes[rows])
+        spellings = self.spellings and self.spellings.take(rows)
+        return Categories(self.name, self.levels, self.codes[rows], spellings)
 
     def bits(self) -> NDArray[np.uint64]:
         """See `Column`."""
@@ -177,7 +172,24 @@ class Categories:
 
     def describe(self) -> str:
         """Its name, and the number of its levels."""
-        return f"{self.name} ({len(self.levels):,})"
+        return f"{self.name} ({len(self.level_rows()):,})"
+
+    def level_rows(self) -> dict[str, int]:
+        """The rows of each level, in order; spellings that are different codes count apart."""
+        codes = {key: found for key, found in self.variants().items() if are_codes(found)}
+        rows: dict[str, int] = {}
+        for level, key, count in zip(self.levels, self.keys, self.counts.tolist(), strict=True):
+            rows |= codes.get(key, {level: count})
+        return rows
+
+    def variants(self) -> dict[str, dict[str, int]]:
+        """The rows of each spelling, by the key of each level that has several."""
+        found: dict[str, dict[str, int]] = {}
+        if (spelled := self.spellings) is not None:
+            for at in np.flatnonzero(counts := spelled.counts):
+                spelling = spelled.levels[at]
+                found.setdefault(level_key(spelling), {})[spelling] = int(counts[at])
+        return {key: spellings for key, spellings in found.items() if len(spellings) > 1}
 
 
 Scalars: TypeAlias = Numbers | Dates | Categories

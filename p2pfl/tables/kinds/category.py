@@ -1,7 +1,9 @@
 """Columns with a limited set of values, their levels.
 
 A summary counts the frequent levels. The inputs are one-hot; a level that the spec lacks is hashed
-into a few spare inputs.
+into a few spare inputs. Where that is the lot of many rows, every level is also hashed into a
+bucket, for which no site has to name it (Weinberger et al., "Feature Hashing for Large Scale
+Multitask Learning", ICML 2009, arXiv:0902.2206).
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ import hashlib
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Annotated, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,9 +22,11 @@ from p2pfl.learning.numpy_learner import Floats
 from p2pfl.tables.cells import conversion
 from p2pfl.tables.cells.levels import count_levels
 from p2pfl.tables.columns.limits import CELL_ROWS, CLASSES_MAX
-from p2pfl.tables.columns.schema import Count, Text, require_distinct
-from p2pfl.tables.columns.table import MISSING, Categories, level_key
+from p2pfl.tables.columns.schema import Count, Extended, Text, require_distinct
+from p2pfl.tables.columns.spellings import LevelIndex
+from p2pfl.tables.columns.table import MISSING, Categories, level_key, text_hash
 from p2pfl.tables.kinds.protocol import (
+    Buckets,
     Change,
     ColumnEncoder,
     ColumnKind,
@@ -37,6 +41,9 @@ _LEVELS_MAX = 256
 _LEVELS_IN_ALL = 4096
 """A wide table gets fewer for each column."""
 _HASHED = 8
+_UNLISTED_SHARE = 0.05
+_UNLISTED_ROWS = 200
+"""A column gets buckets if its spec lacks the levels of so many rows, and of that share."""
 _NEW_LEVELS_SHARE = 0.01
 """A spec is outdated if it lacks the levels of so many of one site's values."""
 
@@ -56,10 +63,11 @@ class CategorySummary(ColumnSummary):
     @classmethod
     def of(cls, column: Categories, columns: int = 1) -> Self:
         """See `ColumnSummary`."""
-        counts = column.counts
-        frequent = np.argsort(-counts, kind="stable")[:_LEVELS_MAX]
-        levels = {column.levels[at]: int(counts[at]) for at in frequent if counts[at] >= CELL_ROWS}
-        others = int(counts.sum()) - sum(levels.values())
+        rows = Counter(column.level_rows())
+        levels = {
+            level: count for level, count in rows.most_common(_LEVELS_MAX) if count >= CELL_ROWS
+        }
+        others = rows.total() - sum(levels.values())
         missing = int(column.is_missing.sum())
         return cls(name=column.name, missing=missing, levels=levels, others=others)
 
@@ -75,34 +83,57 @@ class CategorySummary(ColumnSummary):
 
     def changes(self, new: Categories, limit: float) -> Iterator[Change]:
         """By the share of each level."""
-        counts = {level_key(level): count for level, count in self.levels.items()}
-        known = int(new.counts.sum())
-        for level, key, count in zip(new.levels, new.keys, new.counts.tolist(), strict=True):
+        rows = new.level_rows()
+        known = sum(rows.values())
+        counts = [*self.levels.values(), 0]
+        places = LevelIndex(list(self.levels)).places(rows)
+        for (level, count), place in zip(rows.items(), places, strict=True):
             # a level that the summary does not count may have had nearly `CELL_ROWS` rows
-            before = (counts.get(key) or min(self.others, CELL_ROWS - 1)) / self.rows
+            before = (counts[place] or min(self.others, CELL_ROWS - 1)) / self.rows
             after = count / known
             if count >= CELL_ROWS and abs(after - before) > limit:
                 yield Change("level", before, after, level[:100])
 
 
-class CategorySpec(ColumnSpec):
-    """A categorical column; values that are not among `levels` share a few hashed inputs."""
+class CategorySpec(ColumnSpec, Extended):
+    """A categorical column.
 
+    Attributes:
+        levels: those with an input of their own; see `LevelIndex` for their spellings.
+        buckets: into which all levels are hashed.
+    """
+
+    added: ClassVar = ("buckets",)
     kind: Literal["category"] = "category"
     levels: Annotated[tuple[Text, ...], Field(max_length=_LEVELS_MAX)] = ()
     optional: bool = False
+    buckets: Buckets = 0
 
     @classmethod
     def fit(cls, summaries: Sequence[CategorySummary], fitting: Fitting) -> Self:
         """See `ColumnSpec`."""
         merged = merge_categories(summaries)
         most = min(_LEVELS_IN_ALL // fitting.kinds[Categories.kind], _LEVELS_MAX)
-        return cls(name=merged.name, levels=sorted_levels(list(merged.levels)[:most]))
+        levels = tuple(sorted(list(merged.levels)[:most], key=level_order))
+        unlisted = merged.rows - sum(merged.levels[level] for level in levels)
+        buckets = 0
+        if unlisted >= max(_UNLISTED_ROWS, _UNLISTED_SHARE * merged.rows):
+            # each of these rows may have a level of its own
+            buckets = min(2 ** math.ceil(math.log2(4 * (unlisted + len(levels)))), fitting.buckets)
+        return cls(name=merged.name, levels=levels, buckets=buckets)
 
     @property
     def size(self) -> int:
         """Its levels."""
         return len(self.levels)
+
+    def for_privacy(self) -> Self:
+        """Without buckets."""
+        return self.without_added()
+
+    def as_version_1(self) -> Self:
+        """Without buckets, and with one spelling of each level."""
+        return self.without_added().model_copy(update={"levels": _one_spelling(self.levels)})
 
     @property
     def width(self) -> int:
@@ -111,11 +142,32 @@ class CategorySpec(ColumnSpec):
 
     def encoder(self, column: Categories) -> ColumnEncoder:
         """See `ColumnSpec`."""
-        return CategoryEncoder(self, column)
+        return CategoryEncoder(self, column.spelled)
 
     def empty(self, rows: int) -> Categories:
         """See `ColumnSpec`."""
         return Categories(self.name, (), np.broadcast_to(np.int32(MISSING), rows))
+
+    @property
+    def bucket_count(self) -> int:
+        """See `ColumnSpec`."""
+        return self.buckets
+
+    def bucket_of(self, column: Categories) -> NDArray[np.int32]:
+        """By the level's key; by its spelling where the listed levels show that this matters."""
+        spelled = column.spelled
+        texts = spelled.levels if LevelIndex(self.levels).split else spelled.keys
+        buckets = [text_hash(text) % self.buckets for text in (*texts, "")]
+        return np.array(buckets, np.int32)[spelled.codes]
+
+    def carried_buckets(self, old: Self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Exact if there are more by a whole factor; of fewer, those that fall together add up."""
+        is_hashed_alike = bool(LevelIndex(self.levels).split) == bool(LevelIndex(old.levels).split)
+        if is_hashed_alike and self.buckets % old.buckets == 0:
+            return np.tile(weights, (self.buckets // old.buckets, 1))
+        if is_hashed_alike and old.buckets % self.buckets == 0:
+            return np.asarray(weights.reshape(-1, self.buckets, weights.shape[1]).sum(axis=0))
+        return np.zeros((self.buckets, weights.shape[1]))
 
     def input_map(self, old: Self) -> NDArray[np.float64]:
         """Fitted to the levels of both, some of neither, and a missing value."""
@@ -124,13 +176,16 @@ class CategorySpec(ColumnSpec):
         return least_squares_map(old, self, probes)
 
     def serves_better(self, old: Self, summary: CategorySummary) -> bool:
-        """Whether it has the levels of more rows."""
+        """Whether it has the levels of more rows, or tells codes apart that were one."""
+        if not LevelIndex(self.levels).split <= LevelIndex(old.levels).split:
+            return True
         return (old._unknown(summary) - self._unknown(summary)) / summary.rows > _NEW_LEVELS_SHARE
 
     def caution(self, column: Categories, row_numbers: NDArray[np.int64]) -> str:
-        """Of levels that it lacks."""
+        """Of levels that it lacks; with buckets, it cannot tell which ones the model knows."""
+        column = column.spelled
         new = np.flatnonzero(self.places(column.levels) == len(self.levels))
-        if not len(new):
+        if self.buckets or not len(new):
             return ""
         return (
             f"'{self.name}' has values that were rare or unseen in training, such as "
@@ -145,7 +200,8 @@ class CategorySpec(ColumnSpec):
 
     def binned(self, column: Categories) -> NDArray[np.intp]:
         """See `ColumnSpec`."""
-        return np.append(self.places(column.levels), self.bins - 1)[column.codes]
+        spelled = column.spelled
+        return np.append(self.places(spelled.levels), self.bins - 1)[spelled.codes]
 
     def summary_of(self, counts: Sequence[int]) -> CategorySummary:
         """See `ColumnSpec`."""
@@ -155,17 +211,15 @@ class CategorySpec(ColumnSpec):
 
     def places(self, levels: Iterable[str]) -> NDArray[np.intp]:
         """The index of each level among its own; their number for one that it lacks."""
-        own = {level_key(level): at for at, level in enumerate(self.levels)}
-        return np.array([own.get(level_key(level), len(own)) for level in levels], np.intp)
+        return LevelIndex(self.levels).places(levels)
 
     def _unknown(self, summary: CategorySummary) -> int:
         """The rows with a level that it lacks."""
-        counts = np.array([*summary.levels.values()], int)
-        return int(counts[self.places(summary.levels) == len(self.levels)].sum())
+        return LevelIndex(self.levels).counts(summary.levels.items())[-1]
 
     @model_validator(mode="after")
     def _is_distinct(self) -> CategorySpec:
-        require_distinct(f"the levels of '{self.name}'", map(level_key, self.levels))
+        require_distinct(f"the levels of '{self.name}'", self.levels)
         return self
 
 
@@ -199,11 +253,13 @@ KIND = ColumnKind(plural="categories", convert=_convert, summary=CategorySummary
 
 def merge_categories(columns: Sequence[CategorySummary]) -> CategorySummary:
     """The summary of one categorical column over several sites, most frequent level first."""
+    split = {key for column in columns for key in LevelIndex(list(column.levels)).split}
     spellings: dict[str, str] = {}
     rows = Counter[str]()
     for column in columns:
         for level, count in column.levels.items():
-            rows[spellings.setdefault(level_key(level), level)] += count
+            key = level_key(level)
+            rows[level if key in split else spellings.setdefault(key, level)] += count
     return columns[0].model_copy(
         update={
             "missing": sum(column.missing for column in columns),
@@ -214,11 +270,20 @@ def merge_categories(columns: Sequence[CategorySummary]) -> CategorySummary:
 
 
 def sorted_levels(levels: Iterable[str]) -> tuple[str, ...]:
-    """The first spelling of each level: numbers by value, then texts."""
+    """The first spelling of each level, in `level_order`."""
+    return tuple(sorted(_one_spelling(levels), key=level_order))
+
+
+def level_order(level: str) -> tuple[float, str, str]:
+    """Sorts numbers by value, then texts."""
+    return number_of(level), level_key(level), level
+
+
+def _one_spelling(levels: Iterable[str]) -> tuple[str, ...]:
     spellings: dict[str, str] = {}
     for level in levels:
         spellings.setdefault(level_key(level), level)
-    return tuple(spellings[key] for key in sorted(spellings, key=lambda key: (number_of(key), key)))
+    return tuple(spellings.values())
 
 
 def number_of(level: str) -> float:

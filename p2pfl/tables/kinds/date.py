@@ -1,22 +1,29 @@
-"""Columns of dates: numbers of days since 1970, with inputs for month, weekday and hour."""
+"""Columns of dates: numbers of days since 1970, with inputs for month, weekday and hour.
+
+Where many rows share a day, each day also has a bucket: a storm delays all flights of its day.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
-from typing import Literal
+from typing import ClassVar, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.learning.numpy_learner import Floats
+from p2pfl.tables.columns.schema import Extended
 from p2pfl.tables.columns.table import Dates, Numbers
-from p2pfl.tables.kinds.number import NumberEncoder, NumberSpec, NumberSummary
-from p2pfl.tables.kinds.protocol import Change, ColumnEncoder, ColumnKind
+from p2pfl.tables.kinds.number import NumberEncoder, NumberSpec, NumberSummary, merge_numbers
+from p2pfl.tables.kinds.protocol import Buckets, Change, ColumnEncoder, ColumnKind, Fitting
 
 _MONTHS = 12
 _WEEKDAYS = 7
 _HOURS = 24
 _CALENDAR = _MONTHS + _WEEKDAYS + _HOURS
+_ROWS_PER_DAY_MIN = 10
+_DAYS_MIN = 32
 
 
 class DateSummary(NumberSummary):
@@ -29,10 +36,37 @@ class DateSummary(NumberSummary):
         return iter(())
 
 
-class DateSpec(NumberSpec):
-    """A column of dates."""
+class DateSpec(NumberSpec, Extended):
+    """A column of dates.
 
+    Attributes:
+        buckets: one for each of so many days around the mean, but the first is for all other days.
+    """
+
+    added: ClassVar = ("buckets",)
     kind: Literal["date"] = "date"  # type: ignore[assignment]
+    buckets: Buckets = 0
+
+    @classmethod
+    def fit(cls, summaries: Sequence[NumberSummary], fitting: Fitting) -> Self:
+        """With buckets that reach well beyond the known days, since rows are added."""
+        spec = super().fit(summaries, fitting)
+        merged = merge_numbers(summaries)
+        if not merged.groups:
+            return spec
+        first, last = merged.quantiles([0.05, 0.95])
+        if merged.rows < _ROWS_PER_DAY_MIN * max(last - first, _DAYS_MIN):
+            return spec
+        wanted = 2 ** math.ceil(math.log2(2 * max(last - first, _DAYS_MIN)))
+        return spec.model_copy(update={"buckets": min(wanted, fitting.buckets)})
+
+    def for_privacy(self) -> Self:
+        """With few knots, and no buckets."""
+        return super().for_privacy().without_added()
+
+    def as_version_1(self) -> Self:
+        """Without buckets."""
+        return self.without_added()
 
     @property
     def width(self) -> int:
@@ -42,6 +76,24 @@ class DateSpec(NumberSpec):
     def encoder(self, column: Numbers | Dates) -> ColumnEncoder:
         """See `ColumnSpec`."""
         return DateEncoder(self, column.values)
+
+    @property
+    def bucket_count(self) -> int:
+        """See `ColumnSpec`."""
+        return self.buckets
+
+    def bucket_of(self, column: Dates) -> NDArray[np.int32]:
+        """See `ColumnSpec`."""
+        places = np.floor(column.values) - self._day_zero()
+        return np.where((places > 0) & (places < self.buckets), places, 0).astype(np.int32)
+
+    def carried_buckets(self, old: Self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Each day keeps its weights."""
+        days = np.r_[np.nan, self._day_zero() + np.arange(1, self.buckets)]
+        return weights[old.bucket_of(Dates(self.name, days))]
+
+    def _day_zero(self) -> float:
+        return float(math.floor(self.mean) - self.buckets // 2)
 
     def summary_of(self, counts: Sequence[int]) -> DateSummary:
         """A group for each bin."""

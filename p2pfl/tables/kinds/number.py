@@ -180,6 +180,10 @@ class NumberSpec(ColumnSpec):
         kept = np.linspace(0, len(self.knots) - 1, _PRIVATE_KNOTS).round().astype(int)
         return self.model_copy(update={"knots": tuple(self.knots[at] for at in kept)})
 
+    def as_version_1(self) -> Self:
+        """Itself."""
+        return self
+
     @property
     def width(self) -> int:
         """The flag, the z-score and the ramps."""

@@ -2,6 +2,9 @@
 
     cells --convert--> Column --of--> ColumnSummary --fit--> ColumnSpec --encoder--> inputs
 
+Inputs are dense, and feed the whole network. A column with too many values for that may also sort
+its rows into *buckets*, each of which has a weight of its own in the output.
+
 Summaries and specs come from peers, so their fields carry their own bounds. A spec is part of the
 layout's digest: the JSON of a released one never changes, and neither do its inputs.
 """
@@ -14,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import reduce
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Protocol, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Protocol, Self, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,6 +28,9 @@ from p2pfl.learning.numpy_learner import Floats
 from p2pfl.tables.cells.conversion import Converter, Field
 from p2pfl.tables.columns.schema import Count, Record, StrictRecord, Text
 from p2pfl.tables.columns.table import Column
+
+BUCKETS_MAX = 16_384
+Buckets: TypeAlias = Annotated[int, Bounds(ge=0, le=BUCKETS_MAX)]
 
 _RIDGE = 1e-3
 
@@ -90,9 +96,11 @@ class Fitting:
 
     Attributes:
         kinds: the number of columns of each; a wide table has fewer inputs for each column.
+        buckets: the most that the column may have; a power of two, or 0.
     """
 
     kinds: Counter[str]
+    buckets: int
 
 
 class ColumnEncoder(Protocol):
@@ -129,6 +137,10 @@ class ColumnSpec(StrictRecord):
         """With few inputs, since each weight gets its share of the noise."""
         return self
 
+    def as_version_1(self) -> Self | None:
+        """The nearest that release 0.3 reads; None if it lacks the kind."""
+        return None
+
     # --- encode ---------------------------------------------------------------------------------
 
     @property
@@ -149,6 +161,15 @@ class ColumnSpec(StrictRecord):
     def empty(self, rows: int) -> Column:
         """A column in which every value is missing."""
 
+    @property
+    def bucket_count(self) -> int:
+        """0 if it has none."""
+        return 0
+
+    def bucket_of(self, column: Any) -> NDArray[np.int32]:
+        """(rows,) the bucket of each row; needed only by a kind that has buckets."""
+        raise NotImplementedError
+
     def encode(self, column: Column) -> Floats:
         """(rows, width) the inputs of a whole column."""
         rows = np.arange(len(column.is_missing))
@@ -161,6 +182,10 @@ class ColumnSpec(StrictRecord):
     @abstractmethod
     def input_map(self, old: Self) -> NDArray[np.float64]:
         """(width + 1, old width): an earlier spec's inputs, from these and a constant."""
+
+    def carried_buckets(self, old: Self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
+        """(bucket_count, outputs) from the weights of an earlier spec's buckets; both have some."""
+        raise NotImplementedError
 
     # --- compare --------------------------------------------------------------------------------
 

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
 from p2pfl.tables.columns.table import level_key
-from p2pfl.tables.model.encoding import blocks
-from p2pfl.tables.model.network import LINEAR, Network
+from p2pfl.tables.model.encoding import blocks, bucket_blocks
+from p2pfl.tables.model.network import BUCKETS, LINEAR, Network
 from p2pfl.tables.spec.spec import NumberLabel, Spec
 
 _NEW_CLASS_LOGIT = -4.0
@@ -49,11 +49,27 @@ def carry_over(old: Network, weights: Vector, new: Network, initial: Vector) -> 
             mapped = inputs @ arrays[name][places[key]]
             carried[name][block] = mapped[:-1]
             arrays[output_bias if name == LINEAR else name.replace("weight", "bias")] += mapped[-1]
+    before = arrays.pop(BUCKETS, np.empty(0))
+    if BUCKETS in fresh:
+        carried[BUCKETS] = _carried_buckets(old.spec, before, new.spec)
     with np.errstate(over="ignore"):
         result = new.layout.flatten(
             {n: a.astype(np.float32) for n, a in (arrays | carried).items()}
         )
     return result if np.isfinite(result).all() else None
+
+
+def _carried_buckets(old: Spec, weights: NDArray[np.float64], new: Spec) -> NDArray[np.float64]:
+    """The weights of all new buckets; zero for a column that had none."""
+    places = bucket_blocks(old)
+    columns = old.features
+    carried = []
+    for key, column in new.features.items():
+        if column.bucket_count and key in places and columns[key].kind == column.kind:
+            carried.append(column.carried_buckets(columns[key], weights[places[key]]))
+        else:
+            carried.append(np.zeros((column.bucket_count, new.outputs)))
+    return np.concatenate(carried)
 
 
 def _output_map(old: Spec, new: Spec) -> tuple[NDArray[np.float64], NDArray[np.float64]] | None:

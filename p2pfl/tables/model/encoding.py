@@ -11,11 +11,21 @@ from p2pfl.learning.numpy_learner import Floats
 from p2pfl.tables.columns.table import Table
 from p2pfl.tables.spec.spec import Spec
 
+Buckets = NDArray[np.int32]
+"""(n, columns that have buckets) the place of each row's buckets among all."""
+
 
 def blocks(spec: Spec) -> list[slice]:
     """Where the inputs of each column lie."""
     ends = accumulate((column.width for column in spec.columns), initial=0)
     return [slice(start, end) for start, end in pairwise(ends)]
+
+
+def bucket_blocks(spec: Spec) -> dict[str, slice]:
+    """Where the buckets of each column that has some lie among all, by the column's key."""
+    counts = {key: one.bucket_count for key, one in spec.features.items() if one.bucket_count}
+    ends = pairwise(accumulate(counts.values(), initial=0))
+    return {key: slice(start, end) for key, (start, end) in zip(counts, ends, strict=True)}
 
 
 def sparse_groups(spec: Spec) -> list[slice]:
@@ -33,15 +43,23 @@ class Encoder:
     Args:
         spec: how.
         table: has the spec's kinds; a column that it lacks is missing in every row.
+
+    Attributes:
+        buckets: of all rows.
     """
 
     def __init__(self, spec: Spec, table: Table) -> None:
         self._blocks = blocks(spec)
         self.inputs = self._blocks[-1].stop
-        self._columns = [
-            column.encoder(table.features.get(key) or column.empty(table.rows))
-            for key, column in spec.features.items()
-        ]
+        specs = spec.features
+        columns = {
+            key: table.features.get(key) or one.empty(table.rows) for key, one in specs.items()
+        }
+        self._columns = [specs[key].encoder(column) for key, column in columns.items()]
+        places = bucket_blocks(spec)
+        self.buckets: Buckets = np.empty((table.rows, len(places)), np.int32)
+        for at, (key, block) in enumerate(places.items()):
+            self.buckets[:, at] = block.start + specs[key].bucket_of(columns[key])
 
     def encode(self, rows: NDArray[np.intp]) -> Floats:
         """(n,) row indices -> (n, inputs)."""

@@ -22,6 +22,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.seal import FIGURES_BYTES_MAX
 from p2pfl.errors import WireError
 from p2pfl.ports import Evaluation, Examination
+from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.schema import Count, Number, Record
 from p2pfl.tables.model import scores
 from p2pfl.tables.model.figures.measuring import measure
@@ -30,7 +31,6 @@ from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Examples, Site
 from p2pfl.tables.reading.leaks import leaking
 from p2pfl.tables.spec.spec import NumberLabel
-from p2pfl.tables.columns.limits import CELL_ROWS
 
 _TALLIED_ROWS = 2000
 _SHIFT_MAX = 4.0

@@ -1,12 +1,15 @@
 """Trains a table's model by SGD, with settings that need no tuning.
 
-The weight decay is a fixed prior divided by the rows of all sites. It stops overfitting without a
-schedule, and without any agreement on when to stop. The ramps of each column decay as a group, by
-a group lasso (Yuan and Lin, JRSS B 68(1), 2006): an effect bends only where the data insist.
+The weight decay is a prior divided by the rows of all sites. It stops overfitting without a
+schedule, and without any agreement on when to stop. For a quantity it grows with the error that
+remains, as in Bayesian regression; a heavy tail would otherwise be learnt by heart. The ramps of
+each column decay as a group, by a group lasso (Yuan and Lin, JRSS B 68(1), 2006): an effect bends
+only where the data insist.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterator
 from functools import partial
@@ -20,12 +23,15 @@ from p2pfl.learning.numpy_learner import Floats, Views
 from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.learning.validation import checked_update
 from p2pfl.ports import MODEL, Evaluation, Learner, State, Update, pack_json
+from p2pfl.tables.columns.table import Numbers, Table
 from p2pfl.tables.model import scores
-from p2pfl.tables.model.encoding import sparse_groups
+from p2pfl.tables.model.encoding import Buckets, sparse_groups
 from p2pfl.tables.model.examiner import TableExaminer
-from p2pfl.tables.model.network import Network, Targets
+from p2pfl.tables.model.network import BUCKET_HEIGHT, BUCKETS, Network, Targets
 from p2pfl.tables.model.site import Examples, Site
-from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.spec.spec import NumberLabel, Spec
+
+log = logging.getLogger(__name__)
 
 READING = "reading"
 """The JSON entry of a saved model that says how its site read the table."""
@@ -34,6 +40,12 @@ RATE = 0.06
 BATCH_ROWS = 64
 CLASS_PRIOR = 20.0
 QUANTITY_PRIOR = 10.0
+_PRIOR_PER_NOISE = 50.0
+"""Times the mean squared error, in variances of the label; it replaces a smaller prior."""
+_NOISE_STEPS = 1000
+_NOISE_MAX = 10.0
+"""Of one cycle, so that a single absurd label does not decay the whole model."""
+_BUCKET_PRIOR_SHARE = 0.1
 _GROUP_LASSO = 2.0
 _GROUP_NORM_MIN = 0.02
 _SHRINK_MAX = 0.05
@@ -85,6 +97,7 @@ class TableLearner(Learner):
         self.reload_every_s = None if mechanism else _RELOAD_S
         self._ramps = sparse_groups(spec)
         self._swarm = swarm
+        self._noise = 0.5
         self.mechanism = mechanism
         self._rng = np.random.default_rng(seed)
         self._rate = learning_rate or (_private_rate(spec.rows) if mechanism else RATE)
@@ -142,6 +155,8 @@ class TableLearner(Learner):
         train = examples.train
         if self.mechanism is not None:
             self.mechanism.use((examples.hashes[train, None], examples.targets[train]))
+        if self.site.pinned or not self.site.config.share_stats:  # else a new spec widens them
+            _warn_of_bounds(self.spec, examples.table)
         self.examples = examples
         self.samples = len(train)
         self._batches = Batches(len(train), self._batch_rows, self._rng)
@@ -155,8 +170,8 @@ class TableLearner(Learner):
         gradient_views = self.layout.views(gradient)
         kept = self._kept_share(views)
         losses = np.empty(steps)
-        for step, (x, y) in enumerate(_batches(examples, rows)):
-            losses[step] = self.network.gradient(views, x, y, gradient_views)
+        for step, batch in enumerate(_batches(examples, rows)):
+            losses[step] = self.network.gradient(views, *batch, gradient_views)
             if (norm := math.sqrt(squared(gradient))) > _CLIP_NORM:
                 gradient *= _CLIP_NORM / norm
             if momentum is not None:
@@ -164,6 +179,8 @@ class TableLearner(Learner):
             gradient *= self._rate
             z *= kept
             z -= gradient
+        noise = float(np.fmin(2 * losses.mean(), _NOISE_MAX))
+        self._noise += (noise - self._noise) * min(steps / _NOISE_STEPS, 1)
         return losses
 
     def _private_steps(self, z: Vector, steps: int, mechanism: Mechanism) -> Sum:
@@ -182,11 +199,16 @@ class TableLearner(Learner):
 
     def _kept_share(self, weights: Views) -> Vector:
         """(d,) what the decay leaves of each weight in one step; all of the output's bias."""
-        prior = CLASS_PRIOR if self.spec.classes else QUANTITY_PRIOR
+        prior = CLASS_PRIOR
+        if not self.spec.classes:
+            prior = max(QUANTITY_PRIOR, _PRIOR_PER_NOISE * self._noise)
         decay = min(prior / self.swarm_rows, _DECAY_MAX)
         kept = np.full(self.layout.size, 1 - self._rate * decay, np.float32)
         views = self.layout.views(kept)
         views[self.network.output_weights[-1]][:] = 1
+        if BUCKETS in views:
+            shrink = self._rate * decay * _BUCKET_PRIOR_SHARE * BUCKET_HEIGHT**2
+            views[BUCKETS][:] = 1 - min(shrink, _SHRINK_MAX)
         names = self.network.input_weights
         for ramps in self._ramps:
             norm = math.sqrt(sum(squared(weights[name][ramps]) for name in names))
@@ -196,13 +218,28 @@ class TableLearner(Learner):
         return kept
 
 
+def _warn_of_bounds(spec: Spec, table: Table) -> None:
+    if not (isinstance(spec.label, NumberLabel) and isinstance(table.label, Numbers)):
+        return
+    low, high = spec.label.bounds
+    if beyond := np.count_nonzero((table.label.values < low) | (table.label.values > high)):
+        log.warning(
+            "%s: '%s' lies outside the spec's bounds, %g to %g, in %d rows, and no prediction "
+            "will; give every site a --spec with a wider low and high",
+            *(table.source, spec.label.name, low, high, beyond),
+        )
+
+
 def _private_rate(rows: int) -> float:
     """The fewer the rows, the more of a private gradient is noise, and the shorter the steps."""
     return min(max(0.004 * math.sqrt(rows), 0.1), 0.5)
 
 
-def _batches(examples: Examples, rows: NDArray[np.intp]) -> Iterator[tuple[Floats, Targets]]:
-    """Inputs and targets for (steps, batch) rows; several batches are encoded together."""
+def _batches(
+    examples: Examples, rows: NDArray[np.intp]
+) -> Iterator[tuple[Floats, Buckets, Targets]]:
+    """Inputs, buckets and targets for (steps, batch) rows; several batches are encoded together."""
     for at in chunks(len(rows), max(_ROWS_AT_ONCE // rows.shape[1], 1)):
         inputs = examples.inputs(rows[at].ravel()).reshape(*rows[at].shape, -1)
-        yield from zip(inputs, examples.targets[rows[at]], strict=True)
+        buckets = examples.encoder.buckets[rows[at]]
+        yield from zip(inputs, buckets, examples.targets[rows[at]], strict=True)

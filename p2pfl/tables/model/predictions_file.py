@@ -22,19 +22,25 @@ _NUMBER = re.compile(r"\s*[-+]([0-9.,' ]*([eE][-+]?[0-9]+)?%?|inf)\s*")
 
 
 def predictions_csv(
-    cells: Cells, classes: Sequence[str], outputs: NDArray[np.float64], separator: str
+    cells: Cells,
+    classes: Sequence[str],
+    outputs: NDArray[np.float64],
+    separator: str,
+    chosen: NDArray[np.intp] | None = None,
 ) -> bytes:
     """The source's rows, then `prediction`, then `probability_CLASS` for each class.
 
     Args:
         outputs: (rows, classes) probabilities, or (rows,) numbers if there are no classes.
+        chosen: (rows,) the class of each; by default the likeliest.
 
     Returns:
         UTF-8; with a byte order mark, which Excel needs, if it is not all ASCII.
     """
     added: dict[str, Iterable[str]]
     if classes:
-        added = {"prediction": (as_text(classes[at]) for at in outputs.argmax(axis=1))}
+        chosen = outputs.argmax(axis=1) if chosen is None else chosen
+        added = {"prediction": (as_text(classes[at]) for at in chosen)}
         for name, chances in zip(classes, outputs.T, strict=True):
             added[f"probability_{name}"] = _numbers(chances, ".6f", cells.decimal)
     else:

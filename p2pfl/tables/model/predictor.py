@@ -27,6 +27,7 @@ from p2pfl.tables.model.encoding import Encoder
 from p2pfl.tables.model.learner import READING
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import read_options
+from p2pfl.tables.model.thresholds import chosen_classes, parse_thresholds
 from p2pfl.tables.reading.reading import read_for_prediction
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.spec.spec_file import spec_of_model
@@ -60,14 +61,26 @@ class Predictor:
         what = ", ".join(self.spec.classes) or "a number"
         return f"<Predictor of {self.label} ({what}) from {len(self.columns)} columns>"
 
-    def predict(self, rows: Any) -> NDArray[Any]:
+    def predict(
+        self, rows: Any, threshold: float | Mapping[Any, float] | None = None
+    ) -> NDArray[Any]:
         """(n,) the likeliest class of each row, or the label in its own unit.
 
+        Args:
+            threshold: the probability from which on a class is named, as in `{"fraud": 0.05}`.
+                A number alone is for the second of two classes.
+
         Raises:
+            ConfigError: a threshold is no probability, or of no class.
             TaskError: a column is absent, or a cell cannot be read; the text names it.
         """
+        if isinstance(threshold, Mapping):
+            given = [f"{name}={value}" for name, value in threshold.items()]
+        else:
+            given = [] if threshold is None else [str(threshold)]
+        thresholds = parse_thresholds(given, self.spec.classes)
         outputs = self._outputs_of(rows)
-        return np.asarray(self.classes[outputs.argmax(axis=1)]) if self.spec.classes else outputs
+        return self.classes[chosen_classes(outputs, thresholds)] if self.spec.classes else outputs
 
     def predict_proba(self, rows: Any) -> NDArray[np.float64]:
         """(n, classes) the probability of each of `classes`.

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
+from p2pfl.tables.columns.spellings import are_codes
 from p2pfl.tables.columns.table import Categories, Numbers, Table
 from p2pfl.tables.kinds import KINDS
+from p2pfl.tables.readers.grid import quoted
 
 _LISTED = 15
 
@@ -38,6 +40,28 @@ def outline(table: Table) -> list[str]:
         reasons = [f"{name} ({reason})" for name, reason in table.left_out.items()]
         line += f"; left out: {listed(reasons)}"
     return [printable(text) for text in (line, *table.notes)]
+
+
+def merged_spellings(table: Table) -> list[str]:
+    """Return a note that names the spellings that count as one level; none if there are none."""
+    found = []
+    for column in (table.label, *table.features.values()):
+        if not isinstance(column, Categories):
+            continue
+        merged = [
+            spellings
+            for spellings in column.variants().values()
+            if column is table.label or not are_codes(spellings)
+        ]
+        if merged:
+            first = " = ".join(map(quoted, [*max(merged, key=_second_commonest)][:4]))
+            more = f" and {len(merged) - 1:,} more" if len(merged) > 1 else ""
+            found.append(f"{first}{more} in {column.name}")
+    return [f"spellings that count as one: {listed(found)}"] if found else []
+
+
+def _second_commonest(spellings: Mapping[str, int]) -> int:
+    return sorted(spellings.values())[-2]
 
 
 def listed(texts: Sequence[str]) -> str:

@@ -31,7 +31,7 @@ from p2pfl.tables.readers.delimited import read_csv
 from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
 from p2pfl.tables.reading import features
 from p2pfl.tables.reading.description import describe as describe
-from p2pfl.tables.reading.description import listed
+from p2pfl.tables.reading.description import listed, merged_spellings
 from p2pfl.tables.reading.doubtful_rows import skip_rows_without_data
 from p2pfl.tables.reading.frames import read_objects
 from p2pfl.tables.reading.groups import likeliest_first, read_groups, repeating_identifier
@@ -70,6 +70,8 @@ def read_table(source: Any, options: ReadOptions, kinds: Mapping[str, Kind] | No
             raise ConfigError(
                 f"it has no column to learn from: {listed(left_out) or 'there is only the label'}"
             )
+        if kinds is None:
+            table = replace(table, notes=(*table.notes, *merged_spellings(table)))
         leaks = (f"{name}: {warning}" for warning in leak_warnings(table))
         return replace(table, warnings=tuple(map(printable, (*table.warnings, *leaks))))
 

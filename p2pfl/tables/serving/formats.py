@@ -16,10 +16,10 @@ from numpy.typing import NDArray
 from p2pfl.errors import TaskError
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns.table import Cells, Table
+from p2pfl.tables.kinds.category import CategorySpec
 from p2pfl.tables.model.predictions_file import predictions_csv
 from p2pfl.tables.model.predictor import Predictor
 from p2pfl.tables.serving.served_model import ServedModel
-from p2pfl.tables.spec.spec import CategorySpec
 
 JSON = "application/json"
 CSV = "text/csv"

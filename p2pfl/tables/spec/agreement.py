@@ -6,14 +6,14 @@ that this spec lacks, it fits a new one to them, of the next generation. Sites t
 summaries fit the same spec, so they need not take turns.
 
 This ends, because a site that lacks some of a spec's summaries only ever adds to that spec: a site,
-a class, an optional column, or a quarter more rows.
+a class, an optional column, a wider range of the label, or a quarter more rows.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeAlias
 
 from pydantic import Field
 
@@ -23,12 +23,15 @@ from p2pfl.tables.columns.table import level_key, name_key
 from p2pfl.tables.kinds.category import number_of
 from p2pfl.tables.kinds.number import NumberSummary
 from p2pfl.tables.spec.fitting import fit_spec
-from p2pfl.tables.spec.spec import ClassLabel, Spec
+from p2pfl.tables.spec.spec import VERSION, ClassLabel, NumberLabel, Spec
 from p2pfl.tables.spec.summary import LabelSummary, Summary
 
 GROWTH = 1.25
+OLDER_MAX = 8
 _SITES_MAX = 1024
 _SHOWN = 4
+
+_NodeId: TypeAlias = Annotated[str, Field(max_length=64)]
 
 
 class Offer(Record):
@@ -38,15 +41,17 @@ class Offer(Record):
         generation: how many specs came before it.
         sites: ids of the nodes whose summaries went into it or into those.
         is_pinned: the site was started with it and takes no other.
+        reads: the newest version of a spec that the site reads.
+        older: ids of nodes that the site knows to read only version 1.
     """
 
     version: Literal[1] = 1
     spec: Spec
     generation: Count = 0
-    sites: Annotated[
-        tuple[Annotated[str, Field(max_length=64)], ...], Field(max_length=_SITES_MAX)
-    ] = ()
+    sites: Annotated[tuple[_NodeId, ...], Field(max_length=_SITES_MAX)] = ()
     is_pinned: bool = False
+    reads: Count = 1
+    older: Annotated[tuple[_NodeId, ...], Field(max_length=OLDER_MAX)] = ()
 
 
 def best_offer(offers: Iterable[Offer]) -> Offer | None:
@@ -54,13 +59,16 @@ def best_offer(offers: Iterable[Offer]) -> Offer | None:
     return max(offers, key=_rank, default=None)
 
 
-def decide(me: str, summaries: Mapping[str, Summary], offers: Collection[Offer]) -> Offer:
+def decide(
+    me: str, summaries: Mapping[str, Summary], offers: Collection[Offer], version: int = VERSION
+) -> Offer:
     """What a site that is not pinned should use and offer.
 
     Args:
         me: its id.
         summaries: by id, its own included.
         offers: its own included.
+        version: the newest that all nodes read; only a pinned spec may be newer.
 
     Raises:
         TaskError: a new spec is needed and cannot be made.
@@ -70,13 +78,16 @@ def decide(me: str, summaries: Mapping[str, Summary], offers: Collection[Offer])
     sites = {node: site for node, site in summaries.items() if not conflict(own, site, known)}
     best = best_offer(offer for offer in offers if not misfit(own, offer.spec))
     if best is None:
-        return Offer(spec=fit_spec(sites.values()), sites=tuple(sorted(sites)))
+        return Offer(spec=_readable(fit_spec(sites.values()), version), sites=tuple(sorted(sites)))
     if best.is_pinned:
         return best.model_copy(update={"is_pinned": False})
+    generation = min(best.generation + 1, 2**40)
+    if (readable := _readable(best.spec, version)) != best.spec:
+        return best.model_copy(update={"spec": readable, "generation": generation})
     knows_all = sites.keys() >= set(best.sites)
     label = best.spec.label
     is_label_kept = not knows_all or (isinstance(label, ClassLabel) and bool(label.negative))
-    fitted = fit_spec(sites.values(), label if is_label_kept else None)
+    fitted = _readable(fit_spec(sites.values(), label if is_label_kept else None), version)
     may_change = knows_all or not sites.keys() <= set(best.sites)
     is_outdated = _has_grown(best.spec, fitted) or (
         may_change and _differs(best.spec, fitted, sites.values())
@@ -85,7 +96,7 @@ def decide(me: str, summaries: Mapping[str, Summary], offers: Collection[Offer])
         return best
     return Offer(
         spec=fitted,
-        generation=min(best.generation + 1, 2**40),
+        generation=generation,
         sites=tuple(sorted({*sites, *best.sites})[:_SITES_MAX]),
     )
 
@@ -122,6 +133,10 @@ def misfit(own: Summary, spec: Spec) -> str:
     if spec.classes and own.label.kind == "number" and not has_negative:
         return f"it takes '{label.name}' for classes, and here that is a quantity"
     return _other_columns(own, spec.kinds, ())
+
+
+def _readable(spec: Spec, version: int) -> Spec:
+    return spec if spec.version <= version else spec.as_version_1()
 
 
 def _rank(offer: Offer) -> tuple[bool, int, int, str, tuple[str, ...]]:
@@ -163,7 +178,14 @@ def _has_grown(spec: Spec, fitted: Spec) -> bool:
     has_new_class = not _class_keys(fitted) <= _class_keys(spec)
     optional = {key for key, column in fitted.features.items() if column.optional}
     has_new_gap = any(key in optional and not one.optional for key, one in spec.features.items())
-    return has_new_class or has_new_gap or fitted.rows >= GROWTH * spec.rows
+    low, high = _bounds(spec)
+    new_low, new_high = _bounds(fitted)
+    is_wider = new_low < low or new_high > high
+    return has_new_class or has_new_gap or is_wider or fitted.rows >= GROWTH * spec.rows
+
+
+def _bounds(spec: Spec) -> tuple[float, float]:
+    return spec.label.bounds if isinstance(spec.label, NumberLabel) else (-math.inf, math.inf)
 
 
 def _class_keys(spec: Spec) -> set[str]:
@@ -177,6 +199,10 @@ def _differs(spec: Spec, fitted: Spec, sites: Iterable[Summary]) -> bool:
     if _class_keys(spec) != _class_keys(fitted) or old.keys() != new.keys():
         return True
     if any((old[key].kind, old[key].optional) != (new[key].kind, new[key].optional) for key in old):
+        return True
+    if any(new[key].bucket_count and not old[key].bucket_count for key in old):
+        return True
+    if sum(map(math.isfinite, _bounds(fitted))) > sum(map(math.isfinite, _bounds(spec))):
         return True
     return any(
         new[key].serves_better(old[key], column)

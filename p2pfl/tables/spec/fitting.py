@@ -6,18 +6,31 @@ it is used unless sites with more rows left it out.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from p2pfl.errors import TaskError
 from p2pfl.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
+from p2pfl.tables.columns.schema import NUMBER_MAX
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.kinds import KINDS
-from p2pfl.tables.kinds.category import CategorySummary, merge_categories, sorted_levels
+from p2pfl.tables.kinds.category import CategorySummary, merge_categories, number_of, sorted_levels
 from p2pfl.tables.kinds.number import NumberSummary, merge_numbers
-from p2pfl.tables.kinds.protocol import ColumnSummary, Fitting
-from p2pfl.tables.spec.spec import ClassLabel, LabelSpec, NumberLabel, Spec
+from p2pfl.tables.kinds.protocol import BUCKETS_MAX, ColumnSpec, ColumnSummary, Fitting
+from p2pfl.tables.spec.spec import (
+    ClassLabel,
+    LabelSpec,
+    NumberLabel,
+    Spec,
+    lowest_version,
+    output_count,
+)
 from p2pfl.tables.spec.summary import Summary
+
+_BUCKET_WEIGHTS = 1 << 17
+"""Of all columns and outputs together; every step and every exchange pays for each."""
+_BUCKETS_MIN = 256
 
 
 def fit_spec(summaries: Iterable[Summary], previous: LabelSpec | None = None) -> Spec:
@@ -25,7 +38,7 @@ def fit_spec(summaries: Iterable[Summary], previous: LabelSpec | None = None) ->
 
     Args:
         summaries: at least one.
-        previous: a label that speaks for absent sites; its classes are kept.
+        previous: a label that speaks for absent sites; its classes and its range are kept.
 
     Raises:
         TaskError: no column is left, or there are too many columns or classes.
@@ -42,13 +55,29 @@ def fit_spec(summaries: Iterable[Summary], previous: LabelSpec | None = None) ->
     used = [found[key] for key in sorted(found) if votes[key] >= 0]
     if not 0 < len(used) <= COLUMNS_MAX:
         raise TaskError(f"there are {len(used)} columns to learn from, expected 1 to {COLUMNS_MAX}")
+    label = _label(sites, previous)
+    fitted = _columns(used, len(sites), BUCKETS_MAX)
+    weights = output_count(label) * sum(column.bucket_count for column in fitted)
+    if weights > _BUCKET_WEIGHTS:
+        takers = sum(column.bucket_count > 0 for column in fitted)
+        each = _BUCKET_WEIGHTS / (output_count(label) * takers)
+        buckets = 2 ** int(math.log2(each)) if each >= _BUCKETS_MIN else 0
+        fitted = _columns(used, len(sites), buckets)
+    version = lowest_version(label, fitted)
+    return Spec(version=version, rows=min(rows, 2**40), label=label, columns=fitted)
+
+
+def _columns(
+    used: Sequence[Sequence[ColumnSummary]], sites: int, buckets: int
+) -> tuple[ColumnSpec, ...]:
+    """The spec of each column, from its summaries at some of so many sites."""
     kinds = [_kind(columns) for columns in used]
-    fitting = Fitting(kinds=Counter(kinds))
+    fitting = Fitting(kinds=Counter(kinds), buckets=buckets)
     fitted = []
     for columns, kind in zip(used, kinds, strict=True):
         spec = KINDS[kind].spec.fit([column for column in columns if column.kind == kind], fitting)
-        fitted.append(spec.model_copy(update={"optional": len(columns) < len(sites)}))
-    return Spec(rows=min(rows, 2**40), label=_label(sites, previous), columns=tuple(fitted))
+        fitted.append(spec.model_copy(update={"optional": len(columns) < sites}))
+    return tuple(fitted)
 
 
 def _kind(columns: Sequence[ColumnSummary]) -> str:
@@ -69,7 +98,8 @@ def _label(sites: Sequence[Summary], previous: LabelSpec | None) -> LabelSpec:
         return ClassLabel(name=name, classes=classes, negative=negative[:CLASSES_MAX])
     if numbers := [site.label for site in sites if isinstance(site.label, NumberSummary)]:
         mean, deviation = merge_numbers(numbers).scale()
-        return NumberLabel(name=name, mean=mean, deviation=deviation)
+        low, high = _bounds(sites, previous)
+        return NumberLabel(name=name, mean=mean, deviation=deviation, low=low, high=high)
     if isinstance(previous, NumberLabel):
         return previous
     labels = [site.label for site in sites if isinstance(site.label, CategorySummary)]
@@ -77,3 +107,24 @@ def _label(sites: Sequence[Summary], previous: LabelSpec | None) -> LabelSpec:
     if not 0 < len(names) <= CLASSES_MAX:
         raise TaskError(f"the label '{name}' has {len(names)} classes, expected 1 to {CLASSES_MAX}")
     return ClassLabel(name=name, classes=names)
+
+
+def _bounds(
+    sites: Sequence[Summary], previous: LabelSpec | None
+) -> tuple[float | None, float | None]:
+    """What holds at every site that shows its label; a site of 0.3 states no bounds."""
+    ranges = [(previous.low, previous.high)] if isinstance(previous, NumberLabel) else []
+    for site in sites:
+        if isinstance(site.label, CategorySummary):  # a few numbers, which it took for classes
+            values = [
+                value for value in map(number_of, site.label.levels) if abs(value) <= NUMBER_MAX
+            ]
+            ranges += [(value, value) for value in values]
+        elif not site.is_withheld:
+            ranges.append((site.low, site.high))
+    lows = [low for low, _ in ranges if low is not None]
+    highs = [high for _, high in ranges if high is not None]
+    return (
+        min(lows, default=None) if len(lows) == len(ranges) else None,
+        max(highs, default=None) if len(highs) == len(ranges) else None,
+    )

@@ -2,17 +2,28 @@
 
 It names the label and the columns, and says how each is encoded. It is a fact of the layout, so
 only nodes with equal specs mix, and every checkpoint and export holds it.
+
+Version 2 adds buckets, the bounds of a quantity, and levels that differ only in their spelling.
+A spec that needs none of them has version 1, which release 0.3 reads.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, Any, Literal, TypeAlias
+import math
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
 from pydantic import Field, model_validator
 
 from p2pfl.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
-from p2pfl.tables.columns.schema import Count, Number, StrictRecord, Text, require_distinct
+from p2pfl.tables.columns.schema import (
+    Count,
+    Extended,
+    Number,
+    StrictRecord,
+    Text,
+    require_distinct,
+)
 from p2pfl.tables.columns.table import Kind, level_key, name_key
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySpec
@@ -24,6 +35,11 @@ FACT = "table-spec"
 
 KNOTS_AND_LEVELS_MAX = 20_000
 """Of all columns together; it bounds the model that a peer's spec can ask for."""
+BUCKET_WEIGHTS_MAX = 1 << 20
+"""Likewise: the buckets of all columns, times the outputs."""
+
+VERSION = 2
+"""The newest that this release reads."""
 
 
 class ClassLabel(StrictRecord):
@@ -50,13 +66,28 @@ class ClassLabel(StrictRecord):
         return self
 
 
-class NumberLabel(StrictRecord):
-    """A label that is a quantity; the model predicts it in deviations from the mean."""
+class NumberLabel(StrictRecord, Extended):
+    """A label that is a quantity; the model predicts it in deviations from the mean.
 
+    Attributes:
+        low, high: no prediction lies beyond them.
+    """
+
+    added: ClassVar = ("low", "high")
     kind: Literal["number"] = "number"
     name: Text
     mean: Number
     deviation: Deviation
+    low: Number | None = None
+    high: Number | None = None
+
+    @property
+    def bounds(self) -> tuple[float, float]:
+        """Low and high; infinite where there is none."""
+        return (
+            -math.inf if self.low is None else self.low,
+            math.inf if self.high is None else self.high,
+        )
 
     def as_column(self) -> ColumnSpec:
         """The spec of a column with the same values, by which they can be counted."""
@@ -67,6 +98,12 @@ class NumberLabel(StrictRecord):
     def _from_range(cls, values: Any) -> Any:
         has_range = isinstance(values, Mapping) and "range" in values
         return without_range(values) if has_range else values
+
+    @model_validator(mode="after")
+    def _has_room(self) -> NumberLabel:
+        if self.bounds[0] > self.bounds[1]:
+            raise ValueError(f"low is {self.low}, which is above high")
+        return self
 
 
 _AnySpec: TypeAlias = Annotated[ColumnSpec, one_of(kind.spec for kind in KINDS.values())]
@@ -81,7 +118,7 @@ class Spec(StrictRecord):
         hidden: the units of each hidden layer; none gives an additive model.
     """
 
-    version: Literal[1] = 1
+    version: Literal[1, 2] = 1
     rows: Annotated[Count, Field(ge=1)] = 1000
     hidden: Annotated[tuple[Annotated[int, Field(ge=1, le=256)], ...], Field(max_length=4)] = (
         64,
@@ -105,6 +142,11 @@ class Spec(StrictRecord):
         """The label's classes; none for regression."""
         return self.label.classes if isinstance(self.label, ClassLabel) else ()
 
+    @property
+    def outputs(self) -> int:
+        """Of the model: one for a quantity, one logit for two classes, or one for each of more."""
+        return output_count(self.label)
+
     def facts(self) -> dict[str, str]:
         """The spec as facts of a `Layout`; the short ones make a difference easy to tell."""
         return {
@@ -118,7 +160,15 @@ class Spec(StrictRecord):
     def for_privacy(self) -> Spec:
         """The spec of the small, additive model that is trained with differential privacy."""
         columns = tuple(column.for_privacy() for column in self.columns)
-        return self.model_copy(update={"hidden": (), "columns": columns})
+        version = lowest_version(self.label, columns)
+        return self.model_copy(update={"version": version, "hidden": (), "columns": columns})
+
+    def as_version_1(self) -> Spec:
+        """The nearest spec that release 0.3 reads; itself if that has none of its columns."""
+        columns = tuple(filter(None, (column.as_version_1() for column in self.columns)))
+        label = self.label.without_added() if isinstance(self.label, NumberLabel) else self.label
+        update = {"version": 1, "label": label, "columns": columns}
+        return self.model_copy(update=update) if columns else self
 
     @model_validator(mode="after")
     def _is_bounded(self) -> Spec:
@@ -126,4 +176,26 @@ class Spec(StrictRecord):
         size = sum(column.size for column in self.columns)
         if size > KNOTS_AND_LEVELS_MAX:
             raise ValueError(f"has {size:,} knots and levels, at most {KNOTS_AND_LEVELS_MAX:,} fit")
+        weights = self.outputs * sum(column.bucket_count for column in self.columns)
+        if weights > BUCKET_WEIGHTS_MAX:
+            raise ValueError(
+                f"has {weights:,} weights for buckets, at most {BUCKET_WEIGHTS_MAX:,} fit"
+            )
+        if weights and not self.hidden:
+            raise ValueError("buckets need hidden layers; delete them, or give hidden = [64]")
+        if self.version < lowest_version(self.label, self.columns):
+            raise ValueError(
+                "buckets, low, high, and two spellings of one level need version = 2 at the top"
+            )
         return self
+
+
+def output_count(label: LabelSpec) -> int:
+    """See `Spec.outputs`."""
+    return len(label.classes) if isinstance(label, ClassLabel) and len(label.classes) > 2 else 1
+
+
+def lowest_version(label: LabelSpec, columns: Iterable[ColumnSpec]) -> Literal[1, 2]:
+    """The version that a spec with this label and these columns needs."""
+    is_bounded = isinstance(label, NumberLabel) and label != label.without_added()
+    return 2 if is_bounded or any(column.as_version_1() != column for column in columns) else 1

@@ -24,6 +24,8 @@ _INTRODUCTION = """\
 # Delete a column to leave it out. Add levels and classes that other sites have.
 # knots: where a number's effect can bend. Dates count in days since 1970.
 # range = [low, high] can replace mean, deviation and knots, which are figures of the data.
+# buckets: weights for the levels that are not listed, or for single days; 0 gives none.
+# low, high: no prediction of a quantity lies beyond them.
 # optional = true: a table may lack the column.
 # rows: of all sites together, roughly; fewer rows give a smoother model.
 # hidden: the units of each hidden layer; [] gives an additive model.

@@ -7,12 +7,14 @@ privacy guarantee. What the figures of a column are depends on its kind.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, ClassVar, Literal, TypeAlias
 
+import numpy as np
+from numpy.typing import NDArray
 from pydantic import Field, model_validator
 
 from p2pfl.tables.columns.limits import CELL_ROWS, CLASSES_MAX, COLUMNS_MAX
-from p2pfl.tables.columns.schema import Count, Record, Text
+from p2pfl.tables.columns.schema import NUMBER_MAX, Count, Extended, Number, Text
 from p2pfl.tables.columns.table import Categories, Column, Numbers, Table, name_key
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySummary
@@ -23,7 +25,7 @@ LabelSummary: TypeAlias = Annotated[NumberSummary | CategorySummary, Field(discr
 _AnySummary: TypeAlias = Annotated[ColumnSummary, one_of(kind.summary for kind in KINDS.values())]
 
 
-class Summary(Record):
+class Summary(Extended):
     """One site's table.
 
     Attributes:
@@ -31,8 +33,10 @@ class Summary(Record):
         left_out: names of the columns that it does not learn from.
         negative: the values of its label that it counts as the class `negative`.
         is_withheld: the site publishes names only.
+        low, high: no value of a label that is a quantity lies beyond them; None if none is told.
     """
 
+    added: ClassVar = ("low", "high")
     version: Literal[1] = 1
     site: Text = ""
     rows: Annotated[Count, Field(ge=1)]
@@ -41,6 +45,8 @@ class Summary(Record):
     left_out: Annotated[tuple[Text, ...], Field(max_length=COLUMNS_MAX)] = ()
     negative: Annotated[tuple[Text, ...], Field(max_length=CLASSES_MAX)] = ()
     is_withheld: bool = False
+    low: Number | None = None
+    high: Number | None = None
 
     @property
     def features(self) -> dict[str, ColumnSummary]:
@@ -53,13 +59,17 @@ class Summary(Record):
         if isinstance(self.label, CategorySummary):
             label = CategorySummary(name=label.name, levels=dict.fromkeys(self.label.levels, 0))
         columns = tuple(map(_name_only, self.columns))
-        return self.model_copy(update={"label": label, "columns": columns, "is_withheld": True})
+        return self.without_added().model_copy(
+            update={"label": label, "columns": columns, "is_withheld": True}
+        )
 
     @model_validator(mode="after")
     def _adds_up(self) -> Summary:
         columns = (self.label, *self.columns)
         if len({name_key(column.name) for column in columns}) < len(columns):
             raise ValueError("two columns have the same name")
+        if self.low is not None and self.high is not None and self.low > self.high:
+            raise ValueError("low is above high")
         if any(column.rows + column.missing > self.rows for column in columns):
             raise ValueError("a column has more rows than the table")
         return self
@@ -72,6 +82,7 @@ def summarize(table: Table, site: str = "", negative: Sequence[str] = ()) -> Sum
         pydantic.ValidationError: it is beyond the bounds of a summary.
     """
     assert table.label is not None
+    low, high = _bounds(table.label.values) if isinstance(table.label, Numbers) else (None, None)
     return Summary(
         site=site,
         rows=table.rows,
@@ -79,6 +90,8 @@ def summarize(table: Table, site: str = "", negative: Sequence[str] = ()) -> Sum
         columns=summarize_columns(table.features.values()),
         left_out=tuple(table.left_out)[:COLUMNS_MAX],
         negative=tuple(negative),
+        low=low,
+        high=high,
     )
 
 
@@ -94,6 +107,18 @@ def _summarize_label(label: Numbers | Categories) -> LabelSummary:
     levels = {name: rows if rows >= CELL_ROWS else 0 for name, rows in classes}
     others = len(label.codes) - sum(levels.values())
     return CategorySummary(name=label.name, levels=levels, others=others)
+
+
+def _bounds(values: NDArray[np.float64]) -> tuple[float | None, float | None]:
+    """An extreme that enough rows share; else a bound of costs, shares or percentages."""
+    least = float(values.min())
+    most = float(values.max())
+    low = 0.0 if least >= 0 else None
+    high = next((top for top in (1.0, 100.0) if least >= 0 and most <= top), None)
+    if -NUMBER_MAX <= least < most <= NUMBER_MAX:
+        low = least if (values == least).sum() >= CELL_ROWS else low
+        high = most if (values == most).sum() >= CELL_ROWS else high
+    return low, high
 
 
 def _name_only(column: ColumnSummary) -> ColumnSummary:

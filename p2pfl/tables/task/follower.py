@@ -12,9 +12,11 @@ from p2pfl.errors import ConfigError
 from p2pfl.node.model_change import NodeView
 from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.tables.spec.agreement import Offer, conflict, decide, misfit
+from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.published import OFFER, SUMMARY, Published
-from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.spec.spec import VERSION, Spec
 from p2pfl.tables.spec.summary import Summary
+from p2pfl.tables.task.older_nodes import OlderNodes
 
 log = logging.getLogger(__name__)
 
@@ -81,13 +83,15 @@ class SpecFollower:
         self._summaries = Published(SUMMARY, Summary)
         self._offers = Published(OFFER, Offer)
         self._published: Summary | None = None
+        self._older = OlderNodes()
         self._warned: set[str] = set()
 
     async def next_learner(self, node: NodeView) -> Learner:
         """Watch the node's documents until they call for another spec."""
         node.expect_other_layouts(not self._is_pinned)
-        store = node.documents
-        store.publish(OFFER, self._first_offer(node).pack(), node.clock())
+        offers = self._offers.read(node.documents)
+        self._older.recall(offers.get(node.id), offers, node.clock())
+        self._publish_offer(node, self._first_offer(node))
         self._published = None
         decided: list[bytes] = []
         while True:
@@ -98,7 +102,7 @@ class SpecFollower:
                 offer = await node.executor(self._decide, node.id, documents, node.age)
                 if offer.spec != self.spec:
                     learner = await node.executor(self._participant.learner, offer.spec)
-                store.publish(OFFER, offer.pack(), node.clock())
+                self._publish_offer(node, offer)
             except ConfigError as error:
                 self._warn(f"this site keeps its spec, and cannot take the swarm's: {error}")
                 continue
@@ -124,7 +128,7 @@ class SpecFollower:
         store = node.documents
         while True:
             self._publish_summary(node)
-            if _contents(list(store)) != decided:
+            if self._older.watch(node) or _contents(list(store)) != decided:
                 break
             await asyncio.sleep(_POLL_S)
         began = changed_at = node.clock()
@@ -134,7 +138,12 @@ class SpecFollower:
             if store.named(SUMMARY) != summaries:
                 summaries = store.named(SUMMARY)
                 changed_at = node.clock()
+        self._older.watch(node)
         return list(store)
+
+    def _publish_offer(self, node: NodeView, offer: Offer) -> None:
+        own = offer.model_copy(update={"reads": VERSION, "older": self._older.names()})
+        node.documents.publish(OFFER, own.pack(), node.clock())
 
     def _publish_summary(self, node: NodeView) -> None:
         summary = self._participant.summary
@@ -166,12 +175,15 @@ class SpecFollower:
             else:
                 fellows.append(site)
         self._participant.on_summaries(fellows)
+        others = {at: one for at, one in offers.items() if at != me and not misfit(own, one.spec)}
+        version = self._older.version(others)
+        self._warn_of_older_nodes(fellows)
         if self._is_pinned:
             return Offer(spec=self.spec, is_pinned=True)
         self._warn_of_pins(own, offers)
         if age > _YOUNG_AGE:
             offers = self._with_same_layers(offers)
-        return decide(me, summaries, offers.values())
+        return decide(me, summaries, offers.values(), version)
 
     def _with_same_layers(self, offers: Mapping[str, Offer]) -> dict[str, Offer]:
         """The offers to which a trained model can be carried over."""
@@ -187,6 +199,21 @@ class SpecFollower:
         for node, offer in offers.items():
             if offer.is_pinned and (why := misfit(own, offer.spec)):
                 self._warn(f"the spec that node {node[:8]} has pinned does not fit here: {why}")
+
+    def _warn_of_older_nodes(self, fellows: Sequence[Summary]) -> None:
+        older = self._older.names()
+        if not older or (self.spec if self._is_pinned else fit_spec(fellows)).version == 1:
+            return
+        if self._is_pinned:
+            self._warn(
+                f"node {older[0][:8]} runs p2pfl 0.3 and cannot read the pinned spec; upgrade it, "
+                "or write the spec with `p2pfl spec --spec-version 1`"
+            )
+        else:
+            self._warn(
+                f"node {older[0][:8]} runs p2pfl 0.3, so the model does without rare levels, "
+                "single days and bounds of the label until that node is upgraded"
+            )
 
     def _warn(self, sentence: str) -> None:
         if sentence not in self._warned and len(self._warned) < 256:

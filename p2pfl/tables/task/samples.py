@@ -1,8 +1,8 @@
 """Sample tables for a first try: made-up skin lesions of three clinics.
 
 No patient is real, and the rule behind the diagnosis is no medical knowledge. Much of it lies in a
-lesion's pattern. Each clinic sees a third of the patterns often, and the others too rarely to learn
-them alone. Most other columns have few values, which keeps the model small and a run cheap.
+lesion's pattern. Each clinic sees a third of the patterns a few times, and the others only once.
+Most other columns have few values, which keeps the model small and a run cheap.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.kinds.category import CategorySpec
 from p2pfl.tables.spec.spec import Spec
 
 LABEL = "diagnosis"
@@ -21,9 +20,9 @@ NEW_PATIENTS = "new-patients.csv"
 
 _Columns: TypeAlias = dict[str, NDArray[Any]]
 
-_PATTERNS = 78
-_OFTEN = 18
-_RARELY = 9
+_PATTERNS = 390
+_OFTEN = 5
+_RARELY = 1
 """Rows of a pattern at a clinic."""
 _PATTERN_LOG_ODDS = 3.5
 _MEAN_AGES = (62, 55, 48)
@@ -58,10 +57,7 @@ def sample_files() -> dict[str, str]:
 
 def is_sample(spec: Spec) -> bool:
     """Whether a spec is that of these tables, by names that hardly any other has."""
-    pattern = spec.features.get("pattern")
-    levels = {f"P{number + 1:02}" for number in range(_PATTERNS)}
-    has_patterns = isinstance(pattern, CategorySpec) and bool(levels.intersection(pattern.levels))
-    return has_patterns and spec.label.name == LABEL and spec.features.keys() >= _SIGNS.keys()
+    return spec.label.name == LABEL and spec.features.keys() >= {"pattern", "size_mm", *_SIGNS}
 
 
 def _findings(patterns: NDArray[Any], mean_age: float, rng: np.random.Generator) -> _Columns:
@@ -69,7 +65,7 @@ def _findings(patterns: NDArray[Any], mean_age: float, rng: np.random.Generator)
     return {
         "age": rng.normal(mean_age, 14, rows).clip(18, 95).astype(int),
         "sex": rng.choice(["female", "male"], rows),
-        "pattern": np.array([f"P{pattern + 1:02}" for pattern in patterns]),
+        "pattern": np.array([f"P{pattern + 1:03}" for pattern in patterns]),
         "size_mm": 2 + rng.binomial(8, 0.45, rows),
         **{name: rng.binomial(1, 0.35, rows) for name in _SIGNS},
     }

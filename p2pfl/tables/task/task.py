@@ -164,9 +164,10 @@ class TableTask:
         if self._shares:
             return (
                 f"with {readers}: the names of columns and classes, the number of rows, counts "
-                f"and means of groups of {CELL_ROWS} rows or more, each column's correlation with "
-                "the label, drift, scores alone and in the swarm, and the figures of `p2pfl "
-                "report`. That is no privacy guarantee; --no-share-stats refuses"
+                f"and means of groups of {CELL_ROWS} rows or more, the label's bounds, each "
+                "column's correlation with the label, drift, scores alone and in the swarm, and "
+                "the figures of `p2pfl report`. That is no privacy guarantee; --no-share-stats "
+                "refuses"
             )
         if self.site.pinned is not None:
             return (

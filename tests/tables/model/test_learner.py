@@ -48,12 +48,13 @@ def test_the_gradient_is_that_of_the_loss_and_the_private_sum_agrees_with_it(kin
     spec = fit_spec([here.summary])
     for one in (learner(here, spec), learner(here, spec.for_privacy())):
         x, y = one.examples.encoder.encode(np.arange(20)), one.examples.targets[:20]
+        buckets = one.examples.encoder.buckets[:20]
         weights, views = trained(one, 5), one.layout.views
         gradient, unused = np.empty_like(weights), np.empty_like(weights)
-        one.network.gradient(views(weights), x, y, views(gradient))
+        one.network.gradient(views(weights), x, buckets, y, views(gradient))
         step = 1e-3 * gradient / np.linalg.norm(gradient)
         up, down = (
-            one.network.gradient(views(w), x, y, views(unused))
+            one.network.gradient(views(w), x, buckets, y, views(unused))
             for w in (weights + step, weights - step)
         )
         assert (up - down) / 2e-3 == pytest.approx(np.linalg.norm(gradient), rel=0.02)

@@ -40,7 +40,8 @@ def test_a_spec_can_be_written_from_public_ranges(tmp_path):
         ("range", "rnage", "column 'age': unknown key 'rnage'"),
         ('"number"', '"numeric"', "column 'age': kind must be"),
         ('"ill"', '"Well"', "label: the classes have 'well' twice"),
-        ("[label]", "version = 2\n[label]", "'version': Input should be 1"),
+        ("[label]", "version = 3\n[label]", "'version': Input should be 1 or 2"),
+        ('"number"', '"date"\nbuckets = 64', "need version = 2 at the top"),
         ("[label]", "[label", "not TOML"),
     ],
 )

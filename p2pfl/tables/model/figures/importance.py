@@ -11,7 +11,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.learning.numpy_learner import Floats
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.model import scores
-from p2pfl.tables.model.encoding import blocks
+from p2pfl.tables.model.encoding import Buckets, blocks, bucket_blocks
 from p2pfl.tables.model.figures.records import COLUMNS_MAX
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Examples
@@ -31,28 +31,33 @@ def importance(network: Network, weights: Vector, examples: Examples) -> dict[in
     by_hash = np.argsort(examples.hashes[held_out])[:wanted]
     sample = np.tile(by_hash, wanted // len(by_hash))
     inputs = examples.encoder.encode(held_out[sample])
+    buckets = examples.encoder.buckets[held_out[sample]]
     truth = examples.truth[sample]
     label = network.spec.label
     unit = label.deviation**2 if isinstance(label, NumberLabel) else 1.0
 
-    def loss() -> float:
-        return scores.loss(truth, network.apply(weights, inputs)) / unit
+    def loss(buckets: Buckets) -> float:
+        return scores.loss(truth, network.apply(weights, inputs, buckets)) / unit
 
-    before = loss()
+    keys = list(network.spec.features)
+    before = loss(buckets)
     growth = {}
     for place, block in _candidates(network, weights, inputs):
         kept = inputs[:, block].copy()
-        inputs[:, block] = rng.permutation(kept)
-        growth[place] = loss() - before
+        order = rng.permutation(len(kept))
+        inputs[:, block] = kept[order]
+        is_own = [key == keys[place] for key in bucket_blocks(network.spec)]
+        growth[place] = loss(np.where(is_own, buckets[order], buckets)) - before
         inputs[:, block] = kept
     return growth
 
 
 def _candidates(network: Network, weights: Vector, inputs: Floats) -> list[tuple[int, slice]]:
-    """The columns that move the first layer most, with their places."""
+    """The columns that have buckets or move the first layer most, with their places."""
     columns = list(enumerate(blocks(network.spec)))
     if len(columns) > COLUMNS_MAX:
         views = network.layout.views(weights)
         first = np.hstack([views[name] for name in network.input_weights])
         columns.sort(key=lambda one: -(inputs[:, one[1]] @ first[one[1]]).var(axis=0).sum())
+        columns.sort(key=lambda one: not network.spec.columns[one[0]].bucket_count)
     return columns[:COLUMNS_MAX]
