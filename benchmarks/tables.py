@@ -3,6 +3,7 @@
     python benchmarks/tables.py --data DIR [PART ...]
 
     public     heart, adult and housing in the simulator, beside pooled training and boosting
+    hard       four tables with many levels, single days or heavy tails: the sealed result
     others     tables of other kinds, likewise; needs no DIR
     private    heart at epsilon 3
     day        heart after half a minute and after a simulated day, with the first seed
@@ -13,6 +14,13 @@ DIR has heart-{cleveland,hungarian,switzerland,va}.csv.gz and adult.csv.gz of th
 with header rows, and housing.csv.gz, the California housing data. Scores are AUC or R2 on rows set
 aside from all sites, as means over the seeds and the nodes. The swarm also holds out its usual
 share; the references train on all rows. Needs pandas and scikit-learn.
+
+DIR/hard has these tables of Rdatasets as NAME.csv.gz, each with the label `y`:
+
+    flights      60,000 of nycflights13: when, carrier, origin, dest, distance; over 15 minutes late
+    insteval     InstEval of lme4, its codes as texts; a rating of 4 or 5
+    check_times  of modeldata, without package and status; check_time
+    randhie      RandHIE of sampleSelection, 17 columns on the person and the plan; meddol
 """
 
 from __future__ import annotations
@@ -65,16 +73,19 @@ class NoRecorder:
 def train(
     frames: Sequence[pd.DataFrame],
     seed: int,
-    seconds: float,
+    seconds: float | None,
     *,
     holdout: float | None = None,
     epsilon: float | None = None,
 ) -> list[Predictor]:
-    """Train one simulated node per table, with the spec that they would agree on."""
+    """Train one simulated node per table, with the spec that they would agree on.
+
+    Without `seconds`, they end by themselves, and their sealed result is returned.
+    """
     options = TableConfig(label="y", holdout=holdout)
     sites = [Site(frame, options, is_private=epsilon is not None) for frame in frames]
     spec = fit_spec(site.summary for site in sites)
-    config = NodeConfig()
+    config = NodeConfig() if seconds else NodeConfig(stop={"members": len(sites)})
     if epsilon is not None:
         spec = spec.for_privacy()
         config = NodeConfig(privacy={"epsilon": epsilon, "hours": 0})
@@ -99,6 +110,10 @@ def train(
         for host in world.hosts:
             world.start(host)
             await asyncio.sleep(0.023)
+        if seconds is None:
+            while any(host.node for host in world.hosts):
+                await asyncio.sleep(1)
+            return [Predictor(spec, world.hosts[0].disk.choose().saved.weights)]
         await asyncio.sleep(seconds)
         states = [host.process.node.state for host in world.hosts]
         return [Predictor(spec, state.x.copy()) for state in states]
@@ -144,7 +159,7 @@ def compared(name: str, make: Callable[..., cases.Case], arguments: argparse.Nam
     """One row: the swarm beside the same model and boosting on all rows in one place."""
     progress(name)
     found = []
-    for seed in range(arguments.seeds):
+    for seed in arguments.seeds:
         case = make(np.random.default_rng(seed))
         swarm = [score(case, model) for model in train(case.sites, seed, arguments.seconds)]
         (pooled,) = train([pd.concat(case.sites)], seed, arguments.seconds, holdout=0)
@@ -162,6 +177,30 @@ def public(arguments: argparse.Namespace) -> Rows:
     ]
 
 
+def hard(arguments: argparse.Namespace) -> Rows:
+    rows = []
+    for make in cases.HARD:
+        found = []
+        for seed in arguments.seeds:
+            case = make(arguments.data, np.random.default_rng(seed))
+            (sealed,) = train(case.sites, seed, None)
+            found.append((score(case, sealed), boosting(case)))
+            progress(
+                f"{make.__name__}, seed {seed}: {found[-1][0]:.3f}, boosting {found[-1][1]:.3f}"
+            )
+        swarm, boosted = np.transpose(found)
+        rows.append(
+            {
+                "table": make.__name__,
+                "score": "R2" if case.is_regression else "AUC",
+                "swarm": float(swarm.mean()),
+                "pooled boosting": float(boosted.mean()),
+                "worst seed's lead": float((swarm - boosted).min()),
+            }
+        )
+    return rows
+
+
 def others(arguments: argparse.Namespace) -> Rows:
     return [row for make in cases.OTHERS for row in compared(make.__name__, make, arguments)]
 
@@ -169,7 +208,7 @@ def others(arguments: argparse.Namespace) -> Rows:
 def private(arguments: argparse.Namespace) -> Rows:
     """The spec is taken as public."""
     scores = []
-    for seed in range(arguments.seeds):
+    for seed in arguments.seeds:
         case = cases.heart(arguments.data, np.random.default_rng(seed))
         scores += [score(case, model) for model in train(case.sites, seed, 90, epsilon=3)]
     return [{"table": "heart", "epsilon": 3, "swarm": float(np.mean(scores))}]
@@ -186,7 +225,7 @@ def day(arguments: argparse.Namespace) -> Rows:
 
 def processes(arguments: argparse.Namespace) -> Rows:
     rows = []
-    for seed in range(arguments.seeds):
+    for seed in arguments.seeds:
         case = cases.heart(arguments.data, np.random.default_rng(seed))
         with nodes() as group:
             first = free_port()
@@ -255,16 +294,18 @@ def _write_large(path: Path, count: int) -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (public, others, private, day, processes, scale)}
+    parts = {part.__name__: part for part in (public, hard, others, private, day, processes, scale)}
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("parts", nargs="*", metavar="PART")
     parser.add_argument("--data", type=Path, metavar="DIR")
     parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--from", type=int, default=0, dest="first", help="the first seed")
     parser.add_argument("--seconds", type=float, default=30, help="of training")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     arguments = parser.parse_args()
+    arguments.seeds = range(arguments.first, arguments.first + arguments.seeds)
     names = arguments.parts or list(parts)
     if unknown := set(names) - parts.keys():
         parser.error(f"no part '{min(unknown)}', there are {', '.join(parts)}")
