@@ -110,11 +110,12 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 	$(BIN)/python -m tests.sim.fuzz --seeds $(SEEDS) --jobs 2
 	$(BIN)/python -m tests.sim.fuzz --seeds $(SEEDS) --jobs 2 --of sites
 	$(BIN)/python -m tests.sim.fuzz --seeds $(SEEDS) --jobs 2 --of loops
+	$(BIN)/python -m tests.sim.seal_fuzz --seeds $(SEEDS) --jobs 2
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 
 bench: install  ## the figures of docs/benchmarks.md that need no data of yours
 	@for script in exchange hostile footprint straggler simulator learning models privacy traffic \
-			table_files optimizer staleness small_model pretrained result; do \
+			table_files optimizer staleness small_model pretrained result sealing; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 
 docs: install  ## the documentation as a site: site/index.html; asks nobody on the network

@@ -9,7 +9,7 @@ import math
 
 SETTLING_STEPS = 800
 """After sites have come together; before, the model may not know the data of all."""
-_EVERY_STEPS_MIN, _EVERY_STEPS_MAX = 400, 60_000
+_EVERY_STEPS_MIN, _EVERY_STEPS_MAX = 500, 60_000
 _EVERY_SHARE = 0.1
 """Between those bounds, this share of the steps since the sites came together."""
 COST_SHARE = 0.08

@@ -105,7 +105,7 @@ class Departure:
 
     def _after_end(self, final: Seal, now: float) -> str:
         ledger, candidate = self._sealing.ledger, final.candidate
-        sites = list_text([site.name for site in candidate.sites])
+        sites = list_text(sorted(site.name for site in candidate.sites))
         ended = f"the run has ended with model {final.model_id} of {sites}: {candidate.ending}"
         next_run = f"to train on, start every site with --run-number {candidate.run + 1}"
         if ledger.me not in ledger.holders(final):
@@ -113,7 +113,9 @@ class Departure:
                 is_given_up = now - self._ended_at > 2 * _GREETING_S  # a new spec may yet fit
                 return f"{ended}. It is not this site's model; {next_run}" * is_given_up
             is_given_up = now - max(self._ended_at, self._received_at) > _UNOBTAINABLE_S
-            return f"{ended}. This site could not get it; start it beside one that has" * is_given_up
+            return (
+                f"{ended}. This site could not get it; start it beside one that has" * is_given_up
+            )
         if self.lacking(final) and now - self._ended_at < self._wait_s:
             return ""
         if ledger.me in (site.node for site in candidate.sites) and not self._had_ended:

@@ -54,8 +54,8 @@ def _state(sealer: Sealer) -> tuple[str, str]:
     if own.is_urgent:
         return "waiting", "asked for the end; in robust mode more than half of the sites must"
     if roster.missing and sealing.members and sealing.waiting_left_s > 0:
-        minutes = count_text(round(sealer.config.stop.wait_minutes), "minute")
-        return "waiting", f"waiting for {_names(roster.missing)} to return, {minutes} at most"
+        minutes = f"{sealer.config.stop.wait_minutes:g} min"
+        return "waiting", f"waiting for {_names(roster.missing)}, {minutes} at most"
     if (short := sealing.members - len(roster.sites)) > 0:
         here = list_text(sorted(site.name for site in roster.sites)) or "none"
         text = f"waiting for {count_text(short, 'more site')}; here: {here}"

@@ -157,7 +157,7 @@ class Trainer:
             over = stop_reason(stop, cycles=self.cycles_of_run, is_spent=is_spent)
             if over:
                 await self.before_end()
-            if self.learner.evaluation_steps is not None:
+            if self.learner.evaluation_steps is not None and not self.is_halted():
                 expected_s, now = self.learner.evaluation_steps * self._step_s, clock()
                 is_affordable = expected_s <= max(_BRIEF_S, GUEST_SHARE * (now - began))
                 if (

@@ -32,7 +32,7 @@ from p2pfl.tables.model.site import Examples, Site
 from p2pfl.tables.reading.leaks import leaking
 from p2pfl.tables.spec.spec import NumberLabel
 
-_TALLIED_ROWS = 2000
+_TALLIED_ROWS = 1000
 _SHIFT_MAX = 4.0
 _SHARE_MIN = 1e-6
 _WARNING_MAX = 300
@@ -161,8 +161,10 @@ class TableExaminer:
         classes = len(self._network.spec.classes)
         labels = examples.targets[examples.train].astype(np.int64)
         counts = np.bincount(labels, minlength=classes).astype(float)
-        counts[(counts > 0) & (counts < CELL_ROWS)] = CELL_ROWS / 2  # too few to be told
-        shares = counts / counts.sum()
+        is_small = (counts > 0) & (counts < CELL_ROWS)
+        counts[is_small] = CELL_ROWS / 2  # too few to be told, also as the rest of all rows
+        counts[counts.argmax()] += len(labels) - counts.sum()
+        shares = counts.clip(0) / counts.clip(0).sum()
         present = np.flatnonzero(counts)
         predicted = np.zeros(classes)
         for one in present:

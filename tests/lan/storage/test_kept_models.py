@@ -8,12 +8,13 @@ import numpy as np
 import pytest
 
 from p2pfl.core.parameters import Entry, Layout
-from p2pfl.core.results.provenance import Provenance, Score
+from p2pfl.core.results.provenance import Provenance, Score, Sealed
 from p2pfl.errors import StateError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.lan.storage.identity import StateDir
 from p2pfl.lan.storage.kept_models import ModelDirectory, choose_model, list_models
+from p2pfl.lan.storage.model_file import read_model
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint
 from tests.cli.commands import json_output, output, refusal
@@ -164,3 +165,53 @@ def test_a_model_that_windows_cannot_delete_yet_is_no_failure_to_keep(tmp_path, 
     assert len(list_models(tmp_path).models) == 5
     disk.add("history", 600)
     assert len(list_models(tmp_path).models) < 5
+
+
+def add_sealed(disk, age, model_id, *, is_final=False):
+    disk.now = float(age)
+    sealed = Sealed(model_id, is_final, "")
+    provenance = Provenance(disk.now, age, BOTH, 0, None, sealed)
+    weights = np.full(1000, age, np.float32)
+    disk.models.keep(Checkpoint(weights, None, None, age, age, 1, provenance=provenance), "sealed")
+
+
+def test_the_sealed_model_is_the_result_and_an_export_names_it(state, tmp_path):
+    add_sealed(Disk(state), 1000, "c" * 12, is_final=True)
+    listing = json_output("models", state)
+    assert listing["default"] == "sealed"
+    assert listing["models"][0]["sealed"] == {"model_id": "c" * 12, "is_final": True}
+    assert f"final model {'c' * 12}" in output("export", state, tmp_path / "m.npz")
+    assert read_model(tmp_path / "m.npz").about["model_id"] == "c" * 12
+    assert refusal("finish", state).endswith(f"has ended already, with model {'c' * 12}")
+
+
+def test_the_last_two_sealed_models_stay_whatever_the_budget(tmp_path):
+    disk = Disk(tmp_path, budget_bytes=10)
+    for age, digit in enumerate("abc", start=1):
+        add_sealed(disk, age, digit * 12)
+    assert [model.id for model in list_models(tmp_path).models] == ["c" * 12, "b" * 12]
+
+
+def test_a_seal_gives_way_to_a_swarm_that_has_trained_on_for_a_day_without_sealing(state):
+    disk = Disk(state)
+    add_sealed(disk, 50_000, "c" * 12)
+    disk.add("latest", 60_000)
+    assert list_models(state).default == "sealed"
+    disk.add("latest", 150_000)
+    assert list_models(state).default == "latest"
+
+
+def test_a_restore_begins_a_generation_that_no_earlier_seal_stands_for(state):
+    add_sealed(Disk(state), 1000, "c" * 12, is_final=True)
+    generations = []
+    for _ in range(2):
+        output("restore", state, "sealed")
+        listing = json_output("models", state)
+        latest = listing["models"][0]
+        assert (listing["default"], latest["age"], latest["sealed"]) == ("latest", 1000, None)
+        generations.append(latest["generation"])
+    assert generations == [1, 16], "no seal says that all peers know generations"
+
+
+def test_finish_needs_a_running_node(state):
+    assert refusal("finish", state).startswith(f"no node runs in {state}")

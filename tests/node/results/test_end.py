@@ -77,7 +77,7 @@ def test_the_run_ends_with_a_model_that_an_absent_site_has_signed_and_it_gets_th
         run.start()
         await until_sealed(east, north, west)
         run.world.kill(west)
-        await until(lambda: run_of(east)["text"].startswith("waiting for west to return"))
+        await until(lambda: run_of(east)["text"].startswith("waiting for west, "))
         seal = await until_ended(east, north)
         assert seal.candidate.ending == "west stayed away for 15 s"
         assert [(one.name, one.why) for one in seal.candidate.unsigned] == [("west", Why.DROPPED)]
