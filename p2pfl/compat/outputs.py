@@ -37,8 +37,6 @@ METRICS: Mapping[str, str] = {
 def with_old_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
     """A copy of a JSON object that also has the old names of its fields, and of its nodes'."""
     both = dict(fields)
-    if isinstance(fields.get("run"), Mapping):  # the state of the run makes way for the old name
-        both["progress"] = fields["run"]
     for new, old in FIELDS.items():
         if new in fields:
             both[old] = old_value(new, fields[new])

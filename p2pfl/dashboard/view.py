@@ -185,11 +185,8 @@ _NO_MEMBER: Mapping[str, Any] = {
 
 
 def progress_of(status: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """Return the state and the result of the run; None for a node that tells neither.
-
-    In JSON they are called `progress`, because there `run` is the swarm's name, as in 0.1.
-    """
-    found = status.get("progress") or status.get("run")
+    """Return the state and the result of the run; None for a node that tells neither."""
+    found = status.get("progress")
     return found if isinstance(found, Mapping) else None
 
 

@@ -124,7 +124,7 @@ def describe(node: Components) -> dict[str, Any]:
         "update_rule": state.rule.names,
         "update_share": state.rule.factors.share,
         "privacy": _privacy(node) or None,
-        "run": describe_run(node.sealer) if node.sealer else None,
+        "progress": describe_run(node.sealer) if node.sealer else None,
         "generation": generation_of(state.age),
         "topology": node.config.topology,
         "codec": node.config.gossip.codec,

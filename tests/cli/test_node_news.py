@@ -82,15 +82,15 @@ def test_failed_exchanges_are_told_once_if_none_succeeded():
 
 def test_the_run_is_told_when_it_changes_and_its_result_at_the_latest_at_the_end():
     news = NodeNews()
-    assert told(news, range(3), run=WAITING) == ["waiting for 1 more site"]
-    assert news.last_lines(STATUS | {"run": ENDED}) == [
+    assert told(news, range(3), progress=WAITING) == ["waiting for 1 more site"]
+    assert news.last_lines(STATUS | {"progress": ENDED}) == [
         "the run has ended",
         "result: model 3fa91c0b22de of north, south: AUC 0.91",
     ]
 
 
 def test_status_and_watch_show_the_run_as_it_arrives_in_json():
-    served = with_old_fields(test_inspect.STATUS | {"run": ENDED})
+    served = with_old_fields(test_inspect.STATUS | {"progress": ENDED})
     assert served["run"] == served["swarm"]
     shown = View(view(0) | {"progress": served["progress"]})
     for text in (format_status(served), shown.table(), shown.line()):

@@ -38,21 +38,25 @@ async def run_behind_nats(nodes, tables, *options, late_s=0.0):
         sites = [start(at) for at in range(len(tables) - 1)]
         await nodes.ready()
         await asyncio.sleep(late_s)
-        await sites[0].until(lambda now: "waiting for 1 more site" in now["run"]["text"])
+        await sites[0].until(lambda now: "waiting for 1 more site" in now["progress"]["text"])
         sites.append(start(len(tables) - 1))
         await nodes.ready()
         proposer = min(sites, key=lambda site: site.id)
 
         def has_sealed_with_all(now):
-            return now["run"]["result"] and len(now["run"]["result"]["sites"]) == len(tables)
+            return now["progress"]["result"] and len(now["progress"]["result"]["sites"]) == len(
+                tables
+            )
 
         await proposer.until(has_sealed_with_all, END_S)
         await proposer.kill()
         other = max(sites, key=lambda site: site.id)
-        await other.until(lambda now: now["run"]["text"].startswith(f"waiting for {proposer.name}"))
+        await other.until(
+            lambda now: now["progress"]["text"].startswith(f"waiting for {proposer.name}")
+        )
         proposer.start()
         assert [await site.ended(END_S) for site in sites] == [0] * len(sites)
-        assert (await host.status())["run"]["state"] == "ended"
+        assert (await host.status())["progress"]["state"] == "ended"
         await host.stop()
     return sites
 
@@ -71,7 +75,7 @@ async def test_finish_ends_a_swarm_of_a_task_that_has_no_end(nodes):
     anna = nodes.start("anna", "--shard", "1/2")
     await anna.ready()
     boris = nodes.start("boris", "--shard", "2/2", "--peer", anna.address)
-    await boris.until(lambda now: now["run"]["result"])
+    await boris.until(lambda now: now["progress"]["result"])
     finished = await p2pfl("finish", str(boris.state_dir))
     assert [await anna.ended(), await boris.ended()] == [0, 0]
     assert model_id(anna) == model_id(boris) == finished.out.split()[-1]

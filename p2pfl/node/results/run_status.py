@@ -15,7 +15,7 @@ _MAIN_SCORES = {"auc": "AUC", "r2": "R²", "accuracy": "accuracy"}
 
 
 def describe_run(sealer: Sealer) -> dict[str, Any]:
-    """Return the entry `run` of the status."""
+    """Return the entry `progress` of the status."""
     sealing, stored = sealer.sealing, sealer.keeper.sealed
     state, text = _state(sealer)
     result = None

@@ -30,7 +30,7 @@ class Run(Sites):
 
 
 def run_of(host):
-    return describe(host.node)["run"]
+    return describe(host.node)["progress"]
 
 
 async def until_sealed(*hosts, by=None):
