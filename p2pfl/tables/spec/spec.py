@@ -181,8 +181,6 @@ class Spec(StrictRecord):
             raise ValueError(
                 f"has {weights:,} weights for buckets, at most {BUCKET_WEIGHTS_MAX:,} fit"
             )
-        if weights and not self.hidden:
-            raise ValueError("buckets need hidden layers; delete them, or give hidden = [64]")
         if self.version < lowest_version(self.label, self.columns):
             raise ValueError(
                 "buckets, low, high, and two spellings of one level need version = 2 at the top"

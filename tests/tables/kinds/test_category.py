@@ -9,6 +9,7 @@ from p2pfl.tables.model.predictor import Predictor
 from p2pfl.tables.reading.description import describe
 from p2pfl.tables.spec.agreement import Offer, decide
 from p2pfl.tables.spec.fitting import fit_spec
+from p2pfl.tables.spec.spec import Spec
 from tests.tables.made_up import learner, orders, site, trained
 
 
@@ -37,6 +38,13 @@ def test_levels_that_are_too_rare_to_be_published_are_learnt_and_never_named(lab
     assert all((f'"{level}"' in published) == (count >= 10) for level, count in counts.items())
     found = one.evaluate(trained(one)).metrics
     assert found["auc"] > 0.97 if label == "state" else found["r2"] > 0.15
+
+
+def test_an_additive_model_can_have_buckets():
+    here = site(orders(2000))
+    one = learner(here, Spec(**dict(fit_spec([here.summary])) | {"hidden": ()}))
+    carried = carry_over(one.network, trained(one, 300), one.network, one.initial())
+    assert one.evaluate(carried).metrics["auc"] > 0.95
 
 
 def test_the_gradient_of_buckets_is_that_of_the_loss():
