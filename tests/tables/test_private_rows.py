@@ -18,7 +18,7 @@ CATEGORY = {"kind": "category", "levels": ["-", "1", "Zürich"]}
 def examples(path, column, lines, **options):
     """How often each (inputs, target) is trained on."""
     label = {"kind": "category", "name": "y", "classes": ["no", "yes"]}
-    spec = Spec.model_validate({"label": label, "columns": [{"name": "x", **column}]})
+    spec = Spec.model_validate({"version": 2, "label": label, "columns": [{"name": "x", **column}]})
     path.write_bytes(b"\n".join([b"x;y", *lines]))
     found = Site(path, TableConfig(**options), pinned=spec, is_private=True).examples(spec)
     inputs = map(np.ndarray.tobytes, found.inputs(found.train))
@@ -36,6 +36,16 @@ def test_rows_with_equal_features_do_not_push_each_other_out_of_training(tmp_pat
     assert 200 < before.total() < 270
     for at in range(0, 300, 30):
         after = examples(tmp_path / "a.csv", CATEGORY, lines[:at] + lines[at + 1 :])
+        assert changes(before, after) <= 1
+
+
+def test_rows_with_codes_that_differ_only_in_case_do_not_push_each_other_out_either(tmp_path):
+    column = {"kind": "category", "levels": ["AA", "Aa", "aa", "b"]}
+    codes = np.random.default_rng(0).choice([b"AA", b"Aa", b"aa", b"aA", b"b", b"B"], 600)
+    lines = [code + b";no" for code in codes]
+    before = examples(tmp_path / "a.csv", column, lines)
+    for at in range(0, 300, 30):
+        after = examples(tmp_path / "a.csv", column, lines[:at] + lines[at + 1 :])
         assert changes(before, after) <= 1
 
 

@@ -160,6 +160,14 @@ class CategorySpec(ColumnSpec, Extended):
         buckets = [text_hash(text) % self.buckets for text in (*texts, "")]
         return np.array(buckets, np.int32)[spelled.codes]
 
+    def bits(self, column: Categories) -> NDArray[np.uint64]:
+        """Of the level's key; of its spelling where several are listed."""
+        split = LevelIndex(self.levels).split
+        spelled = column.spelled
+        pairs = zip(spelled.levels, spelled.keys, strict=True)
+        hashes = [text_hash(level if key in split else key) for level, key in pairs]
+        return np.array([*hashes, 0], np.uint64)[spelled.codes]
+
     def carried_buckets(self, old: Self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
         """Exact if there are more by a whole factor; of fewer, those that fall together add up."""
         is_hashed_alike = bool(LevelIndex(self.levels).split) == bool(LevelIndex(old.levels).split)

@@ -170,6 +170,10 @@ class ColumnSpec(StrictRecord):
         """(rows,) the bucket of each row; needed only by a kind that has buckets."""
         raise NotImplementedError
 
+    def bits(self, column: Any) -> NDArray[np.uint64]:
+        """As `Column.bits`, and different wherever the inputs are."""
+        return np.asarray(column.bits())
+
     def encode(self, column: Column) -> Floats:
         """(rows, width) the inputs of a whole column."""
         rows = np.arange(len(column.is_missing))

@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.columns.table import Groups, Table, text_hash
+from p2pfl.tables.spec.spec import Spec
 
 Hashes = NDArray[np.uint64]
 
@@ -31,15 +32,16 @@ def usual_share(rows: int, groups: int) -> float:
     return min(SHARE, max(_ENOUGH_ROWS / groups, _LEAST_SHARE), most)
 
 
-def row_hashes(table: Table, *, with_label: bool = False) -> Hashes:
+def row_hashes(table: Table, *, with_label: bool = False, spec: Spec | None = None) -> Hashes:
     """(rows,) a hash of each row's features; equal rows are numbered, so they differ too.
 
     Args:
         table: the rows.
         with_label: hash it too, as privacy needs. One row more renumbers the rows that are equal
             to it, which changes the training rows by only one if they are equal in everything.
+        spec: for the same reason, the rows differ wherever it tells them apart.
     """
-    hashes = _sums(table, with_label=with_label)
+    hashes = _sums(table, with_label=with_label, spec=spec)
     order = np.argsort(hashes, kind="stable")
     ordered = hashes[order]
     hashes[order] += (np.arange(table.rows) - np.searchsorted(ordered, ordered)).astype(np.uint64)
@@ -66,13 +68,14 @@ def is_held_out(hashes: Hashes, share: float) -> NDArray[np.bool_]:
     return np.less(hashes, np.uint64(share * 2.0**64))
 
 
-def _sums(table: Table, *, with_label: bool) -> Hashes:
+def _sums(table: Table, *, with_label: bool, spec: Spec | None = None) -> Hashes:
     columns = dict(table.features)
     if with_label and table.label is not None:
         columns[""] = table.label
     hashes = np.zeros(table.rows, np.uint64)
+    specs = spec.features if spec else {}
     for key, column in columns.items():
-        cells = column.bits()
+        cells = specs[key].bits(column) if key in specs else column.bits()
         cells ^= np.uint64(text_hash(key))
         np.add(hashes, _mix(cells), out=hashes, where=~column.is_missing)
     return hashes

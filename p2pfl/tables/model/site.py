@@ -213,7 +213,9 @@ class Site:
             table = read_table(self._source, self._options)
         else:
             table = self._read_as(self.pinned)
-        return table, holdout.row_hashes(table, with_label=self._is_private)
+        if self._is_private:
+            return table, holdout.row_hashes(table, with_label=True, spec=self.pinned)
+        return table, holdout.row_hashes(table)
 
     def _read_as(self, spec: Spec, guessed: Table | None = None) -> Table:
         """Read the spec's columns, but for ignored ones and optional ones that are not there."""
