@@ -99,6 +99,8 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
     finally:
         guard.close()
     events = stage.count_events()
+    if scenario.duration.settle_steps is not None:
+        stage.notes += stalls_by_progress(events, scenario.node.train.cycle_target_s)
     ids = {index: node.status["node"] for index, node in enumerate(stage.nodes) if node.status}
     return run.trace(
         events,
@@ -109,6 +111,27 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
         epsilon=max(node.status.get("epsilon_spent") or 0 for node in stage.nodes) or None,
         notes=(*stage.notes, *run.notes, *stage.device_notes(events)),
     )
+
+
+def stalls_by_progress(events: Recorder, cycle_s: float) -> list[str]:
+    """Shorten the stalls by as much as this device lengthens a cycle's steps; return a note if so.
+
+    Only the time of the steps themselves sets the factor, so a node that waits is still found.
+
+    Args:
+        cycle_s: how long the steps of a cycle are meant to take.
+    """
+    trained = events.cycles > 0
+    took_s = events.training_s[trained] / events.cycles[trained]
+    times = float(np.median(took_s)) / cycle_s if len(took_s) else 1.0
+    if times <= SLOW:
+        return []
+    longest_s = np.nanmax(events.stalls)
+    events.stalls /= times
+    return [
+        f"a cycle's steps took {times:.1f} x their time here, so stalls are divided by that; "
+        f"by the clock the longest was {longest_s:.3g} s"
+    ]
 
 
 def _alive_peers(status: Mapping[str, Any]) -> int:

@@ -89,7 +89,7 @@ class Duration(Table):
     settle_steps: Count | None = Field(
         None,
         description="run on until every model has so many more steps than when a node last came "
-        "or went; makes up for a slow machine",
+        "or went, and measure stalls at the machine's pace; makes up for a slow machine",
     )
 
     @model_validator(mode="after")

@@ -24,11 +24,12 @@ from p2pfl.core.codecs import encode
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import Model, Packet, Pull
 from p2pfl.errors import ConfigError, NetworkError
+from p2pfl.scenario.engine.observe import Recorder
 from p2pfl.scenario.process_engine import stage as stage_processes
 from p2pfl.scenario.process_engine.config import check_supported, needs_network, node_config
 from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.scenario.process_engine.processes import UNFLUSHED_S, NodeProcess
-from p2pfl.scenario.process_engine.stage import ProcessStage, run_processes
+from p2pfl.scenario.process_engine.stage import ProcessStage, run_processes, stalls_by_progress
 from p2pfl.scenario.spec import Scenario
 from tests.lan.transport.test_http import come_true
 
@@ -413,3 +414,13 @@ async def test_a_missing_trace_leaves_no_guard_process(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read"):
         await run_processes(scenario(compute={"distribution": "trace", "trace": "no"}), tmp_path)
     assert set(psutil.Process().children()) <= before
+
+
+@pytest.mark.parametrize(("steps_s", "stalls"), [(0.1, [2, 20]), (0.4, [0.5, 5])])
+def test_slow_steps_excuse_a_stall_in_proportion_and_waiting_does_not(steps_s, stalls):
+    events = Recorder(2, lambda: 0)
+    events.cycles[:] = 10
+    events.training_s[:] = 10 * steps_s
+    events.stalls[:] = 2, 20
+    assert bool(stalls_by_progress(events, 0.1)) == (steps_s > 0.1)
+    assert events.stalls == pytest.approx(stalls)
