@@ -273,7 +273,7 @@ async def _run(
 
 
 async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: bool) -> None:
-    """Print the banner, then what is new; when cancelled, how the run stands."""
+    """Print the banner, then what is new; when cancelled, the result."""
     from p2pfl.build import banner
     from p2pfl.cli.node_news import NodeNews
 

@@ -18,6 +18,8 @@ _PAUSE_MIN_S = 5.0
 _PAUSE_MAX_S = 60.0
 _PAUSE_PER_UPTIME = 0.2
 _NAMES_SHOWN = 6
+_RUN_STEADY_S = 3.0
+"""While sites agree on a spec, a run waits for somebody else every second."""
 
 _LEFT = "left"
 _DEAD = "stopped answering"
@@ -75,6 +77,7 @@ class NodeNews:
         self._verbose = verbose
         self._attendance = Attendance()
         self._told: dict[str, str] = {}
+        self._run = "", 0.0  # how it stands, and since when
         self._figures_at = _PAUSE_MIN_S
 
     def lines(self, status: Status, now: float) -> list[str]:
@@ -90,11 +93,16 @@ class NodeNews:
             lines += self._changed(_figures(status, verbose=self._verbose))
             lines += self._comparisons()
             lines += self._changed({"result": _result_text(status)})
-        return lines + self._changed(_states(status))
+        return lines + self._run_lines(run_text(status), now) + self._changed(_states(status))
 
     def last_lines(self, status: Status) -> list[str]:
-        """What has not been told of the run when the node stops."""
-        return self._changed({"run": run_text(status), "result": _result_text(status)})
+        """The result, if it has not been told when the node stops."""
+        return self._changed({"result": _result_text(status)})
+
+    def _run_lines(self, text: str, now: float) -> list[str]:
+        if text != self._run[0]:
+            self._run = text, now
+        return self._changed({"run": text}) if now - self._run[1] >= _RUN_STEADY_S else []
 
     def _changed(self, topics: Mapping[str, str]) -> list[str]:
         lines = [text for topic, text in topics.items() if text and text != self._told.get(topic)]
@@ -105,7 +113,6 @@ class NodeNews:
 def _states(status: Status) -> dict[str, str]:
     is_resting = status["state"] == "resting"
     return {
-        "run": run_text(status),
         "throttled": "; ".join(status["throttled"]),
         "rest": "resting: no node learns anything new (train.rest_s)" if is_resting else "",
     }

@@ -134,4 +134,7 @@ async def _run(
 
 def _named(model: ServedModel) -> str:
     chosen = model.saved.chosen
-    return model.id if chosen is None else f"{model.id}: {describe_model(chosen)}"
+    if chosen is None:
+        return model.id
+    text = describe_model(chosen)
+    return text if model.id in text else f"{model.id}: {text}"

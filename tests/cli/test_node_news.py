@@ -82,9 +82,9 @@ def test_failed_exchanges_are_told_once_if_none_succeeded():
 
 def test_the_run_is_told_when_it_changes_and_its_result_at_the_latest_at_the_end():
     news = NodeNews()
-    assert told(news, range(3), progress=WAITING) == ["waiting for 1 more site"]
+    assert told(news, [0], progress=WAITING | {"text": "for a moment"}) == []
+    assert told(news, range(1, 5), progress=WAITING) == ["waiting for 1 more site"]
     assert news.last_lines(STATUS | {"progress": ENDED}) == [
-        "the run has ended",
         "result: model 3fa91c0b22de of north, south: AUC 0.91",
     ]
 

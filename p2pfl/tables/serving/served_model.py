@@ -18,6 +18,7 @@ from p2pfl.errors import P2pflError
 from p2pfl.lan.storage.checkpoint_file import MODELS
 from p2pfl.lan.storage.identity import JOURNAL
 from p2pfl.lan.storage.model_file import SavedModel, read_model
+from p2pfl.lan.storage.provenance_text import MODEL_ID
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.predictor import Predictor, predictor_of
 
@@ -91,7 +92,7 @@ def _served(saved: SavedModel, path: Path) -> ServedModel:
     layout = Network(predictor.spec).layout
     content = layout.digest.encode() + layout.flatten(saved.arrays).tobytes()
     digest = blake2b(content, digest_size=_ID_BYTES).hexdigest()
-    sealed = saved.about.get("model_id", "")
+    sealed = saved.about.get(MODEL_ID, "")
     # it goes into a header, and the file may be anybody's
     return ServedModel(
         predictor, saved, sealed if sealed.isascii() and sealed.isalnum() else digest
