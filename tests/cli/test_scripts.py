@@ -35,6 +35,7 @@ FLAGS = {
     # runs until it is stopped; `status --json` asks it
     "node": {QUIET},
     "serve": {QUIET},
+    "finish": {QUIET},
     # print their answer and nothing else
     "invite": {JSON},
     "key new": {JSON},
@@ -52,6 +53,7 @@ FLAGS = {
     "models": {JSON},
     "stats": {JSON},
     "predict": BOTH,
+    "report": BOTH,
     "restore": BOTH,
     "samples": BOTH,
     "spec": BOTH,
