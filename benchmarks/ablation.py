@@ -1,11 +1,11 @@
 """What each stage and special case of the update rule gains: it is switched off, alone.
 
-    python benchmarks/ablation.py               all parts, about 15 minutes
+    python benchmarks/ablation.py               all parts, about 6 minutes
     python benchmarks/ablation.py correction    one of stages, momentum, correction, staleness
 
 Nodes train a perceptron on digits in the simulator. A run's score is the nodes' mean accuracy over
 its second half, in percent. `loss` is how much of it goes without the rule: the mean and standard
-error over five seeds that were not used for tuning, each compared with itself. `distance` is the
+error over three seeds that were not used for tuning, each compared with itself. `distance` is the
 factor by which the nodes' models are then farther apart.
 """
 
@@ -29,12 +29,13 @@ from optimizer import OPTIMIZERS, SCENARIO, TASK
 from p2pfl.scenario.load import load
 from p2pfl.scenario.sim_engine.stage_sim import simulate
 
-SEEDS = (40, 41, 42, 43, 44)
+SEEDS = (40, 41, 42)
 SHORT_CYCLES = "train.steps_max=5"
 ON_OFF = "churn={mode='on-off', offline=0.3, session_s=2}"
 LONG_SLEEP = "duration.seconds=10", "faults.events=[{at=0.5, until=7.5, pause=['n1-n2']}]"
 LONG_SPLIT = "duration.seconds=12", "faults.events=[{at=1, until=7, partition=0.4}]"
 DEPARTURE = "duration.seconds=16", "churn.events=[{at=3, kill=['n1-n2']}]"
+LONG_RUN = "nodes=8", "duration.seconds=60", "network.latency_s=0.5"
 CASES = {
     "AdamW": ("adamw", []),
     "SGD": ("sgd", [SHORT_CYCLES]),
@@ -48,6 +49,7 @@ CASES = {
         "sgd",
         [SHORT_CYCLES, "nodes=10", "duration.seconds=25", "network.latency_s=0.5"],
     ),
+    "long run": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.1", *LONG_RUN]),
     "departure": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.1", *DEPARTURE]),
     "long split": ("sgd", LONG_SPLIT),
     "jitter": ("sgd", [SHORT_CYCLES, "network.latency_s=0.05", "network.latency_sigma=1.5"]),
@@ -141,7 +143,10 @@ def momentum() -> list[dict[str, Any]]:
             "gate": Switch("split", names={bridge: True}),
             "clip": Switch("sleep", names={UPDATE + "momentum.JUMP": math.inf}),
             "bridge": Switch("round trips", names={bridge: False}),
-            "damping": Switch("round trips, long trips", names={UPDATE + "delay.DAMPING": 0.0}),
+            "damping": Switch(
+                "round trips, long trips, long run",
+                names={UPDATE + "delay.DAMPING": 0.0},
+            ),
         }
     )
 
