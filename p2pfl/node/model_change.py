@@ -26,7 +26,8 @@ class NodeView:
     """All that a follower sees of a node.
 
     Attributes:
-        id, layout, clock: the node's.
+        id, layout, clock, name: the node's.
+        is_named: the user has chosen its name, which else is that of the device.
         documents: its copy of the swarm's documents, to read and to publish in.
         executor: runs what would block the event loop.
     """
@@ -35,6 +36,8 @@ class NodeView:
         self.id = node.id
         self.layout: Layout = node.layout
         self.clock = node.clock
+        self.name = node.config.name
+        self.is_named = "name" in node.config.model_fields_set
         self.documents = node.documents.store
         self.executor = executor
         self._node = node
@@ -43,6 +46,11 @@ class NodeView:
     def age(self) -> int:
         """The local steps in its model."""
         return self._node.state.age
+
+    @property
+    def is_copied(self) -> bool:
+        """Whether another device has been found to use its id."""
+        return bool(self._node.incompatible.copy)
 
     @property
     def callers(self) -> Mapping[str, tuple[str, int]]:
@@ -119,11 +127,17 @@ async def run_following(
         outcome = await _run_until_change(opened, follower, executor)
         if isinstance(outcome, str):
             return outcome
-        started_at = opened.node.started_at
-        cycles = opened.node.trainer.cycles_of_run
+        stopped = opened.node
         opened = await reopen(outcome)
-        opened.node.trainer.cycles_of_run = cycles
-        opened.node.started_at = started_at
+        _go_on(opened.node, stopped)
+        del stopped  # or it would outlive its replacement
+
+
+def _go_on(node: Node, stopped: Node) -> None:
+    """Hand over what is true of the device, whichever model it trains."""
+    node.started_at = stopped.started_at
+    node.trainer.cycles_of_run = stopped.trainer.cycles_of_run
+    node.incompatible.copy = stopped.incompatible.copy
 
 
 async def _run_until_change(

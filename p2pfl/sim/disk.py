@@ -128,9 +128,17 @@ class Disk:
         file = self._files().get(LATEST)
         return None if file is None else file.stored()
 
+    def copy(self) -> Disk:
+        """A backup of its files."""
+        return replace(self, models=dict(self.models), is_full=False, is_torn=False)
+
+    def forget_identity(self) -> None:
+        """Delete only the identity, as a user does for a copied state."""
+        self.incarnation, self.node = 0, ""
+
     def wipe(self) -> None:
         """Erase everything, the identity too."""
-        self.incarnation, self.node = 0, ""
+        self.forget_identity()
         self.newest = self.previous = None
         self.newest_layout = self.previous_layout = None
         self.models = {}

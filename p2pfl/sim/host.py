@@ -188,6 +188,7 @@ class Host:
             None keeps the default.
         site: see `MemoryTransport`.
         kept_models_bytes: as in a device's configuration.
+        first_seq: see `Node`; only a copied state needs one.
         clock_ahead_s: how far its clock is ahead of virtual time.
         process: None while it is down.
         wiped, starts: number of disk wipes, and of nodes that were started.
@@ -207,6 +208,7 @@ class Host:
     down_bytes_per_s: float | None = None
     site: str = ""
     kept_models_bytes: float | None = None
+    first_seq: int = 0
     clock_ahead_s: float = 0.0
     presence: Presence = Presence.ABSENT
     process: Process | None = None

@@ -31,6 +31,7 @@ from numpy.typing import NDArray
 
 from p2pfl.config import NodeConfig, PrivacyConfig, StatusConfig
 from p2pfl.core.events import Event, Fault
+from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.errors import P2pflError
 from p2pfl.node import Node, check_config
 from p2pfl.node.model_change import convert_checkpoint, run_following
@@ -38,7 +39,7 @@ from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.recorder import BUG
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Learner, PeerAnnouncement, Transport, with_defaults
-from p2pfl.sim.disk import OpenDisk
+from p2pfl.sim.disk import Disk, OpenDisk
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner, at_once
 from p2pfl.sim.isolation import isolated
@@ -262,6 +263,7 @@ class World:
             clock=clock,
             executor=device,
             rng=self.rng("node", host.place, host.starts),
+            first_seq=host.first_seq,
             saved=saved,
             models=None if self._is_lean else models,
             signer=self.signer(disk.node) if self._signs else None,
@@ -351,6 +353,17 @@ class World:
         """Erase the disk and identity of a host that is down."""
         host.disk.wipe()
         host.wiped += 1
+
+    def forget_identity(self, host: Host) -> None:
+        """Erase the identity of a host that is down, and nothing else."""
+        host.disk.forget_identity()
+        host.wiped += 1
+
+    def restore(self, host: Host, backup: Disk) -> None:
+        """Give a host that is down a copy of a disk: its own earlier one, or another host's."""
+        host.disk = backup.copy()
+        number = self.rng("copy", host.place, host.starts).integers(1, 2**31)
+        host.first_seq = int(number) * SEQS_PER_INCARNATION
 
     # --- processes ------------------------------------------------------------------------------
 

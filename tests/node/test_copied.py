@@ -88,3 +88,15 @@ async def test_any_number_of_announcements_of_our_id_cause_few_requests(swarm: S
         discovery.announce(PeerAnnouncement((f"10.7.{number}.1:80",), node.id))
     await asyncio.sleep(60)
     assert 0 < node.transport.requests.total() < 50
+
+
+@virtual
+async def test_a_copy_is_reported_though_the_two_reach_only_a_third_node(swarm: Swarm) -> None:
+    b = targets(3)
+    swarm.start_averaging("c3", b[2])
+    for name, model in zip(("a1", "b2"), b, strict=False):
+        node = swarm.start_averaging(name, model, copy_of="a1" * (name == "b2"), incarnation=3)
+        node.transport.site = name
+    await asyncio.sleep(10)
+    (detail,) = swarm.details("a1", "copied", Fault) + swarm.details("b2", "copied", Fault)
+    assert "or was copied; stop this node" in detail

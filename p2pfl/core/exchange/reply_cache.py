@@ -236,6 +236,8 @@ class ReplyCache:
             self._drop(initiator, list(initiator.replies))
             initiator.incarnation, initiator.ack_floor = incarnation, floor
             return True
+        if floor and floor // SEQS_PER_INCARNATION < initiator.ack_floor // SEQS_PER_INCARNATION:
+            return False  # another process has the same id and incarnation
         initiator.ack_floor = max(initiator.ack_floor, floor)
         if floor > 0 and initiator.replies:
             self._drop(initiator, [seq for seq in initiator.replies if seq < floor])

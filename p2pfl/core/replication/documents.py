@@ -8,12 +8,17 @@ Where nodes sign, a document is signed by its author, so a forwarder cannot chan
 renews its documents; those of a node that has left expire. Ages add up from hop to hop, and clocks
 are never compared.
 
+A node that has lost its identity may *retire* the documents of its earlier ids, version by version.
+An author who is still there overrules that with newer versions. A version begins with its author's
+incarnation and a random number, so a node can tell when another device publishes under its id.
+
 Demers et al., "Epidemic Algorithms for Replicated Database Maintenance", PODC 1987.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 from typing import TypeAlias
@@ -28,7 +33,15 @@ RENEW_S = 3600.0
 BYTES_MAX = 32 << 20
 """Of all documents of other nodes together."""
 
+RETIRED = "retired"
+"""The name of the document that lists retired ones, as msgpack [[author, name, version], ...]."""
+
 _PIECE_OVERHEAD_BYTES = 256
+_INCARNATION_BITS = 32
+_RETIRED_VERSION_MAX = 2**62
+"""Leaves room for the versions that overrule it."""
+_CONTEST_PAUSE_S = 60.0
+"""Two copies of a node overwrite each other's documents no more often."""
 _VERSION_MAX = 2**63 - 1
 
 Key: TypeAlias = tuple[str, str]
@@ -74,6 +87,10 @@ class DocumentStore:
     Args:
         me: this node's id.
         incarnation: makes its versions higher than those of earlier starts.
+        first_number: of its versions within that, below 2^31; random, so that a copy has others.
+        now: when the node starts.
+        heeds_retirements: False where members are not trusted to speak of others.
+        on_copy: is called with a document of this node that a copy or a later start has made.
         sign: gives the proof of an own document.
         is_wanted: whether an author's documents are taken and kept.
         is_authentic: whether a whole document is its author's.
@@ -87,13 +104,24 @@ class DocumentStore:
         me: str,
         incarnation: int,
         *,
+        first_number: int = 0,
+        now: float = 0.0,
+        heeds_retirements: bool = True,
+        on_copy: Callable[[Document], None] = lambda document: None,
         sign: Callable[[Document], bytes] = lambda document: b"",
         is_wanted: Callable[[str], bool] = lambda author: True,
         is_authentic: Callable[[Document], bool] = lambda document: True,
     ) -> None:
         self.changes = 0
         self._me = me
-        self._first_version = min(incarnation << 32, _VERSION_MAX)
+        self._incarnation = incarnation
+        self._first_version = min((incarnation << _INCARNATION_BITS) + first_number, _VERSION_MAX)
+        self._started_at = now
+        self._heeds_retirements = heeds_retirements
+        self._on_copy = on_copy
+        self._retired: dict[Key, int] = {}
+        self._has_copy = False
+        self._contested_until = -math.inf
         self._sign = sign
         self._is_wanted = is_wanted
         self._is_authentic = is_authentic
@@ -127,10 +155,22 @@ class DocumentStore:
             )
         if name in self._excluded:
             return
+        is_repeated = self._published.get(name) == data
         self._published[name] = data
         held = self._whole.get((self._me, name))
-        if data != (held.data if held else b""):
-            self._renew(name, now)
+        if data != (held.data if held else b"") and not (is_repeated and self._has_copy):
+            self._renew(name, data, now)
+
+    def retire(self, authors: Collection[str], now: float) -> None:
+        """Have all nodes drop what is held here of these earlier ids of this node."""
+        held = {key: one.version for key, one in self._whole.items() if one.author in authors}
+        if held and self._heeds_retirements:
+            before = self._whole.get((self._me, RETIRED))
+            versions = (_listed(before) if before else {}) | held
+            rows = [(*key, version) for key, version in versions.items()][-DOCUMENTS_MAX:]
+            self._renew(RETIRED, msgpack.packb(rows), now)  # it expires after those that it lists
+            self._note_retirements()
+            self.tick(now)
 
     def exclude(self, name: str) -> bool:
         """Drop all documents of this name, and take or publish none again; False if that is so."""
@@ -143,18 +183,26 @@ class DocumentStore:
         return True
 
     def tick(self, now: float) -> None:
-        """Renew own documents, and drop those that have expired or whose author is excluded."""
+        """Renew own documents, and drop those that are expired, retired or excluded."""
+        may_contest = now >= self._contested_until
         for name, data in self._published.items():
             held = self._whole.get((self._me, name))
-            if held and (held.data != data or now - held.published_at > RENEW_S):
-                self._renew(name, now)
+            if held is None:
+                continue
+            if held.data != data and may_contest:
+                self._renew(name, data, now)
+                self._contested_until = now + _CONTEST_PAUSE_S * self._has_copy
+            elif now - held.published_at > RENEW_S or self._is_retired(held):
+                self._renew(name, data, now)
         for key, one in list(self._arriving.items()):
             if not self._is_kept(one, now):
                 del self._arriving[key]
         for key, one in list(self._whole.items()):
-            if one.author != self._me and not self._is_kept(one, now):
+            if (one.author != self._me or one.name == RETIRED) and not self._is_kept(one, now):
                 del self._whole[key]
                 self.changes += 1
+                if one.name == RETIRED:
+                    self._note_retirements()
 
     def digest(self) -> bytes:
         """16 bytes that are equal at two nodes that hold the same whole documents."""
@@ -204,11 +252,17 @@ class DocumentStore:
             return False
         self._whole[key] = document
         self.changes += 1
+        if document.name == RETIRED:
+            self._note_retirements()
+        if document.author == self._me and self._is_of_copy(document):
+            self._has_copy = True
+            self._on_copy(document)
         return True
 
     def restore(self, documents: Iterable[Document]) -> None:
         """Take the documents that this node held before a restart."""
         self._whole |= {(one.author, one.name): one for one in documents}
+        self._note_retirements()
         self.changes += 1
 
     def _continued(self, piece: Piece, now: float) -> Document | None:
@@ -225,21 +279,49 @@ class DocumentStore:
 
     def _is_kept(self, document: Document, now: float) -> bool:
         is_current = now - document.published_at < LIFETIME_S
-        return (
-            is_current and document.name not in self._excluded and self._is_wanted(document.author)
-        )
+        is_dropped = document.name in self._excluded or self._is_retired(document)
+        return is_current and not is_dropped and self._is_wanted(document.author)
+
+    def _is_retired(self, document: Document) -> bool:
+        return document.version <= self._retired.get((document.author, document.name), -1)
+
+    def _note_retirements(self) -> None:
+        self._retired = {}
+        for one in self.named(RETIRED).values() if self._heeds_retirements else ():
+            for key, version in _listed(one).items():
+                self._retired[key] = max(version, self._retired.get(key, 0))
+
+    def _is_of_copy(self, own: Document) -> bool:
+        """Whether a version that this node did not hold cannot be from an earlier start."""
+        incarnation = own.version >> _INCARNATION_BITS
+        is_recent = own.published_at > self._started_at
+        return incarnation > self._incarnation or (incarnation == self._incarnation and is_recent)
 
     def _has_room(self, new: Document) -> bool:
         keys = {*self._whole, *self._arriving, (new.author, new.name)}
         size = sum(one.size for one in (*self, *self._arriving.values(), new))
         return len(keys) <= DOCUMENTS_MAX and size <= BYTES_MAX
 
-    def _renew(self, name: str, now: float) -> None:
+    def _renew(self, name: str, data: bytes, now: float) -> None:
         key = self._me, name
         after = self._whole[key].version if key in self._whole else 0
+        after = max(after, self._retired.get(key, 0))
         version = min(max(after + 1, self._first_version), _VERSION_MAX)
-        data = self._published[name]
         document = Document(*key, version, len(data), data, b"", now)
         self._whole[key] = replace(document, proof=self._sign(document))
         self._arriving.pop(key, None)
         self.changes += 1
+
+
+def _listed(retirement: Document) -> dict[Key, int]:
+    """The versions that a document retires; none if it is malformed."""
+    try:
+        rows = msgpack.unpackb(retirement.data, max_array_len=DOCUMENTS_MAX)
+        versions = {(str(author), str(name)): version for author, name, version in rows}
+    except (ValueError, TypeError, msgpack.UnpackException):
+        return {}
+    return {
+        key: version
+        for key, version in versions.items()
+        if isinstance(version, int) and version < _RETIRED_VERSION_MAX
+    }

@@ -18,6 +18,7 @@ from typing import TypeVar
 import numpy as np
 
 from p2pfl.config import NodeConfig
+from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
@@ -87,6 +88,10 @@ class DocumentGossip:
         self.store = DocumentStore(
             self.me,
             self.incarnation,
+            first_number=self.incompatible.first_seq // SEQS_PER_INCARNATION % 2**31,
+            now=self.clock(),
+            heeds_retirements=self.config.fault_model != "byzantine",
+            on_copy=self._on_copy,
             sign=self._sign,
             is_wanted=lambda author: not self.trust.is_banned(author),
             is_authentic=self._is_authentic,
@@ -223,6 +228,13 @@ class DocumentGossip:
                 # no penalty: an earlier piece may have come from another peer
                 self.rpc.recorder.counters.count_peer_fault(sender, "forged document")
                 return
+
+    def _on_copy(self, document: Document) -> None:
+        how = f"the swarm holds a '{document.name}' under this node's id that it has not published"
+        self.incompatible.report_copy(
+            f"{how}: its state was copied, or is from a backup",
+            "stop this node",
+        )
 
     def _sign(self, document: Document) -> bytes:
         signer = self.trust.signer

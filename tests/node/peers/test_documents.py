@@ -4,10 +4,11 @@ import asyncio
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+import msgpack
 import numpy as np
 import pytest
 
-from p2pfl.core.replication.documents import LIFETIME_S, DocumentStore
+from p2pfl.core.replication.documents import LIFETIME_S, RETIRED, Document, DocumentStore
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Piece, Sync
 from p2pfl.errors import ConfigError, PeerUnreachable
@@ -163,3 +164,22 @@ async def test_documents_survive_a_restart_and_a_damaged_file_is_ignored(tmp_pat
     (tmp_path / DOCUMENTS).write_bytes(b"\x92\x01")
     assert load_documents(tmp_path) == []
     assert "cannot be read" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("data", "heeds", "is_dropped"),
+    [
+        (msgpack.packb([["a", "note", 2**32]]), True, True),
+        (msgpack.packb([["a", "note", 2**32]]), False, False),
+        (msgpack.packb([["a", "note", 2**63 - 1]]), True, False),
+        (msgpack.packb([["a", "note", "1"], 5]), True, False),
+        (b"\xc1", True, False),
+    ],
+)
+def test_only_a_valid_retirement_that_is_heeded_drops_a_document(data, heeds, is_dropped):
+    store = DocumentStore("c", 1, heeds_retirements=heeds)
+    for author, name, content in (("a", "note", b"x"), ("b", RETIRED, data)):
+        document = Document(author, name, 2**32, len(content), content, b"", 0)
+        store.receive(document.piece(0, len(content), 0), 0)
+    store.tick(1)
+    assert (not store.named("note")) == is_dropped
