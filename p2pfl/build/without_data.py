@@ -7,13 +7,15 @@
     a site's word           with `swarm_scaling`, if that site uses the best spec
 
 A model that it holds gives way only to a new spec for the same label, so a node that calls with
-the wrong task costs the swarm nothing.
+the wrong task costs the swarm nothing. It offers the spec of that model as a site does, so that a
+newcomer keeps what the sites have brought even while all of those are away.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -32,13 +34,15 @@ from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.carry_over import carry_over
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.spec.agreement import Offer, best_offer
-from p2pfl.tables.spec.published import OFFER, TASK_LABEL, Published
-from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.spec.published import OFFER, SUMMARY, TASK_LABEL, Published
+from p2pfl.tables.spec.spec import VERSION, Spec
 from p2pfl.tables.spec.spec_file import spec_of_model
 
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.25
+_PATIENCE_S = 15.0
+"""In this time a site has taken the spec that this member offers, unless it cannot."""
 
 
 def without_training(config: DeviceConfig) -> DeviceConfig:
@@ -82,6 +86,7 @@ class ModelFollower:
         self._config = config
         self._offers = Published(OFFER, Offer)
         self._spec: Spec | None = None
+        self._followed: Offer | None = None
         self._has_warned = False
         if found is not None and (found.saved.own_steps or found.saved.learner):
             raise StateError(
@@ -105,6 +110,8 @@ class ModelFollower:
         offers: dict[str, Offer] = {}
         best = None
         follows_specs = self._spec is not None and self._config.fault_model != "byzantine"
+        self._recall_offer(node)
+        waits_until = math.inf
         while True:
             is_agreeing = follows_specs or bool(offers)
             node.expect_other_layouts(is_agreeing or not node.age)
@@ -114,8 +121,16 @@ class ModelFollower:
                 changes = latest
                 offers = await node.executor(self._admissible_offers, list(store), members, node)
                 best = await node.executor(best_offer, offers.values())
-            if best is not None and best.spec.label.name != TASK_LABEL and best.spec != self._spec:
+            if best is None or best.spec.label.name == TASK_LABEL:
+                waits_until = math.inf
+            elif best.spec == self._spec:
+                waits_until = math.inf
+                self._offer(node, best.with_sites(self._sites()) if best.names_all else best)
+            elif node.age and self._overlooks_sites(best) and node.clock() < waits_until:
+                waits_until = min(waits_until, node.clock() + _PATIENCE_S)
+            else:
                 self._spec = best.spec
+                self._followed = best
                 return NoData(Network(best.spec).layout)
             called = self._first_caller(node) or _rescaled(node, offers, best)
             if called is not None:
@@ -135,11 +150,38 @@ class ModelFollower:
                 return replace(found.saved, weights=weights)
         return Checkpoint(learner.initial(), None, None, 0, 0, 0)
 
+    def _recall_offer(self, node: NodeView) -> None:
+        """Go on offering the spec of the model, and withdraw any other."""
+        before = self._followed or self._offers.read(node.documents).get(node.id)
+        self._followed = None
+        if self._spec is None or self._config.fault_model == "byzantine":
+            node.documents.publish(OFFER, b"", node.clock())
+        elif before is not None and before.spec == self._spec:
+            self._offer(node, before)
+        else:
+            self._offer(node, Offer(spec=self._spec))
+
+    def _offer(self, node: NodeView, offer: Offer) -> None:
+        own = offer.model_copy(update={"is_pinned": False, "reads": VERSION, "older": ()})
+        if own != self._followed:
+            self._followed = own
+            node.documents.publish(OFFER, own.pack(), node.clock())
+
+    def _sites(self) -> set[str]:
+        """The ids of those who have had a part in the spec of the model."""
+        return set(self._followed.sites) if self._followed else set()
+
+    def _overlooks_sites(self, offer: Offer) -> bool:
+        return not offer.is_pinned and not self._sites() <= set(offer.sites)
+
     def _admissible_offers(
         self, documents: Sequence[Document], members: set[str], node: NodeView
     ) -> dict[str, Offer]:
         """The sites' specs that may replace this member's model, by site."""
-        offers = self._offers.read(documents)
+        offers = self._offers.read(one for one in documents if one.author != node.id)
+        if self._spec is not None:  # other members without data only repeat what sites offer
+            sites = {one.author for one in documents if one.name == SUMMARY and one.data}
+            offers = {at: one for at, one in offers.items() if at in sites or one.is_pinned}
         if not node.age:
             return offers
         if self._config.fault_model == "byzantine":

@@ -138,6 +138,15 @@ class Sites:
         for host in hosts or self.world.hosts:
             self.world.start(host)
 
+    async def stop(self, *hosts):
+        """Shut these hosts down, or all."""
+        await asyncio.gather(*map(self.world.stop, hosts or self.world.hosts))
+
+    def pass_days(self, days):
+        """Put all clocks ahead at once, which costs nothing."""
+        for host in self.world.hosts:
+            host.clock_ahead_s += days * 86_400
+
     def play(self, script):
         """Run a script; no node may die in it."""
         result = self.world.play(script)

@@ -23,7 +23,7 @@ from p2pfl.tables.analytics.alone import STEPS_MIN, Alone
 from p2pfl.tables.analytics.checks import find_warnings
 from p2pfl.tables.analytics.comparison import Predictions, compare, main_name, scores_text
 from p2pfl.tables.analytics.drift import DriftWatch
-from p2pfl.tables.analytics.findings import FINDINGS, Findings, Noised, Profile
+from p2pfl.tables.analytics.findings import Findings, Noised, Profile
 from p2pfl.tables.analytics.label_profile import label_profile
 from p2pfl.tables.analytics.noised import release_once
 from p2pfl.tables.analytics.own_findings import Saved, load_own, save_own, with_own
@@ -32,6 +32,7 @@ from p2pfl.tables.analytics.sites import KnownSite, SiteReader
 from p2pfl.tables.model.figures.records import Gain
 from p2pfl.tables.model.learner import TableLearner
 from p2pfl.tables.model.site import Examples
+from p2pfl.tables.spec.published import FINDINGS
 from p2pfl.tables.spec.summary import Summary, summarize
 from p2pfl.tables.task.task import TableTask
 

@@ -9,9 +9,6 @@ from pydantic import Field
 from p2pfl.tables.columns.schema import Count, Number, Record, Text
 from p2pfl.tables.spec.summary import Summary
 
-FINDINGS = "findings"
-"""The name of the document."""
-
 PROFILE_CLASSES_MAX = 12
 PROFILE_TERMS_MAX = 32
 DRIFTS_MAX = 16

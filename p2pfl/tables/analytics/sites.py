@@ -9,12 +9,12 @@ from functools import cached_property
 
 from p2pfl.core.replication.documents import Document
 from p2pfl.support.text import printable
-from p2pfl.tables.analytics.findings import FINDINGS, Findings
+from p2pfl.tables.analytics.findings import Findings
 from p2pfl.tables.columns.table import level_key, name_key
 from p2pfl.tables.kinds.category import CategorySummary
 from p2pfl.tables.kinds.protocol import ColumnSummary
 from p2pfl.tables.spec.agreement import conflict
-from p2pfl.tables.spec.published import SUMMARY, Published
+from p2pfl.tables.spec.published import FINDINGS, SUMMARY, Published
 from p2pfl.tables.spec.summary import Summary
 
 _NAME_MAX = 40

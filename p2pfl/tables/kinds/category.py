@@ -183,6 +183,20 @@ class CategorySpec(ColumnSpec, Extended):
         probes = Categories(old.name, levels, np.arange(MISSING, len(levels), dtype=np.int32))
         return least_squares_map(old, self, probes)
 
+    def keeping(self, old: Self) -> Self:
+        """Its levels and those of `old`."""
+        own, theirs = LevelIndex(self.levels), LevelIndex(old.levels)
+        lacking = [
+            level
+            for level, place in zip(old.levels, own.places(old.levels), strict=True)
+            if place == len(self.levels) or level_key(level) in theirs.split
+        ]
+        levels = [*dict.fromkeys([*self.levels, *lacking])][:_LEVELS_MAX]
+        buckets = max(self.buckets, old.buckets)
+        return self.model_copy(
+            update={"levels": tuple(sorted(levels, key=level_order)), "buckets": buckets}
+        )
+
     def serves_better(self, old: Self, summary: CategorySummary) -> bool:
         """Whether it has the levels of more rows, or tells codes apart that were one."""
         if not LevelIndex(self.levels).split <= LevelIndex(old.levels).split:

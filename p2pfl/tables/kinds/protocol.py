@@ -191,6 +191,10 @@ class ColumnSpec(StrictRecord):
         """(bucket_count, outputs) from the weights of an earlier spec's buckets; both have some."""
         raise NotImplementedError
 
+    def keeping(self, old: Self) -> Self:
+        """With the values that an earlier spec lists, as far as there is room."""
+        return self
+
     # --- compare --------------------------------------------------------------------------------
 
     @abstractmethod

@@ -6,7 +6,8 @@ that this spec lacks, it fits a new one to them, of the next generation. Sites t
 summaries fit the same spec, so they need not take turns.
 
 This ends, because a site that lacks some of a spec's summaries only ever adds to that spec: a site,
-a class, an optional column, a wider range of the label, or a quarter more rows.
+a class, an optional column, a wider range of the label, or a quarter more rows. So an
+absence loses nothing, however long it lasts.
 """
 
 from __future__ import annotations
@@ -22,12 +23,15 @@ from p2pfl.tables.columns.schema import Count, Record
 from p2pfl.tables.columns.table import level_key, name_key
 from p2pfl.tables.kinds.category import number_of
 from p2pfl.tables.kinds.number import NumberSummary
+from p2pfl.tables.spec.absent import fit_beside_absent
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import VERSION, ClassLabel, NumberLabel, Spec
 from p2pfl.tables.spec.summary import LabelSummary, Summary
 
 GROWTH = 1.25
 OLDER_MAX = 8
+UNKNOWN_SITE = "unknown"
+"""Stands in an offer for sites that may have had a part in it; they are always absent."""
 _SITES_MAX = 1024
 _SHOWN = 4
 
@@ -41,6 +45,7 @@ class Offer(Record):
         generation: how many specs came before it.
         sites: ids of the nodes whose summaries went into it or into those.
         is_pinned: the site was started with it and takes no other.
+        names_all: `sites` is complete; release 0.3 could forget some.
         reads: the newest version of a spec that the site reads.
         older: ids of nodes that the site knows to read only version 1.
     """
@@ -50,8 +55,13 @@ class Offer(Record):
     generation: Count = 0
     sites: Annotated[tuple[_NodeId, ...], Field(max_length=_SITES_MAX)] = ()
     is_pinned: bool = False
+    names_all: bool = False
     reads: Count = 1
     older: Annotated[tuple[_NodeId, ...], Field(max_length=OLDER_MAX)] = ()
+
+    def with_sites(self, more: Iterable[str]) -> Offer:
+        """The same with further ids."""
+        return self.model_copy(update={"sites": _listed_sites({*self.sites, *more})})
 
 
 def best_offer(offers: Iterable[Offer]) -> Offer | None:
@@ -76,29 +86,34 @@ def decide(
     own = summaries[me]
     known = summaries.values()
     sites = {node: site for node, site in summaries.items() if not conflict(own, site, known)}
-    best = best_offer(offer for offer in offers if not misfit(own, offer.spec))
-    if best is None:
-        return Offer(spec=_readable(fit_spec(sites.values()), version), sites=tuple(sorted(sites)))
+    fitting = [_completed(offer, sites) for offer in offers if not misfit(own, offer.spec)]
+    fitting.sort(key=_rank, reverse=True)
+    if not fitting:
+        spec = _readable(fit_spec(sites.values()), version)
+        return Offer(spec=spec, sites=_listed_sites(sites), names_all=True)
+    best = fitting[0]
     if best.is_pinned:
-        return best.model_copy(update={"is_pinned": False})
+        return best.model_copy(update={"is_pinned": False, "names_all": False})
     generation = min(best.generation + 1, 2**40)
     if (readable := _readable(best.spec, version)) != best.spec:
         return best.model_copy(update={"spec": readable, "generation": generation})
-    knows_all = sites.keys() >= set(best.sites)
+    of_absent = [offer for offer in fitting if not sites.keys() >= set(offer.sites)]
+    absent = {site for offer in of_absent for site in offer.sites} - sites.keys()
     label = best.spec.label
-    is_label_kept = not knows_all or (isinstance(label, ClassLabel) and bool(label.negative))
-    fitted = _readable(fit_spec(sites.values(), label if is_label_kept else None), version)
-    may_change = knows_all or not sites.keys() <= set(best.sites)
+    if absent:
+        fitted = fit_beside_absent(sites.values(), [offer.spec for offer in of_absent])
+    else:
+        is_label_kept = isinstance(label, ClassLabel) and bool(label.negative)
+        fitted = fit_spec(sites.values(), label if is_label_kept else None)
+    fitted = _readable(fitted, version)
+    may_change = not absent or not {*sites, *absent} <= set(best.sites)
     is_outdated = _has_grown(best.spec, fitted) or (
         may_change and _differs(best.spec, fitted, sites.values())
     )
     if not is_outdated:
-        return best
-    return Offer(
-        spec=fitted,
-        generation=generation,
-        sites=tuple(sorted({*sites, *best.sites})[:_SITES_MAX]),
-    )
+        return best.with_sites(absent)
+    listed = _listed_sites({*sites, *absent})
+    return Offer(spec=fitted, generation=generation, sites=listed, names_all=True)
 
 
 def conflict(own: Summary, other: Summary, known: Iterable[Summary] = ()) -> str:
@@ -133,6 +148,21 @@ def misfit(own: Summary, spec: Spec) -> str:
     if spec.classes and own.label.kind == "number" and not has_negative:
         return f"it takes '{label.name}' for classes, and here that is a quantity"
     return _other_columns(own, spec.kinds, ())
+
+
+def _completed(offer: Offer, sites: Mapping[str, Summary]) -> Offer:
+    """An offer of release 0.3 with the sites that its rows must have come from."""
+    if offer.names_all or offer.is_pinned:
+        return offer
+    named = set(offer.sites)
+    for more in (sites.keys(), {UNKNOWN_SITE}):
+        if named <= sites.keys() and sum(sites[site].rows for site in named) < offer.spec.rows:
+            named |= more
+    return offer.with_sites(named).model_copy(update={"names_all": True})
+
+
+def _listed_sites(sites: Iterable[str]) -> tuple[str, ...]:
+    return tuple(sorted(sites)[:_SITES_MAX])
 
 
 def _readable(spec: Spec, version: int) -> Spec:

@@ -14,7 +14,8 @@ log = logging.getLogger(__name__)
 
 SUMMARY = "summary"
 OFFER = "spec"
-"""The names of the documents that hold a `Summary` and an `Offer`."""
+FINDINGS = "findings"
+"""The names of the documents that hold a `Summary`, an `Offer` and `Findings`."""
 TASK_LABEL = "(the task's label)"
 """The label of a spec that only scales the inputs of a task file's own model."""
 

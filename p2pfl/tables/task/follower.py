@@ -11,11 +11,12 @@ from p2pfl.core.replication.documents import Document
 from p2pfl.errors import ConfigError
 from p2pfl.node.model_change import NodeView
 from p2pfl.ports import Checkpoint, Learner, StoredModel
-from p2pfl.tables.spec.agreement import Offer, conflict, decide, misfit
+from p2pfl.tables.spec.agreement import UNKNOWN_SITE, Offer, conflict, decide, misfit
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.published import OFFER, SUMMARY, Published
 from p2pfl.tables.spec.spec import VERSION, Spec
 from p2pfl.tables.spec.summary import Summary
+from p2pfl.tables.task.earlier_ids import EarlierIds
 from p2pfl.tables.task.older_nodes import OlderNodes
 
 log = logging.getLogger(__name__)
@@ -27,7 +28,6 @@ _WAIT_MAX_S = 10.0
 only one new spec."""
 _YOUNG_AGE = 2000
 """Local steps of about ten seconds; a younger model may be given up for a peer's spec."""
-_UNKNOWN_SITE = "unknown"
 
 
 class Participant(Protocol):
@@ -84,11 +84,13 @@ class SpecFollower:
         self._offers = Published(OFFER, Offer)
         self._published: Summary | None = None
         self._older = OlderNodes()
+        self._earlier_ids: EarlierIds | None = None
         self._warned: set[str] = set()
 
     async def next_learner(self, node: NodeView) -> Learner:
         """Watch the node's documents until they call for another spec."""
         node.expect_other_layouts(not self._is_pinned)
+        self._earlier_ids = self._earlier_ids or EarlierIds(node)
         offers = self._offers.read(node.documents)
         self._older.recall(offers.get(node.id), offers, node.clock())
         self._publish_offer(node, self._first_offer(node))
@@ -108,6 +110,7 @@ class SpecFollower:
                 continue
             if learner is not None:
                 self.spec = offer.spec
+                self._is_resumed = True
                 return learner
 
     def convert(self, found: StoredModel, learner: Learner) -> Checkpoint | None:
@@ -120,8 +123,8 @@ class SpecFollower:
         before = self._offers.read(node.documents).get(node.id)
         if before is not None and before.sites and self._is_resumed:
             return before.model_copy(update={"spec": self.spec})
-        sites = (node.id, _UNKNOWN_SITE) if self._is_resumed else (node.id,)
-        return Offer(spec=self.spec, sites=sites)
+        sites = (node.id, UNKNOWN_SITE) if self._is_resumed else (node.id,)
+        return Offer(spec=self.spec, sites=sites, names_all=True)
 
     async def _settled(self, node: NodeView, decided: list[bytes]) -> list[Document]:
         """Wait until the documents differ from those last decided on, and summaries have rested."""
@@ -135,6 +138,7 @@ class SpecFollower:
         summaries = store.named(SUMMARY)
         while node.clock() < min(changed_at + _QUIET_S, began + _WAIT_MAX_S):
             await asyncio.sleep(_POLL_S)
+            self._publish_summary(node)
             if store.named(SUMMARY) != summaries:
                 summaries = store.named(SUMMARY)
                 changed_at = node.clock()
@@ -142,11 +146,15 @@ class SpecFollower:
         return list(store)
 
     def _publish_offer(self, node: NodeView, offer: Offer) -> None:
+        if node.is_copied:  # the other device's summary is hidden behind this one
+            offer = offer.with_sites({UNKNOWN_SITE})
         own = offer.model_copy(update={"reads": VERSION, "older": self._older.names()})
         node.documents.publish(OFFER, own.pack(), node.clock())
 
     def _publish_summary(self, node: NodeView) -> None:
         summary = self._participant.summary
+        if self._earlier_ids is not None:
+            self._earlier_ids.retire(node, summary)
         if summary is self._published:
             return
         self._published = summary

@@ -1,12 +1,12 @@
 """The documents that made-up sites would publish, and the report on them."""
 
 from p2pfl.core.replication.documents import Document
-from p2pfl.tables.analytics.findings import FINDINGS, Findings
+from p2pfl.tables.analytics.findings import Findings
 from p2pfl.tables.analytics.label_profile import label_profile
 from p2pfl.tables.analytics.report import make_report
 from p2pfl.tables.analytics.sites import SiteReader
 from p2pfl.tables.spec.fitting import fit_spec
-from p2pfl.tables.spec.published import SUMMARY
+from p2pfl.tables.spec.published import FINDINGS, SUMMARY
 from tests.tables.made_up import site
 
 

@@ -8,8 +8,9 @@ import pytest
 
 import p2pfl
 from p2pfl.tables.analytics import analyst
-from p2pfl.tables.analytics.findings import FINDINGS, Findings
+from p2pfl.tables.analytics.findings import Findings
 from p2pfl.tables.analytics.own_findings import load_own
+from p2pfl.tables.spec.published import FINDINGS
 from p2pfl.tables.spec.spec import FACT
 from p2pfl.tables.task import follower
 from tests.cli.commands import json_output, output, refusal

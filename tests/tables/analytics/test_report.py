@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from p2pfl.cli.stats_text import report_lines
-from p2pfl.tables.analytics.findings import FINDINGS, Findings, Metrics, Scores
+from p2pfl.tables.analytics.findings import Findings, Metrics, Scores
 from p2pfl.tables.analytics.report import Report
 from p2pfl.tables.kinds.category import CategorySummary
 from p2pfl.tables.kinds.date import DateSummary
 from p2pfl.tables.kinds.number import Group, NumberSummary
-from p2pfl.tables.spec.published import SUMMARY
+from p2pfl.tables.spec.published import FINDINGS, SUMMARY
 from p2pfl.tables.spec.summary import Summary
 from tests.tables.analytics.published import changed, document, documents, report_on
 from tests.tables.made_up import patients, site, write

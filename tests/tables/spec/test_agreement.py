@@ -15,7 +15,10 @@ def summary(rows, **options):
 
 
 def alone(summaries):
-    return {me: Offer(spec=fit_spec([own]), sites=(me,)) for me, own in summaries.items()}
+    return {
+        me: Offer(spec=fit_spec([own]), sites=(me,), names_all=True)
+        for me, own in summaries.items()
+    }
 
 
 def settle(summaries, offers=None):
@@ -141,3 +144,22 @@ def test_sites_that_lack_different_columns_agree_while_the_site_with_both_is_awa
     participant = SimpleNamespace(summary=summaries["a"], on_summaries=list)
     SpecFollower(participant, offers["a"].spec)._decide("a", documents, 0)
     assert "trains apart" not in caplog.text
+
+
+def test_an_offer_of_release_0_3_that_has_forgotten_a_site_keeps_its_class():
+    summaries = {"a": summary(patients(100)), "b": summary(patients(100, 1, severe=True))}
+    forgetful = Offer(spec=one_spec(settle(summaries)), sites=("a",))
+    offers = settle({"a": summaries["a"]}, {"a": forgetful})
+    grown = settle({"a": summary(patients(400))}, offers)
+    assert one_spec(grown).classes == ("ill", "severe", "well")
+
+
+def test_two_swarms_that_meet_keep_what_the_absent_sites_of_both_have_brought():
+    summaries = {name: summary(patients(100, at, wards=[name])) for at, name in enumerate("abcd")}
+    summaries["b"] = summary(patients(50, wards=["b"], severe=True))
+    offers = {}
+    for swarm in ("ab", "cd"):
+        offers[swarm[0]] = settle({name: summaries[name] for name in swarm})[swarm[0]]
+    spec = one_spec(settle({name: summaries[name] for name in "ac"}, offers))
+    assert spec.classes == ("ill", "severe", "well")
+    assert spec.features["ward"].levels == tuple("abcd")
