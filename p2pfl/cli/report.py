@@ -42,7 +42,9 @@ def report(
     MODEL is a node's name or state directory, or a file from `p2pfl export`. The weights and every
     signature are checked; if a check fails, the report says so and the exit status is 1.
     """
+    from p2pfl.core.results.provenance import SEALED
     from p2pfl.lan.storage.model_file import read_model
+    from p2pfl.lan.storage.provenance_text import SEAL
     from p2pfl.report import wording
     from p2pfl.report.content import make_report
     from p2pfl.report.page import render
@@ -53,14 +55,17 @@ def report(
         if out.suffix.lower() not in (".html", ".htm"):
             raise ConfigError(f"--out {out}: a report is .html; a browser prints that to PDF")
         check_new(out, overwrite=overwrite)
-    made = make_report(read_model(source, model), source, time.time())
+    saved = read_model(source, model)
+    if model not in (None, SEALED) and SEAL not in saved.about:
+        raise ConfigError(f"the model '{model}' is not sealed; leave out --model to get the result")
+    made = make_report(saved, source, time.time())
     if out is not None:
         write_new(out, render(made).encode())
     has_failed = made.verification.status == "failed"
     if as_json:
         echo(json_text(made.as_json()))
     elif not quiet:
-        signed = ", signatures checked" if made.verification.status == "verified" else ""
+        signed = ", all signatures valid" if made.verification.status == "verified" else ""
         echo(f"wrote {out}: model {made.model_id}{signed}")
         for name, value, remark in wording.headline(made):
             echo(f"  {name}: {value}{f' ({remark})' if remark else ''}")

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from p2pfl import __version__
+from p2pfl.core.parameters.parameters import OPAQUE
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import Candidate, Seal
 from p2pfl.errors import ConfigError, StateError, WireError
@@ -86,7 +87,7 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
     """The report on a model that was read from `path`, at `now` in Unix seconds.
 
     Raises:
-        ConfigError: the model has no seal.
+        ConfigError: the model has no seal, or is that of a member without data.
         StateError: its seal or its spec cannot be read.
     """
     seal = _seal_of(saved, path)
@@ -109,6 +110,11 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
 
 
 def _seal_of(saved: SavedModel, path: Path) -> Seal:
+    if OPAQUE in saved.arrays:
+        raise ConfigError(
+            f"{path} belongs to a member without data, which does not know what the model "
+            "predicts; make the report at a site that trains, or from a file that one has exported"
+        )
     if SEAL not in saved.about:
         then = "try again" if saved.chosen else "export the model again"
         raise ConfigError(

@@ -37,7 +37,7 @@ def _parts(report: Report) -> Iterator[Content]:
     has_failed = report.verification.status == "failed"
     about = f"Model {report.model_id} · {day(report.run.sealed_at)}"
     if report.verification.status == "verified":
-        about += " · all signatures checked"
+        about += " · all signatures valid"
     yield tag("header", tag("h1", wording.title(report)), tag("p", about, class_="about"))
     for alert in wording.alerts(report):
         kind = "alert failed" if has_failed else "alert"

@@ -105,16 +105,17 @@ def _site_remarks(report: Report) -> Iterator[str]:
     scores = report.overall.scores
     if report.subject.label and scores.keys() & {"auc", "r2"} and len(report.sites) > 1:
         yield (
-            f"The {wording.main_score(report)} of all sites treats their records as one table; if "
-            "the sites differ, it can exceed that of each."
+            f"The {wording.main_score(report)} of all sites is estimated as if their records were "
+            "one table; if the sites differ, it can exceed that of each."
         )
     for site in report.sites:
         if not _own_scores(site):
             yield f"No scores from {site.name}: {wording.why_unscored(site)}."
         elif site.has_public_test:
             yield f"The scores of {site.name} are on public data, and not counted for all sites."
-        elif report.subject.label and "accuracy" in site.scores and "auc" not in site.scores:
-            yield f"No AUC from {site.name}: that takes {CELL_ROWS} test records of two classes."
+    lacking = [site.name for site in report.sites if site.scores.keys() == {"accuracy"}]
+    if report.subject.label and lacking:
+        yield f"No AUC from {names(lacking)}: that takes {CELL_ROWS} test records of two classes."
 
 
 def _by_gain(report: Report) -> Element | None:
@@ -267,7 +268,8 @@ def _calibration(report: Report) -> Element:
     ]
     finding = "No group is further from the line than chance explains."
     if off:
-        finding = f"The bar misses the line for {len(off)} of {len(points)} groups."
+        finding = f"The bar misses the line for {len(off)} of {len(points)} groups"
+        finding += ", so do not take the probabilities at face value." if len(off) > 1 else "."
     chart = calibration_chart(
         points, "Probability given by the model", "Share in reality", lambda at: f"{100 * at:g}%"
     )
@@ -304,7 +306,7 @@ def _subgroups(report: Report) -> Element:
 
 def _grouping(report: Report, grouping: Grouping) -> Iterator[Content]:
     focus = quoted(report.overall.focus)
-    header = ["Right answers", f"{focus} found", "AUC", f"Are {focus}", "Model expected"]
+    header = ["Right answers", f"{focus} found", "AUC", f"Share {focus}", "Share expected"]
     style: Callable[[float | None], str] = percent
     score_style: Callable[[float], str] = percent
     if report.subject.kind == "quantity":
@@ -325,7 +327,7 @@ def _grouping(report: Report, grouping: Grouping) -> Iterator[Content]:
     yield tag("h3", f"By {quoted(grouping.column)}")
     if rows:
         yield paragraph(finding) if (finding := _gap(grouping, focus)) else None
-        yield table(["Group", "Tested on", *header], rows)
+        yield table(["Group", "Tested on", *header], rows, "stacks")
     remarks = []
     if grouping.withheld_rows:
         remarks.append(
@@ -352,7 +354,7 @@ def _gap(grouping: Grouping, focus: str) -> str:
         return ""
     worst, *_, best = sorted(known, key=lambda level: known[level].value)
     if (known[worst].high or 1) >= (known[best].low or 0):
-        return f"{what} has overlapping ranges in these groups, so differences may be chance."
+        return f"{what} differs no more than chance explains; small groups can hide real gaps."
     return (
         f"{what} is lower for {quoted(worst)} ({percent(known[worst].value)}) than for "
         f"{quoted(best)} ({percent(known[best].value)}), by more than chance explains."

@@ -77,9 +77,6 @@ def _weights(saved: SavedModel, seal: Seal, spec: Spec | None) -> tuple[str, Vec
         layout = Network(spec).layout
         exact = {name: one for name, one in saved.arrays.items() if one.dtype == np.float32}
         return layout.digest, layout.flatten(exact), 0
-    if saved.chosen is not None:
-        further = len(saved.arrays) - len(saved.chosen.layout.entries)
-        return saved.about["layout"], saved.chosen.saved.weights, further
     parts = sealed_arrays.decode(saved.about.get(sealed_arrays.KEY, ""), saved.arrays)
     weights = np.concatenate([np.empty(0, np.float32), *parts.values()])
     return seal.candidate.layout, weights, len(saved.arrays) - len(parts)

@@ -236,8 +236,8 @@ def _gain(report: Report) -> str:
         "unclear": "There are too few test records to tell.",
     }[found.verdict]
     text = (
-        f"{answer} Each site also trained a model on its own records alone. On the same test "
-        f"records, those models have a mean {main_score(report)} of {score(found.alone)}, and the "
+        f"{answer} Each site also trained a model on its own records alone. Averaged over "
+        f"the sites, those models have an {main_score(report)} of {score(found.alone)}, and the "
         f"shared one {score(found.together)} (difference {difference(found)})."
     )
     if left_out := [site.name for site in report.sites if site.name not in found.sites]:
@@ -274,7 +274,7 @@ def headline(report: Report) -> list[tuple[str, str, str]]:
             remark = f"likely {interval}" if interval else "1 is perfect" * (style is score)
             found.append((name, style(scores[key].value), remark))
     if gain := report.overall.comparison:
-        both = f"{main_score(report)} {score(gain.together)} together, {score(gain.alone)} alone"
+        both = f"{main_score(report)} {gain.together - gain.alone:+.2f} by working together"
         found.append(("Together or alone", VERDICTS[gain.verdict].capitalize(), both))
     return found
 

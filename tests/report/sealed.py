@@ -74,12 +74,17 @@ def seal_of(layout, weights, statements, *, is_signed=True, **candidate):
     return Seal(proposed, tuple(receipts))
 
 
-def exported(folder, layout, weights, seal, name="model.safetensors", state=None):
-    """Export a checkpoint with this seal, or with none."""
-    state_dir = folder / f"state of {name}"
+def stored(state_dir, layout, weights, seal, state=None):
+    """Make a state directory whose checkpoint has this seal, or none."""
     state_dir.mkdir()
     provenance = Provenance(1.8e9, 900, sealed=seal and Sealed.of(seal))
     saved = Checkpoint(weights, None, None, 900, 900, 9, learner=state or {}, provenance=provenance)
     Checkpoints(state_dir, layout, swarm="clinics", node="a" * 32, incarnation=1).save(saved)
+    return state_dir
+
+
+def exported(folder, layout, weights, seal, name="model.safetensors", state=None):
+    """Export such a checkpoint."""
+    state_dir = stored(folder / f"state of {name}", layout, weights, seal, state)
     export(state_dir, folder / name, model="latest")
     return folder / name

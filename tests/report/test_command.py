@@ -10,14 +10,16 @@ import numpy as np
 import pytest
 
 from p2pfl.core.parameters import Entry, Layout
+from p2pfl.core.parameters.parameters import OPAQUE
 from p2pfl.core.results.seal import Measure, Unsigned, Why
 from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.lan.storage.checkpoint_file import write
+from p2pfl.lan.storage.export import export
 from p2pfl.lan.storage.model_file import read_model
 from p2pfl.tables.model.figures.records import Figures, Gain, Subgroup, Subgroups
 from p2pfl.tables.task.samples import LABEL, sample_files
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
-from tests.report.sealed import exported, seal_of, statement, trained_together
+from tests.report.sealed import exported, seal_of, statement, stored, trained_together
 from tests.tables.made_up import patients, site
 
 PRIVATE = {"facts": {"epsilon": "3", "delta": "1e-05", "test": "own"}}
@@ -84,7 +86,7 @@ def failed(file):
     text = Page(file.with_suffix(".html")).text
     assert "Check failed: do not rely on this model" in text
     assert "Right answers" not in text
-    assert "signatures checked" not in text
+    assert "signatures valid" not in text
     found = json.loads(result.stdout)
     assert (found["verification"]["status"], found["overall"]["scores"]) == ("failed", {})
     return "; ".join(found["verification"]["problems"])
@@ -97,7 +99,7 @@ def test_an_exported_file_alone_gives_a_page_that_needs_nothing_else(tmp_path, c
     found = json_output("report", file)
     rows = sum(one["rows"] for one in clinics.stated.values())
     assert f"At 2 sites (north and south), from {rows} records" in page.text
-    assert f"Model {found['model_id']} · 2027-01-15 08:00 UTC · all signatures checked" in page.text
+    assert f"Model {found['model_id']} · 2027-01-15 08:00 UTC · all signatures valid" in page.text
     assert f"right for {found['overall']['scores']['accuracy']['value']:.0%}" in page.text
     assert "--subgroup COLUMN" in page.text
     assert "somewhat too good" in page.text
@@ -123,6 +125,22 @@ def test_a_model_without_a_seal_gets_the_fix(tmp_path, clinics):
     file = exported(tmp_path, clinics.layout, clinics.weights, None)
     for source in (file, tmp_path / f"state of {file.name}"):
         assert "--members N" in refusal("report", source, "--json")
+    assert "leave out --model" in refusal("report", source, "--json", "--model", "latest")
+
+
+def test_a_model_that_a_site_has_trained_further_carries_no_seal(tmp_path, clinics):
+    seal = seal_of(clinics.layout, clinics.weights, clinics.stated)
+    state_dir = stored(tmp_path / "north", clinics.layout, clinics.weights, seal)
+    file = tmp_path / "mine.safetensors"
+    export(state_dir, file, change=lambda found: replace(found.saved, weights=2 * clinics.weights))
+    assert "is not sealed" in refusal("report", file, "--json")
+
+
+def test_a_member_without_data_is_sent_to_a_site_that_trains(tmp_path, clinics):
+    layout = Layout((Entry(OPAQUE, clinics.weights.shape),))
+    seal = seal_of(clinics.layout, clinics.weights, clinics.stated)
+    state_dir = stored(tmp_path / "hub", layout, clinics.weights, seal)
+    assert "at a site that trains" in refusal("report", state_dir, "--json")
 
 
 def test_one_changed_bit_of_the_weights_fails(tmp_path, clinics):
@@ -181,7 +199,7 @@ def test_a_seal_that_cannot_be_read_is_refused(tmp_path, clinics):
 def test_an_open_swarm_is_said_to_be_unsigned(tmp_path, clinics):
     text = page_of(model_of(tmp_path, clinics, is_signed=False)).text
     assert "anybody on their network could have ended or forged this run" in text
-    assert "signatures checked" not in text
+    assert "signatures valid" not in text
 
 
 def test_it_says_who_is_missing_and_that_the_run_goes_on(tmp_path, clinics):
@@ -239,7 +257,7 @@ def test_a_site_that_loses_by_the_swarm_is_named_beside_the_mean_gain(tmp_path, 
 
 @pytest.mark.parametrize(
     ("recall", "expected"),
-    [(0.5, "lower for “f” (50%) than for “m” (90%)"), (0.88, "differences may be chance")],
+    [(0.5, "lower for “f” (50%) than for “m” (90%)"), (0.88, "no more than chance explains")],
 )
 def test_it_says_whether_a_subgroup_is_served_worse(tmp_path, clinics, recall, expected):
     groups = [
@@ -309,9 +327,16 @@ def task(tmp_path):
     return exported(tmp_path, layout, weights, seal, state={"model:head": np.ones(2, np.float32)})
 
 
+def test_a_state_directory_and_a_file_in_it_are_checked_like_an_export(task):
+    state_dir = task.with_name(f"state of {task.name}")
+    expected = json_output("report", task)["verification"]
+    for source in (state_dir, state_dir / "checkpoint.safetensors"):
+        assert json_output("report", source)["verification"] == expected
+
+
 def test_a_task_files_model_has_its_scores_and_each_sites_digest(task):
     text = page_of(task).text
-    for expected in ("signatures checked", "“cat” and “dog”", "0.777", "0a1b2c3d", "4e5f6a7b"):
+    for expected in ("signatures valid", "“cat” and “dog”", "0.777", "0a1b2c3d", "4e5f6a7b"):
         assert expected in text
     assert "task files are not identical" in text
     assert "also has 1 array of values" in text

@@ -95,6 +95,7 @@ def fine_tuned(found: CheckpointFile, saved: Checkpoint) -> CheckpointFile:
     """The file with weights that were trained further, without noise."""
     of_seal = provenance_text.seal_entries(found.saved.provenance)
     about = {name: text for name, text in found.about.items() if name not in of_seal}
+    saved = replace(saved, provenance=replace(saved.provenance, sealed=None))
     return replace(found, saved=saved, about={**about, privacy_mark.KEY: privacy_mark.NONE})
 
 
@@ -103,8 +104,7 @@ def export_metadata(found: CheckpointFile) -> dict[str, str]:
     ours = ("blake2b", "format", "peers", "is_last", KEPT_AS, provenance_text.KEY)
     about = {name: text for name, text in found.about.items() if name not in ours}
     about.setdefault(privacy_mark.KEY, privacy_mark.UNKNOWN)
-    if found.saved.provenance.sealed is not None:
-        about[sealed_arrays.KEY] = sealed_arrays.encode(found.layout, found.saved.weights)
+    about |= sealed_arrays.entries(found)
     return with_old_fields(about) | provenance_text.for_export(found.saved.provenance)
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.storage import checkpoint_file, state_files
+from p2pfl.lan.storage import checkpoint_file, sealed_arrays, state_files
 from p2pfl.lan.storage.checkpoint_file import METADATA, CheckpointFile
 from p2pfl.lan.storage.kept_models import choose_model
 from p2pfl.ports import MODEL, State, with_prefix
@@ -61,7 +61,7 @@ def read_model(path: Path, choice: str | None = None, *, saves_first: bool = Tru
 
 def _of_checkpoint(found: CheckpointFile) -> tuple[State, Mapping[str, str]]:
     arrays = found.layout.arrays(found.saved.weights) | with_prefix(found.saved.learner, MODEL)
-    return arrays, found.about
+    return arrays, {**found.about, **sealed_arrays.entries(found)}
 
 
 def _read_safetensors(path: Path) -> tuple[State, Mapping[str, str]]:

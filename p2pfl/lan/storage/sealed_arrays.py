@@ -12,9 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import NonNegativeInt, TypeAdapter, ValidationError
 
-from p2pfl.core.parameters import Layout, Vector
+from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parameters import SQRT
 from p2pfl.errors import StateError
+from p2pfl.lan.storage.checkpoint_file import CheckpointFile
 from p2pfl.ports import State
 
 KEY = "sealed_arrays"
@@ -23,14 +24,16 @@ KEY = "sealed_arrays"
 _ADAPTER = TypeAdapter(dict[str, dict[NonNegativeInt, float]])
 
 
-def encode(layout: Layout, weights: Vector) -> str:
-    """Return the value of `KEY`."""
-    entries: dict[str, dict[int, float]] = {}
-    for name, view in layout.views(weights).items():
+def entries(found: CheckpointFile) -> dict[str, str]:
+    """Return the metadata of a model; none unless it is sealed."""
+    if found.saved.provenance.sealed is None:
+        return {}
+    listed: dict[str, dict[int, float]] = {}
+    for name, view in found.layout.views(found.saved.weights).items():
         roots = view.ravel()
         lost = np.flatnonzero(_bits_differ(roots)) if name.endswith(SQRT) else ()
-        entries[name] = {int(at): float(roots[at]) for at in lost}
-    return json.dumps(entries)
+        listed[name] = {int(at): float(roots[at]) for at in lost}
+    return {KEY: json.dumps(listed)}
 
 
 def decode(text: str, arrays: State) -> dict[str, Vector]:
@@ -40,11 +43,11 @@ def decode(text: str, arrays: State) -> dict[str, Vector]:
         StateError: the text is damaged, or does not fit the arrays.
     """
     try:
-        entries = _ADAPTER.validate_json(text)
+        listed = _ADAPTER.validate_json(text)
     except ValidationError:
         raise StateError("its list of sealed arrays is damaged") from None
     parts = {}
-    for entry, lost in entries.items():
+    for entry, lost in listed.items():
         name = entry.removesuffix(SQRT)
         if name not in arrays or arrays[name].dtype != np.float32:
             raise StateError(f"it lacks the array '{name[:80]}' of float32")

@@ -1,0 +1,43 @@
+"""The report on what nodes have sealed by themselves, in virtual time."""
+
+from dataclasses import replace
+
+import pytest
+
+from p2pfl.tables.model.network import Network
+from p2pfl.tables.spec.fitting import fit_spec
+from p2pfl.tables.spec.spec_file import spec_text
+from tests.cli.commands import json_output
+from tests.node.results.runs import Run, until_ended
+from tests.report.sealed import exported
+from tests.tables.made_up import patients, site
+
+
+@pytest.mark.slow
+def test_the_report_tells_what_each_site_has_chosen_to_share(tmp_path):
+    spec = fit_spec([site(patients(300, 9)).summary]).for_privacy()
+    (tmp_path / "spec.toml").write_text(spec_text(spec), "utf-8")
+    run = Run(tmp_path, members=3, minutes=0.1, spec=str(tmp_path / "spec.toml"))
+    privacy = {"epsilon": 3, "members": 1, "steps": 12, "hours": 0, "records": 100}
+    hosts = [
+        run.site("open", rows=patients(400), subgroup="ward"),
+        run.site("quiet", 1, share_stats=False, subgroup="ward"),
+        run.site("noisy", 2, privacy=privacy, subgroup="ward"),
+    ]
+
+    async def script():
+        run.start()
+        return await until_ended(*hosts)
+
+    seal = run.play(script)
+    # the simulator does not sign with Ed25519
+    seal = replace(seal, receipts=tuple(replace(one, proof=b"") for one in seal.receipts))
+    file = exported(tmp_path, Network(spec).layout, hosts[0].disk.choose().saved.weights, seal)
+    found = json_output("report", file, "--out", tmp_path / "report.html")
+    assert found["verification"]["status"] == "unsigned"
+    assert [one["name"] for one in found["sites"] if one["figures"]] == ["open"]
+    assert [one["sites"] for one in found["overall"]["subgroups"]] == [["open"]]
+    page = (tmp_path / "report.html").read_text("utf-8")
+    assert "No scores from quiet: scores are withheld by choice" in page
+    assert "No scores from noisy: differential privacy" in page
+    assert "counts for each column, with noise" in page
