@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+from collections.abc import Callable
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pfl.cli.options import json_option, quiet_option, saved_node_argument
+from p2pfl.cli.completion import state_dirs
+from p2pfl.cli.options import F, json_option, quiet_option
 from p2pfl.cli.output import echo, table_lines
 from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.support.text import one_line
@@ -21,6 +23,26 @@ if TYPE_CHECKING:
     from p2pfl.core.results.listing import Listed, Listing
     from p2pfl.core.results.provenance import Provenance
     from p2pfl.lan.storage.checkpoint_file import CheckpointFile
+
+
+def saved_node_argument(name: str, metavar: str = "NAME|STATE_DIR") -> Callable[[F], F]:
+    """An argument that names a node of this device; the command gets the path of its state."""
+
+    def resolved(ctx: click.Context, _: click.Parameter, given: Path | None) -> Path | None:
+        if given is None or ctx.resilient_parsing:
+            return given
+        from p2pfl.cli.resolve import path_of
+
+        return path_of(given)
+
+    return click.argument(
+        name,
+        metavar=metavar,
+        type=click.Path(path_type=Path),
+        callback=resolved,
+        shell_complete=state_dirs,
+    )
+
 
 state_dir_argument = saved_node_argument("state_dir")
 model_option = click.option(

@@ -40,25 +40,6 @@ running_node_argument = click.argument(
 )
 
 
-def saved_node_argument(name: str, metavar: str = "NAME|STATE_DIR") -> Callable[[F], F]:
-    """An argument that names a node of this device; the command gets the path of its state."""
-
-    def resolved(ctx: click.Context, _: click.Parameter, given: Path | None) -> Path | None:
-        if given is None or ctx.resilient_parsing:
-            return given
-        from p2pfl.cli.resolve import path_of
-
-        return path_of(given)
-
-    return click.argument(
-        name,
-        metavar=metavar,
-        type=click.Path(path_type=Path),
-        callback=resolved,
-        shell_complete=state_dirs,
-    )
-
-
 def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     """Combine click options into one decorator, keeping their order in the help."""
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import click
 
-from p2pfl.cli.models import model_option
+from p2pfl.cli.models import model_option, saved_node_argument
 from p2pfl.cli.new_files import check_new, overwrite_option, write_new
-from p2pfl.cli.options import json_option, quiet_option, saved_node_argument
+from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError
 from p2pfl.support.text import json_text, one_line

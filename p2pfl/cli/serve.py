@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.config_options import FORMAT_OPTIONS, config_options
-from p2pfl.cli.models import choice_notes, describe_model, model_option
-from p2pfl.cli.options import FloatRange, quiet_option, saved_node_argument
+from p2pfl.cli.models import choice_notes, describe_model, model_option, saved_node_argument
+from p2pfl.cli.options import FloatRange, quiet_option
 from p2pfl.cli.output import OutputError, echo
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping

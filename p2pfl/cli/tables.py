@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.config_options import FORMAT_OPTIONS, READING_OPTIONS, config_options
-from p2pfl.cli.models import choice_notes, describe_model, model_option
+from p2pfl.cli.models import choice_notes, describe_model, model_option, saved_node_argument
 from p2pfl.cli.new_files import check_new, overwrite_option, write_new
-from p2pfl.cli.options import json_option, quiet_option, saved_node_argument
+from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
