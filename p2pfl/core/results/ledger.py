@@ -9,9 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from p2pfl.core.results.seal import Candidate, IsSigned, Receipt, Seal
+from p2pfl.core.results.seal import Candidate, IsSigned, Receipt, Seal, pack
 from p2pfl.core.results.statement import Answer, Proposal, Statement
-from p2pfl.core.wire.messages import AGE_MAX
+from p2pfl.core.wire.messages import AGE_MAX, DOCUMENT_BYTES_MAX
+
+_SEAL_BYTES_MAX = DOCUMENT_BYTES_MAX - 150_000
+"""Leaves room in a statement for a proposal and an answer."""
 
 
 @dataclass(kw_only=True)
@@ -143,4 +146,4 @@ class Ledger:
             signers = [site.node for site in seal.candidate.sites]
             if self.me not in signers:
                 return False
-        return not seal.defect(self.is_signed)
+        return not seal.defect(self.is_signed) and len(pack(seal)) <= _SEAL_BYTES_MAX

@@ -28,6 +28,8 @@ TOLERANCE = 0.02
 """A difference in accuracy that is not worth the risk of having forgotten something."""
 _NEGLIGIBLE_AGE = 0.05
 """A model with this share of a later one's training had hardly begun to learn."""
+_OUTGROWN_AGE = 0.5
+"""A seal with less of a shared model's training is from a swarm that was stopped between two."""
 _LARGE_GAIN = 0.1
 """More accuracy than a model usually gains by specialising on the data of one node."""
 _MOMENT_SHARE = 0.1
@@ -111,6 +113,7 @@ class Provenance:
         contributors: names by node id, of the members that last trained it together; empty if it
             was never trained with others.
         steps_apart: how much of `age` was added since, without some or all of them.
+        run: the number of the swarm's run.
     """
 
     at: float
@@ -119,6 +122,7 @@ class Provenance:
     steps_apart: int = 0
     score: Score | None = None
     sealed: Sealed | None = None
+    run: int = 1
 
     @property
     def is_shared(self) -> bool:
@@ -160,16 +164,19 @@ def default_choice(
 
 
 def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | None) -> bool:
-    """Whether a sealed model still stands for the swarm: it was not restored, and seals on."""
-    if generation_of(sealed.age) < generation_of(latest.age):
+    """Whether a sealed model still stands for the swarm, which has not gone far beyond it."""
+    if (sealed.run, generation_of(sealed.age)) < (latest.run, generation_of(latest.age)):
         return False
-    if shared is not None and shared.at > sealed.at + DAY_S:
+    later = shared if shared is not None and shared.at > sealed.at else None
+    if later is not None and later.at > sealed.at + DAY_S:
         return False
     if sealed.sealed is not None and sealed.sealed.is_final:
         return True
-    is_later = shared is not None and shared.at > sealed.at
-    has_grown = shared is not None and shared.contributors.keys() > sealed.contributors.keys()
-    return not (is_later and has_grown) and not is_negligible(sealed, latest)
+    if later is not None:
+        has_grown = later.contributors.keys() > sealed.contributors.keys()
+        if has_grown or is_behind(sealed.age, later.age, _OUTGROWN_AGE):
+            return False
+    return not is_negligible(sealed, latest)
 
 
 def supersedes(model: Provenance, shared: Provenance) -> bool:

@@ -75,7 +75,7 @@ def roll_call(
         statement = statements.get(node)
         if statement is not None and not (statement.has_data and statement.layout == layout):
             continue
-        if statement is None or is_behind_old_host(node, peers):
+        if statement is None or not (node == me or can_seal(node, peers)):
             unable[node] = peers.peer(node).name
             continue
         sites.append(Site(node, statement.name, statement.rows))
@@ -84,8 +84,17 @@ def roll_call(
     present = {site.node: site.name for site in sites} | unable
     # a site that has lost its identity comes back under its name
     new_names = {name for node, name in present.items() if node not in expected}
-    missing = {n: name for n, name in expected.items() if n not in present and name not in new_names}
+    missing = {
+        n: name for n, name in expected.items() if n not in present and name not in new_names
+    }
     return Roster(tuple(sites), paused, unable, missing)
+
+
+def can_seal(node: str, peers: PeerTable) -> bool:
+    """Whether a member with a statement still takes part; it may have been restarted without."""
+    if node in peers.reachability.indirect:
+        return not is_behind_old_host(node, peers)
+    return not peers.was_heard(node) or peers.supports(node, Capability.SEALS)
 
 
 def is_behind_old_host(node: str, peers: PeerTable) -> bool:

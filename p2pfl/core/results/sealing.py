@@ -35,6 +35,8 @@ from p2pfl.support.units import duration_text, list_text
 PLATEAU = "more training brought no gain"
 _SEALS_REMEMBERED = 4 * SITES_MAX
 _USUAL_END_S = 10.0
+_SILENT_MIN_S = 300.0
+"""A member that is here has at least so long to sign, however short the wait for absent ones."""
 _FIRST_TIMEOUT_S = 30.0
 """For a proposal; it doubles with each that runs out, since a model may take hours to move."""
 
@@ -55,6 +57,7 @@ class Situation:
         steps: the local steps that it has taken itself.
         rows, is_paused: see `Statement`.
         finished: why it has nothing more to learn, as a node that rests; empty if it has.
+        has_outgrown_result: its result is from before most of the learning.
         now, today: monotonic seconds, and Unix seconds.
     """
 
@@ -64,6 +67,7 @@ class Situation:
     rows: int
     is_paused: bool
     finished: str
+    has_outgrown_result: bool
     now: float
     today: float
 
@@ -84,8 +88,6 @@ class Sealing:
         ending: why the run is ending now; empty while it goes on.
         ending_since: when that began.
     """
-
-    roster: Roster
 
     def __init__(
         self,
@@ -119,7 +121,7 @@ class Sealing:
         self._proposed_at = -math.inf
         self._timeout_s = _FIRST_TIMEOUT_S
         self._is_end_urgent = False
-        self._was_finished = False
+        self.roster = Roster((), {}, {}, {})
         self.observe({}, situation)
 
     def state(self, **changes: Any) -> None:
@@ -136,7 +138,10 @@ class Sealing:
         self._follow_epoch()
         self.seals = ledger.seals()
         if not ledger.is_robust:
-            self.members = max(one.members for one in ledger.of_epoch().values())
+            here = (
+                node for node in ledger.of_epoch() if node == ledger.me or ledger.is_member(node)
+            )
+            self.members = max(ledger.statements[node].members for node in here)
         self._call_roll()
         self._follow_seals()
         self._ask_if_done()
@@ -164,20 +169,26 @@ class Sealing:
         )
         if (run, generation) != own.epoch:
             self.state(run=run, generation=generation, ending="", is_urgent=False, wants=0)
+            self._silent.clear()
             self._era = -1
             self._plateau = Plateau(situation.steps)
             self.pace.together_since = situation.steps
             if self._urgent:
                 self.finish(self._urgent)
-        if (own.rows, own.is_paused) != (situation.rows, situation.is_paused):
-            self.state(rows=situation.rows, is_paused=situation.is_paused)
+        facts = situation.rows, situation.is_paused, bool(situation.finished)
+        if (own.rows, own.is_paused, own.is_finished) != facts:
+            self.state(rows=facts[0], is_paused=facts[1], is_finished=facts[2])
+            if facts[2] and not (own.is_finished or self.members):
+                self.ask_for_seal()  # few steps follow, if any
 
     def _call_roll(self) -> None:
         ledger, situation = self.ledger, self._situation
         best = max(self.seals, key=lambda seal: seal.rank, default=None)
         expected = best.candidate.roster if best is not None else {}
-        if len(expected) < self.members <= len(met := self._met()):
-            expected = met | expected  # the last to come may have gone before any seal
+        is_ending_unsealed = best is None and bool(ledger.own.ending)
+        met = self._met() if self.members or is_ending_unsealed else {}
+        if is_ending_unsealed or len(expected) < self.members <= len(met):
+            expected = met | expected  # those that have gone before they signed a seal
         roster = roll_call(ledger.me, ledger.statements, self._peers, expected, self._silent)
         self.roster = roster
         company = (*roster.ids, *roster.unable, *roster.awaited)
@@ -215,24 +226,24 @@ class Sealing:
                 self._plateau.record(seal.loss, steps)
 
     def _ask_if_done(self) -> None:
-        roster, situation = self.roster, self._situation
-        if not self.ledger.own.has_data:
-            return
-        if not self.members:
-            is_news = situation.finished and not self._was_finished
-            self._was_finished = bool(situation.finished)
-            if is_news:
-                self.ask_for_seal()  # few steps follow, if any
+        ledger, roster, situation = self.ledger, self.roster, self._situation
+        if not (self.members and ledger.own.has_data):
             return
         if self.waiting_left_s <= 0 and self._has_met():
             names = list_text(sorted(roster.missing.values()))
             self.finish(f"{names} stayed away for {duration_text(self._wait_s)}")
-        if self.ledger.own.ending or roster.awaited or len(roster.sites) < self.members:
+        if ledger.own.ending or not self._is_complete() or len(roster.sites) < self.members:
             return
-        if situation.finished:
-            self.state(ending=situation.finished, wants=self.ledger.next_number())
+        training = (ledger.statements[node] for node in roster.ids if node not in roster.paused)
+        if situation.finished and all(one.is_finished for one in training):
+            self.state(ending=situation.finished, wants=ledger.next_number())
         elif self._plateau.is_reached and self.pace.is_settled(situation.steps):
             self.state(ending=PLATEAU)
+
+    def _is_complete(self) -> bool:
+        """Whether nobody is away, and nobody paused who is still waited for."""
+        roster = self.roster
+        return not roster.missing and (not roster.paused or self._has_waited())
 
     def _has_met(self) -> bool:
         sizes = (len(seal.candidate.sites) for seal in self.seals)
@@ -244,11 +255,11 @@ class Sealing:
         if self.ledger.is_robust and 2 * len(asking.keys() & roster.ids) <= len(roster.sites):
             asking = {}
         urgent = [one.ending for one in asking.values() if one.is_urgent]
-        patient = [] if roster.awaited else [one.ending for one in asking.values()]
+        patient = [one.ending for one in asking.values()] if self._is_complete() else []
         self._is_end_urgent = bool(urgent)
         self.ending = min(urgent or patient, default="")
         self.ending_since = min(self.ending_since, now) if self.ending else math.inf
-        if now - self.ending_since > self._wait_s and self.final is None:
+        if now - self.ending_since > max(self._wait_s, _SILENT_MIN_S) and self.final is None:
             self._silent |= self._unanswered().keys() - {self.ledger.me}
             self.ending_since = now
 
@@ -337,7 +348,8 @@ class Sealing:
                 is_answered = len(ledger.answers(proposal.candidate)) == len(roster.sites)
                 return Step.NEXT_DRAFT if proposal.drafts and is_answered else None
             self._timeout_s *= 2
-        is_wanted = any(one.wants > self._sealed_number for one in ledger.of_epoch().values())
+        wanted = range(self._sealed_number + 1, ledger.next_number() + 1)
+        is_wanted = any(one.wants in wanted for one in ledger.of_epoch().values())
         if self.ending:
             return self._to_propose_at_end(is_wanted=is_wanted)
         is_due = self.pace.is_due(situation.steps, situation.traffic_bytes, situation.now)
@@ -350,8 +362,14 @@ class Sealing:
             return None
         if result is None or result.candidate.layout != ledger.own.layout:
             return Step.FRESH
-        may_change = not self.roster.awaited and not ledger.has_final_proposal()
-        return Step.FRESH if is_wanted and may_change else Step.FINAL
+        if ledger.has_final_proposal():
+            return Step.FINAL
+        if not self._is_complete():  # only a visitor is left out of a new seal
+            is_new_needed = self._situation.has_outgrown_result and not self.members
+        else:
+            signers = tuple(site.node for site in result.candidate.sites)
+            is_new_needed = is_wanted or (self._is_end_urgent and signers != self.roster.ids)
+        return Step.FRESH if is_new_needed else Step.FINAL
 
     def _own_open_proposal(self) -> Proposal | None:
         """This node's proposal, as long as it can still be sealed."""

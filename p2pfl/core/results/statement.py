@@ -62,6 +62,7 @@ class Statement:
 
     Attributes:
         is_paused: it does not train at present, as in its quiet hours.
+        is_finished: it has nothing more to learn: it rests, or its privacy budget is spent.
         rows: see `Site`.
         run, generation: its epoch; `members`, `ending` and `wants` hold only in that.
         members: its `stop.members`; 0 without.
@@ -75,6 +76,7 @@ class Statement:
     layout: LayoutDigest
     has_data: Annotated[bool, flag]
     is_paused: Annotated[bool, flag] = False
+    is_finished: Annotated[bool, flag] = False
     rows: Count = 0
     run: Age = 1
     generation: Count = 0

@@ -6,6 +6,7 @@ import math
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.results.roster import can_seal
 from p2pfl.core.results.seal import Seal
 from p2pfl.core.results.sealing import Sealing
 from p2pfl.support.units import list_text
@@ -30,6 +31,7 @@ class Departure:
         self._sealing = sealing
         self._peers = peers
         self._wait_s = 60 * config.stop.wait_minutes
+        self._shares_stats = config.shares_stats
         self._started_at = now
         self._had_ended = sealing.final is not None
         self._own_reason = ""
@@ -51,12 +53,13 @@ class Departure:
         It ends a run that has an end. Otherwise the node leaves alone, after one last seal.
         """
         sealing = self._sealing
-        if self.is_stopping or sealing.final is not None:
-            return True
         if not sealing.ledger.own.has_data:
             return False
+        if self.is_stopping or sealing.final is not None:
+            return True
         if sealing.members:
-            sealing.finish(f"at {sealing.ledger.own.name}, {reason}")
+            told = reason if self._shares_stats else "a stop condition holds"  # it may name a score
+            sealing.finish(f"at {sealing.ledger.own.name}, {told}")
         elif not sealing.ask_for_seal():
             return False
         self.is_stopping = True
@@ -70,7 +73,7 @@ class Departure:
         holders = ledger.holders(seal)
         others = {n: one for n, one in ledger.statements.items() if n not in (*holders, ledger.me)}
         fitting = (node for node, one in others.items() if one.layout == seal.candidate.layout)
-        lacking = [node for node in fitting if peers.is_member(node)]
+        lacking = [node for node in fitting if peers.is_member(node) and can_seal(node, peers)]
         is_kept = any(peers.is_member(n) and not ledger.statements[n].has_data for n in holders)
         if seal.is_final and not (is_kept or self._had_ended):
             signers = (site.node for site in seal.candidate.sites if site.node in others)

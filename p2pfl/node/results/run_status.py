@@ -53,6 +53,8 @@ def _state(sealer: Sealer) -> tuple[str, str]:
         return "ending", text
     if own.is_urgent:
         return "waiting", "asked for the end; in robust mode more than half of the sites must"
+    if roster.missing and own.ending and not sealing.members:
+        return "waiting", f"waiting for {_names(roster.missing)}, to end the run"
     if roster.missing and sealing.members and sealing.waiting_left_s > 0:
         minutes = f"{sealer.config.stop.wait_minutes:g} min"
         return "waiting", f"waiting for {_names(roster.missing)}, {minutes} at most"

@@ -80,6 +80,7 @@ class Sealer:
     _parsed: dict[bytes, Statement | None] = field(default_factory=dict)
     _published: Statement | None = None
     _evaluated: tuple[bytes, Evaluation] | None = None
+    _misleading: Proposal | None = None
     _write_due: float = -math.inf
 
     def __post_init__(self) -> None:
@@ -134,6 +135,7 @@ class Sealer:
             if len(self.peers.trainers()) >= SITES_MAX:
                 self._withdraw()
             sealing.observe(self._statements(), self._situation())
+            self.keeper.run_number = sealing.ledger.own.run
             self._move_models()
             await self._adopt()
             self._propose()
@@ -154,6 +156,7 @@ class Sealer:
             rows=self._answers.rows,
             is_paused=self.throttle.is_paused,
             finished=self.finished(),
+            has_outgrown_result=self.keeper.has_outgrown_seal(),
             now=self.clock(),
             today=self.keeper.today(),
         )
@@ -168,17 +171,10 @@ class Sealer:
         return {author: one for author, one in parsed.items() if one is not None}
 
     def _resume_requests(self) -> None:
-        """Go on with what the node asked for before it was restarted."""
-        own = self.sealing.ledger.own
+        """Ask for the end again after a restart; but the others may have ended, so wait for all."""
         before = self._statements().get(self.me)
-        if before is None or before.epoch < own.epoch:
-            return
-        self.sealing.state(
-            run=before.run,
-            members=own.members or before.members,
-            ending=before.ending,
-            is_urgent=before.is_urgent,
-        )
+        if before is not None and before.epoch >= self.sealing.ledger.own.epoch:
+            self.sealing.state(run=before.run, ending=before.ending)
 
     def _publish(self) -> None:
         own = self.sealing.ledger.own
@@ -202,6 +198,8 @@ class Sealer:
         except WireError as error:
             log.warning("the seal of the stored result cannot be read: %s", error)
             return None
+        if seal.defect(self.signer.is_signed if self.signer else None):
+            return None  # as one from before the swarm had a key
         if seal.candidate.layout == self.learner.layout.digest:
             self.copies.add(stored.weights)
         return seal
@@ -220,6 +218,8 @@ class Sealer:
         held = [seal.candidate.model for seal in sealing.better_seals()]
         records = (ledger.own.result, ledger.own.proposal, opened[1] if opened else None)
         held += [record.candidate.model for record in records if record is not None]
+        if ledger.own.proposal is not None and ledger.own.proposal.drafts:
+            held.append(ledger.own.proposal.base)
         if ledger.own.answer is not None and ledger.own.answer.receipt is not None:
             held.append(ledger.own.answer.receipt.model)
         copies.keep_only({*sources, *held})
@@ -233,10 +233,11 @@ class Sealer:
     def _weights_of(self, proposal: Proposal) -> Vector | None:
         """Those of a proposal's candidate, if its base is here and leads to them."""
         model = proposal.candidate.model
-        if self.copies.get(model) is None and (base := self.copies.get(proposal.base)) is not None:
+        base = self.copies.get(proposal.base)
+        if self.copies.get(model) is None and base is not None and proposal != self._misleading:
             weights = shifted(base, proposal.shift_at, proposal.shift)
-            if is_finite(weights):
-                self.copies.add(weights)
+            if not is_finite(weights) or self.copies.add(weights) != model:
+                self._misleading = proposal
         return self.copies.get(model)
 
     async def _adopt(self) -> None:

@@ -70,6 +70,7 @@ class Keeper:
 
     Attributes:
         watch: warns of a fall of the score.
+        run_number: goes into the provenance of its models.
         sealed: the model of the highest seal that this node has stored; maybe of another layout.
     """
 
@@ -98,6 +99,7 @@ class Keeper:
         self._clock = clock
         self._executor = executor
         self._shared, self._best = store.earlier(saved)
+        self.run_number = saved.provenance.run
         self.sealed: Checkpoint | None = None
         with suppress(ConfigError):
             self.sealed = store.load(SEALED) if store.is_enabled else None
@@ -136,7 +138,7 @@ class Keeper:
         candidate = seal.candidate
         score = None if found is None else self._score_of(found)
         provenance = Provenance(
-            self.today(), candidate.age, candidate.roster, 0, score, Sealed.of(seal)
+            self.today(), candidate.age, candidate.roster, 0, score, Sealed.of(seal), candidate.run
         )
         model = self._model(weights, provenance)
         is_written = await self._writer.write(model, SEALED)
@@ -175,6 +177,13 @@ class Keeper:
 
     def latest(self) -> Provenance:
         """Describe the model as it is now."""
+        return replace(self._latest(), run=self.run_number)
+
+    def has_outgrown_seal(self) -> bool:
+        """Whether the sealed model is from before most of the learning."""
+        return self.sealed is not None and is_negligible(self.sealed.provenance, self.latest())
+
+    def _latest(self) -> Provenance:
         age = self._state.age
         score = self._score
         if score is not None:

@@ -215,3 +215,10 @@ def test_a_restore_begins_a_generation_that_no_earlier_seal_stands_for(state):
 
 def test_finish_needs_a_running_node(state):
     assert refusal("finish", state).startswith(f"no node runs in {state}")
+
+
+def test_a_seal_gives_way_to_a_shared_model_of_twice_its_steps(state):
+    disk = Disk(state)
+    add_sealed(disk, 2000, "c" * 12)
+    disk.add("latest", 4100)
+    assert list_models(state).default == "latest"

@@ -185,3 +185,69 @@ def test_a_restored_model_replaces_the_others_whatever_their_age(tmp_path, train
         assert steps_of(north.node.state.age) < 10**5
 
     run.play(script)
+
+
+def test_the_next_run_of_a_lone_site_does_not_export_the_last_ones_model(tmp_path):
+    run = Run(tmp_path)
+    east = run.site("east")
+
+    async def script():
+        run.start()
+        await asyncio.sleep(1)
+        await east.node.sealer.finish()
+        await until_ended(east)
+        run.options(east).update(run_number=2, minutes=0.02)
+        run.start()
+        await until(lambda: not east.node)
+
+    run.play(script)
+    assert east.disk.listing().default == "latest"
+
+
+def test_a_site_that_asked_for_the_end_and_was_stopped_does_not_end_alone(tmp_path):
+    run = Run(tmp_path)
+    east, north = run.add_sites(2)
+
+    async def script():
+        run.start()
+        await until(lambda: len(north.node.sealer.sealing.roster.sites) == 2)
+        run.world.kill(east)
+        north.node.sealer.sealing.state(ending="north asked for the end", is_urgent=True)
+        north.node.sealer._publish()
+        await run.world.stop(north)
+        run.start(north)
+        await asyncio.sleep(3)
+        assert run_of(north)["text"] == "waiting for east, to end the run"
+        run.start(east)
+        await until_ended(east, north)
+
+    run.play(script)
+
+
+def test_a_site_that_is_restarted_without_sealing_holds_nobody_up(tmp_path):
+    run = Run(tmp_path)
+    east, north = run.add_sites(2)
+
+    async def script():
+        run.start()
+        await until_sealed(east, north)
+        await run.world.stop(north)
+        run.options(north)["seal"] = False
+        run.start(north)
+        await asyncio.sleep(2)
+        await east.node.sealer.finish()
+        await until_ended(east, within_s=10)
+
+    run.play(script)
+
+
+def test_a_member_without_data_stops_at_its_time_after_the_end(tmp_path):
+    run = Run(tmp_path, members=1, minutes=0.05)
+    east, host = run.site("east"), run.add("host", minutes=0.25)
+
+    async def script():
+        run.start()
+        await until_ended(east)
+        await until(lambda: not host.node, 20)
+
+    run.play(script)
