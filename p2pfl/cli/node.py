@@ -278,7 +278,8 @@ async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: boo
     from p2pfl.cli.node_news import NodeNews
 
     _report(banner(started, ready, verbose=verbose))
-    news = NodeNews(ready.analyst.news if ready.analyst else list, verbose=verbose)
+    comparisons = ready.analyst.news if ready.analyst else list
+    news = NodeNews(comparisons, verbose=verbose, is_log=not (sys.stdout and sys.stdout.isatty()))
     began = time.monotonic()
     told = started.node.trainer.data_change
     layout = started.node.layout

@@ -68,13 +68,15 @@ class NodeNews:
     Args:
         comparisons: returns the new lines on the swarm against training alone.
         verbose: tell the protocol's figures too, every few seconds.
+        is_log: the lines go to a file or a program, which gets the protocol's figures too.
     """
 
     def __init__(
-        self, comparisons: Callable[[], list[str]] = list, *, verbose: bool = False
+        self, comparisons: Callable[[], list[str]] = list, *, verbose: bool = False, is_log: bool = False
     ) -> None:
         self._comparisons = comparisons
         self._verbose = verbose
+        self._is_log = is_log
         self._attendance = Attendance()
         self._told: dict[str, str] = {}
         self._run = "", 0.0  # how it stands, and since when
@@ -90,7 +92,7 @@ class NodeNews:
         if is_due or (is_resting and not was_resting):
             pause_s = min(max(_PAUSE_PER_UPTIME * now, _PAUSE_MIN_S), _PAUSE_MAX_S)
             self._figures_at = now + (_PAUSE_MIN_S if self._verbose else pause_s)
-            lines += self._changed(_figures(status, verbose=self._verbose))
+            lines += self._changed(_figures(status, verbose=self._verbose or self._is_log))
             lines += self._comparisons()
             lines += self._changed({"result": _result_text(status)})
         return lines + self._run_lines(run_text(status), now) + self._changed(_states(status))
@@ -128,7 +130,7 @@ def _figures(status: Status, *, verbose: bool) -> dict[str, str]:
     is_downloading = status["state"] == "downloading"
     downloaded = f"downloading the swarm's model: {status['downloaded'] or 0:.0%}"
     return {
-        "score": _score_text(status) + (_protocol_text(status) if verbose else ""),
+        "score": _protocol_text(status) if verbose else _score_text(status),
         "exchanges": _failure_text(status["exchanges"]),
         "plan": "" if plan_left is None else f"data plan: {size_text(plan_left)} left",
         "download": downloaded if is_downloading else "",
@@ -148,7 +150,7 @@ def _score_text(status: Status) -> str:
 def _protocol_text(status: Status) -> str:
     ended = _outcomes(status["exchanges"])
     return (
-        f"  cycle {status['cycles']}  age {status['age']}"
+        f"cycle {status['cycles']}  age {status['age']}  {_score_text(status)}"
         f"  exchanges {sum(ended[outcome] for outcome in ACCEPTED)}"
         f"  staleness {status['staleness_cycles']:.2f}"
     )

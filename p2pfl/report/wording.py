@@ -274,7 +274,7 @@ def headline(report: Report) -> list[tuple[str, str, str]]:
             remark = f"likely {interval}" if interval else "1 is perfect" * (style is score)
             found.append((name, style(scores[key].value), remark))
     if gain := report.overall.comparison:
-        both = f"{main_score(report)} {gain.together - gain.alone:+.2f} by working together"
+        both = f"{main_score(report)} {gain.together - gain.alone:+z.2f} by working together"
         found.append(("Together or alone", VERDICTS[gain.verdict].capitalize(), both))
     return found
 

@@ -58,10 +58,11 @@ def test_a_restart_for_a_new_spec_is_no_departure():
     assert told(news, [3], members=[]) + told(news, [4], members=[member("west")]) == []
 
 
-def test_the_protocols_figures_are_for_verbose():
+def test_the_protocols_figures_are_for_verbose_and_for_logs():
     assert told(NodeNews(), range(30)) == ["accuracy 0.900  auc 0.95  peers 0"]
     (line,) = told(NodeNews(verbose=True), [5])
-    assert line.endswith("cycle 7  age 140  exchanges 0  staleness 0.50")
+    assert line == "cycle 7  age 140  accuracy 0.900  auc 0.95  peers 0  exchanges 0  staleness 0.50"
+    assert told(NodeNews(is_log=True), [5]) == [line]
 
 
 def test_a_resting_swarm_is_silent_though_its_score_wavers():

@@ -135,11 +135,12 @@ class Ledger:
         return Seal(candidate, tuple(receipts[node] for node in sorted(receipts)))
 
     def _earlier_receipts(self, candidate: Candidate) -> Mapping[str, Receipt]:
-        """What sites have signed of the same model before."""
+        """What absent sites have signed of the same model before."""
         result = self.own.result
         if result is None or result.candidate.model != candidate.model:
             return {}
-        return {receipt.node: receipt for receipt in result.receipts}
+        absent = {one.node for one in candidate.unsigned}
+        return {receipt.node: receipt for receipt in result.receipts if receipt.node in absent}
 
     def _holds(self, seal: Seal) -> bool:
         if self.is_robust and self.own.has_data:

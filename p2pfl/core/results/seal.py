@@ -225,7 +225,10 @@ class Seal:
         for site in candidate.sites:
             if site.node not in receipts or receipts[site.node].candidate != digest:
                 return f"it lacks the receipt of {site.name}"
+        named = {site.node for site in candidate.sites} | {one.node for one in candidate.unsigned}
         for one in self.receipts:
+            if one.node not in named:
+                return f"it has a receipt of {one.name}, which is none of its sites"
             if one.model != candidate.model:
                 return f"the receipt of {one.name} is for another model"
             if is_signed is not None and not is_signed(one.node, one.signed_bytes(), one.proof):

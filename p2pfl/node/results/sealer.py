@@ -305,10 +305,16 @@ class Sealer:
         self.sealing.state(answer=answer)
 
     def _is_near(self, proposal: Proposal, weights: Vector) -> bool:
-        """In robust mode a site signs only a model that it would mix with, or has signed before."""
+        """In robust mode a site signs only a model near its own, or one that it has signed before.
+
+        Its own has moved since the candidate was frozen, as far as it leads its running average.
+        """
+        state = self.state
         if self.config.fault_model != "byzantine" or proposal.candidate.ending:
             return True
-        return math.sqrt(squared(weights - self.state.x)) <= self.state.distances.clip()
+        own = self._average.frozen(state.x, state.age, state.lineage, state.cycle_steps)
+        moved = math.sqrt(squared(state.x - own))
+        return math.sqrt(squared(weights - own)) <= state.distances.clip() + 2 * moved
 
 
 def _parse(data: bytes) -> Statement | None:

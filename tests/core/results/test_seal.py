@@ -43,6 +43,7 @@ def test_nothing_in_a_seal_can_be_changed_or_left_out():
     anna, ben = seal.receipts
     changed = {
         "lacks the receipt of b": replace(seal, receipts=(anna,)),
+        "none of its sites": replace(seal, receipts=(anna, ben, *seal_of(nodes=["c" * 32]).receipts)),
         "one twice": replace(seal, receipts=(anna, ben, ben)),
         "signature of b": replace(seal, receipts=(anna, replace(ben, loss=0.1))),
         "signature of a": replace(seal, receipts=(replace(anna, proof=ben.proof), ben)),

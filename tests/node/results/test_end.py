@@ -18,6 +18,7 @@ def names(sites):
     return sorted(site.name for site in sites)
 
 
+@pytest.mark.slow
 def test_sites_behind_nats_wait_for_the_last_and_end_at_a_plateau(tmp_path):
     run = Run(tmp_path, members=3)
     east, north, west = run.add_sites(behind_nat=True)
@@ -68,6 +69,7 @@ def test_finish_ends_a_run_without_members_and_never_the_next(tmp_path):
     run.play(script)
 
 
+@pytest.mark.slow
 def test_the_run_ends_with_a_model_that_an_absent_site_has_signed_and_it_gets_that_later(tmp_path):
     run = Run(tmp_path, members=3, wait_minutes=0.25)
     east, north, west = run.add_sites()
@@ -103,6 +105,7 @@ def test_the_first_stop_condition_ends_the_run_for_all_even_one_that_forgot_memb
     assert (candidate.members, len(candidate.sites)) == (3, 2)
 
 
+@pytest.mark.slow
 def test_sites_that_stop_one_after_another_without_members_have_one_result(tmp_path):
     run = Run(tmp_path)
     sites = [run.site(name, at, minutes=0.1 + at / 15) for at, name in enumerate("abc")]
@@ -117,6 +120,7 @@ def test_sites_that_stop_one_after_another_without_members_have_one_result(tmp_p
     assert run.reason(sites[0]) == "0.1 minutes are over"
 
 
+@pytest.mark.slow
 def test_a_node_of_an_earlier_release_mixes_is_named_and_does_not_count(tmp_path):
     run = Run(tmp_path)
     east, north = run.add_sites(2, members=3)
@@ -167,6 +171,7 @@ def test_a_site_with_a_full_disk_states_no_result_and_ends_once_it_has_room(tmp_
 
 
 @pytest.mark.parametrize("trained_on", [1, 10**6])
+@pytest.mark.slow
 def test_a_restored_model_replaces_the_others_whatever_their_age(tmp_path, trained_on):
     run = Run(tmp_path)
     east, north = run.add_sites(2)
@@ -224,6 +229,7 @@ def test_a_site_that_asked_for_the_end_and_was_stopped_does_not_end_alone(tmp_pa
     run.play(script)
 
 
+@pytest.mark.slow
 def test_a_site_that_is_restarted_without_sealing_holds_nobody_up(tmp_path):
     run = Run(tmp_path)
     east, north = run.add_sites(2)

@@ -87,6 +87,7 @@ def test_with_privacy_a_receipt_is_only_a_signature_and_the_spent_budget_ends_th
         assert ("epsilon", "3") in [(fact.name, fact.value) for fact in one.facts]
 
 
+@pytest.mark.slow
 def test_in_robust_mode_only_a_majority_ends_the_run(tmp_path, spec):
     run = Run(tmp_path, spec=spec, fault_model="byzantine")
     east, north, west = run.add_sites()
@@ -103,6 +104,7 @@ def test_in_robust_mode_only_a_majority_ends_the_run(tmp_path, spec):
     run.play(script)
 
 
+@pytest.mark.slow
 def test_in_robust_mode_a_model_far_from_its_own_is_not_signed(tmp_path, spec):
     run = Run(tmp_path, spec=spec, fault_model="byzantine")
     sites = run.add_sites(2)
