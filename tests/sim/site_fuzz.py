@@ -2,7 +2,7 @@
 
 Every site has a class or a column of its own, so each arrival and each grown file may call for a
 new spec. Once all is repaired they have one spec with all of it, keep it, mix, and hold the same
-documents; and each disk gives a result under that spec.
+documents, in which each site counts once; and each disk gives a result under that spec.
 """
 
 import asyncio
@@ -56,12 +56,22 @@ class _Run:
             self._rows[site] = 60
         for number in range(hosts):
             sites.add(f"host{number}")
-        self.mishaps = Mishaps(self.world, rng, self.world.start, self._grow)
+        self.mishaps = Mishaps(
+            self.world, rng, self.world.start, self._grow, self._lose_state, self._leave_for_days
+        )
 
     def _grow(self, host):
         if host in self._rows:
             self._rows[host] += 40
             self.sites.write(host, rows_of(host.place, self._rows[host]))
+
+    def _lose_state(self, host):
+        self.world.kill(host)
+        pick(self._rng, [self.world.wipe, self.world.forget_identity])(host)
+
+    def _leave_for_days(self, host):
+        self.world.kill(host)
+        self.sites.pass_days(2)
 
     async def script(self):
         await self.mishaps.happen(FAULTS_S)
@@ -90,6 +100,8 @@ class _Run:
         ]
         if any(found != summaries[0] for found in summaries):
             return ["the nodes hold different summaries"]
+        if len(summaries[0]) != len(self._rows):
+            return [f"{len(self._rows)} sites count as {len(summaries[0])}"]
         return []
 
     def _check_result(self, host):
