@@ -13,7 +13,7 @@
 DIR has heart-{cleveland,hungarian,switzerland,va}.csv.gz and adult.csv.gz of the UCI repository,
 with header rows, and housing.csv.gz, the California housing data. Scores are AUC or R2 on rows set
 aside from all sites, as means over the seeds and the nodes. The swarm also holds out its usual
-share; the references train on all rows. Needs pandas and scikit-learn.
+share; the references train on all rows. Needs pandas and scikit-learn 1.9.
 
 DIR/hard has these tables of Rdatasets as NAME.csv.gz, each with the label `y`:
 
@@ -42,6 +42,7 @@ from _nodes import Running, free_port, nodes
 from _report import finish, progress, table
 from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from sklearn.metrics import r2_score, roc_auc_score
+from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.preprocessing import TargetEncoder
 
 import p2pfl
@@ -147,7 +148,8 @@ def boosting(case: cases.Case) -> float:
     end = len(pooled) - len(case.test)
     for name in pooled.select_dtypes(exclude="number"):
         if pooled[name].nunique() > BOOSTING_LEVELS_MAX:
-            encoder = TargetEncoder(random_state=0)
+            folds = KFold if case.is_regression else StratifiedKFold
+            encoder = TargetEncoder(cv=folds(shuffle=True, random_state=0))
             known = encoder.fit_transform(pooled[[name]][:end], y[:end])
             pooled[name] = np.r_[known, encoder.transform(pooled[[name]][end:])][:, 0]
     pooled = pooled.astype(dict.fromkeys(pooled.select_dtypes(exclude="number"), "category"))
@@ -180,14 +182,12 @@ def public(arguments: argparse.Namespace) -> Rows:
 def hard(arguments: argparse.Namespace) -> Rows:
     rows = []
     for make in cases.HARD:
+        progress(make.__name__)
         found = []
         for seed in arguments.seeds:
             case = make(arguments.data, np.random.default_rng(seed))
             (sealed,) = train(case.sites, seed, None)
             found.append((score(case, sealed), boosting(case)))
-            progress(
-                f"{make.__name__}, seed {seed}: {found[-1][0]:.3f}, boosting {found[-1][1]:.3f}"
-            )
         swarm, boosted = np.transpose(found)
         rows.append(
             {

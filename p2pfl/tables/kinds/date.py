@@ -52,7 +52,8 @@ class DateSpec(NumberSpec, Extended):
         """With buckets that reach well beyond the known days, since rows are added."""
         spec = super().fit(summaries, fitting)
         merged = merge_numbers(summaries)
-        if not merged.groups:
+        # a quantity loses by them where days have no effect of their own
+        if not (merged.groups and fitting.has_classes):
             return spec
         first, last = merged.quantiles([0.05, 0.95])
         if merged.rows < _ROWS_PER_DAY_MIN * max(last - first, _DAYS_MIN):

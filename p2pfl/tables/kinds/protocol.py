@@ -97,10 +97,12 @@ class Fitting:
     Attributes:
         kinds: the number of columns of each; a wide table has fewer inputs for each column.
         buckets: the most that the column may have; a power of two, or 0.
+        has_classes: the label is no quantity.
     """
 
     kinds: Counter[str]
     buckets: int
+    has_classes: bool = False
 
 
 class ColumnEncoder(Protocol):

@@ -42,6 +42,8 @@ CLASS_PRIOR = 20.0
 QUANTITY_PRIOR = 10.0
 _PRIOR_PER_NOISE = 50.0
 """Times the mean squared error, in variances of the label; it replaces a smaller prior."""
+_NOISE_DECAY_MAX = 0.02
+"""A table of a few hundred rows has that much already, and loses by more."""
 _NOISE_STEPS = 1000
 _NOISE_MAX = 10.0
 """Of one cycle, so that a single absurd label does not decay the whole model."""
@@ -197,12 +199,15 @@ class TableLearner(Learner):
             total += self.network.clipped_sum(weights, x, examples.targets[rows], clip)
         return total
 
+    def _decay(self) -> float:
+        if self.spec.classes:
+            return min(CLASS_PRIOR / self.swarm_rows, _DECAY_MAX)
+        for_noise = min(_PRIOR_PER_NOISE * self._noise / self.swarm_rows, _NOISE_DECAY_MAX)
+        return min(max(QUANTITY_PRIOR / self.swarm_rows, for_noise), _DECAY_MAX)
+
     def _kept_share(self, weights: Views) -> Vector:
         """(d,) what the decay leaves of each weight in one step; all of the output's bias."""
-        prior = CLASS_PRIOR
-        if not self.spec.classes:
-            prior = max(QUANTITY_PRIOR, _PRIOR_PER_NOISE * self._noise)
-        decay = min(prior / self.swarm_rows, _DECAY_MAX)
+        decay = self._decay()
         kept = np.full(self.layout.size, 1 - self._rate * decay, np.float32)
         views = self.layout.views(kept)
         views[self.network.output_weights[-1]][:] = 1

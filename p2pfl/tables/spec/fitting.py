@@ -56,23 +56,25 @@ def fit_spec(summaries: Iterable[Summary], previous: LabelSpec | None = None) ->
     if not 0 < len(used) <= COLUMNS_MAX:
         raise TaskError(f"there are {len(used)} columns to learn from, expected 1 to {COLUMNS_MAX}")
     label = _label(sites, previous)
-    fitted = _columns(used, len(sites), BUCKETS_MAX)
+    fitted = _columns(used, len(sites), label, BUCKETS_MAX)
     weights = output_count(label) * sum(column.bucket_count for column in fitted)
     if weights > _BUCKET_WEIGHTS:
         takers = sum(column.bucket_count > 0 for column in fitted)
         each = _BUCKET_WEIGHTS / (output_count(label) * takers)
         buckets = 2 ** int(math.log2(each)) if each >= _BUCKETS_MIN else 0
-        fitted = _columns(used, len(sites), buckets)
+        fitted = _columns(used, len(sites), label, buckets)
     version = lowest_version(label, fitted)
     return Spec(version=version, rows=min(rows, 2**40), label=label, columns=fitted)
 
 
 def _columns(
-    used: Sequence[Sequence[ColumnSummary]], sites: int, buckets: int
+    used: Sequence[Sequence[ColumnSummary]], sites: int, label: LabelSpec, buckets: int
 ) -> tuple[ColumnSpec, ...]:
     """The spec of each column, from its summaries at some of so many sites."""
     kinds = [_kind(columns) for columns in used]
-    fitting = Fitting(kinds=Counter(kinds), buckets=buckets)
+    fitting = Fitting(
+        kinds=Counter(kinds), buckets=buckets, has_classes=isinstance(label, ClassLabel)
+    )
     fitted = []
     for columns, kind in zip(used, kinds, strict=True):
         spec = KINDS[kind].spec.fit([column for column in columns if column.kind == kind], fitting)

@@ -7,14 +7,14 @@ from tests.tables.made_up import learner, site, trained
 STORMS = np.random.default_rng(0).random(2000) < 0.5
 
 
-def flights(count, days):
+def flights(count, days, **options):
     """A site whose flights are late on the days of a storm."""
     found = np.random.default_rng(1).integers(days, size=count)
     rows = [
         {"day": str(np.datetime64("2020-01-01") + at), "gate": gate % 50, "state": int(STORMS[at])}
         for gate, at in enumerate(found)
     ]
-    return site(rows, ignore=())
+    return site(rows, ignore=(), **options)
 
 
 def test_single_days_are_learnt_and_carried_over_to_a_longer_time():
@@ -35,5 +35,6 @@ def test_a_day_far_ahead_never_gets_the_weight_of_a_past_one():
     assert not set(spec.bucket_of(ahead)) & set(spec.bucket_of(past))
 
 
-def test_days_with_few_rows_get_no_buckets():
+def test_days_get_no_buckets_with_few_rows_or_for_a_quantity():
+    assert not fit_spec([flights(3000, 250, kind="state=number").summary]).features["day"].buckets
     assert fit_spec([flights(500, 2000).summary]).version == 1
