@@ -103,9 +103,7 @@ def test_noised_statistics_are_paid_for_once_and_can_be_withdrawn(start, tmp_pat
     async def published(**options):
         async with start("a", privacy=privacy(tmp_path, members=2), **options) as running:
             store = running.node.documents.store
-            restored = store.changes
-            await until(lambda: store.changes > restored or load_own(tmp_path / "a"))
-            await asyncio.sleep(0.3)
+            await until(lambda: FINDINGS in store._published)  # not just restored
             findings = Findings.unpack(store.named(FINDINGS)[running.id].data)
             return findings, running.status()["privacy"]["spent"]
 
