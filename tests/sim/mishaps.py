@@ -98,7 +98,7 @@ class Mishaps:
         world.network.conditions = Conditions(latency_s=world.network.conditions.latency_s)
         for host in world.hosts:
             self.repair(host)
-        await asyncio.sleep(1)  # the program of a host that was just stopped has yet to end
+        await asyncio.sleep(4)  # the program of a host that was just stopped has yet to end
         for host in world.hosts:
             self.start(host)
 

@@ -171,3 +171,18 @@ def test_task_files_agree_on_one_scaling_that_a_host_follows_and_resume_with_it(
     scaling = sites.play(script)
     assert scaling["mean"] == pytest.approx([1000, 1000], abs=0.3)
     assert scaling["deviation"] == pytest.approx([10, 10], abs=0.3)
+
+
+def test_a_slow_site_finds_a_host_that_has_taken_the_model_of_another_meanwhile(sites):
+    quick = sites.add("quick", patients(100), behind_nat=True)
+    slow = sites.add("slow", patients(100, 1), behind_nat=True)
+    slow.latency_s = 0.4
+    host = sites.add("host")
+
+    async def script():
+        sites.start(slow, host)
+        await asyncio.sleep(0.7)  # the host has told the slow site that it has no model
+        sites.start(quick)
+        await until(lambda: sites.have_mixed() and sites.spec(host), within_s=40)
+
+    sites.play(script)

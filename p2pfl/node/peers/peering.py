@@ -273,6 +273,8 @@ class Peering:
         await self.rpc.send(address, packet, _DESCRIPTION_S)
         if had_none:
             self._forget_refusal(address)
+            if address not in self._static:  # it may have announced another's model meanwhile
+                self._add_discovered(PeerAnnouncement((address,), reply.sender))
         return had_none
 
     def _forget_refusal(self, address: str) -> None:
