@@ -65,10 +65,25 @@ def documented_names(root):
         if chosen := re.search(r"members: \[(.*)]", options):
             members = re.findall(r"\w+", chosen[1])
         else:
-            inside = vars(pkgutil.resolve_name(path)).items()
-            members = [name for name, value in inside if getattr(value, "__module__", "") == path]
+            members = defined_in(path)
         names |= {f"{path}.{name}" for name in members if not name.startswith("_")}
     return sorted(names)
+
+
+def defined_in(path):
+    """The classes and functions of a module; of a package, also those that it exports."""
+    found = pkgutil.resolve_name(path)
+    exported = getattr(found, "__all__", ())
+    for name, value in vars(found).items():
+        home = getattr(value, "__module__", "")
+        if home == path or (name in exported and home.startswith(f"{path}.")):
+            yield name
+
+
+def members_of(cls):
+    """With those that it inherits from classes of p2pfl."""
+    ours = [one for one in cls.__mro__ if one is cls or one.__module__.startswith("p2pfl.")]
+    return sorted({name for one in ours for name in (*vars(one), *inspect.get_annotations(one))})
 
 
 def python_lines(root):
@@ -76,7 +91,7 @@ def python_lines(root):
         found = pkgutil.resolve_name(name)
         yield python_line(name, found)
         if inspect.isclass(found):
-            for member in sorted({*vars(found), *inspect.get_annotations(found)}):
+            for member in members_of(found):
                 if not member.startswith(("_", "model_")):
                     yield python_line(f"{name}.{member}", getattr(found, member, None))
 

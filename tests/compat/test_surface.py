@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.compat import names
-from tests.compat.surface import problem
+from tests.compat.surface import problem, python_lines
 
 HERE = Path(__file__).parent
 LEARNERS = ("numpy_learner.NumpyLearner(", "torch_learner.TorchLearner(")
@@ -17,10 +17,23 @@ TRANSLATED = ("option node --page", *(f"call p2pfl.learning.{name}" for name in 
 """No signature shows that these work; `test_old_programs.py` uses them."""
 
 
-def test_everything_that_0_2_documented_works_without_a_notice(notices):
-    lines = (HERE / "0.2/surface.txt").read_text().splitlines()
+@pytest.mark.parametrize("release", ["0.2", "0.3"])
+def test_everything_that_a_release_documented_works_without_a_notice(release, notices):
+    lines = (HERE / release / "surface.txt").read_text().splitlines()
     assert [found for line in lines if (found := problem(line))] == []
     assert notices() == []
+
+
+def test_the_list_has_what_packages_export_and_what_classes_inherit():
+    names = {line.split()[1].partition("(")[0] for line in python_lines(HERE.parents[1])}
+    assert {
+        "p2pfl.core.codecs.Snapshots",
+        "p2pfl.core.exchange.GossipState.roll_back",
+        "p2pfl.core.membership.Membership",
+        "p2pfl.core.parameters.chunks",
+        "p2pfl.core.wire.decode_header",
+        "p2pfl.loop.Swarm.step",
+    } <= names
 
 
 def gone_names():
