@@ -18,14 +18,15 @@ nav:
       - Upgrading: upgrading.md
   - Training:
       - Tables: tables.md
-      - Statistics of tables: statistics.md
-      - Serving predictions: serving.md
       - Table formats: table-files.md
+      - Statistics of tables: statistics.md
       - Models and task files: models.md
       - Your training loop: training-loop.md
       - The update rule: optimizer.md
-      - Results and checkpoints: results.md
+  - Results:
+      - The end of a run: results.md
       - The report: report.md
+      - Serving predictions: serving.md
   - Running nodes:
       - Deployment: deployment.md
       - Across sites: across-sites.md

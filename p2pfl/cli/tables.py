@@ -203,11 +203,11 @@ def samples(folder: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
         echo("The patients are made up. Start each clinic in a terminal of its own:")
         for clinic in CLINICS:
             table = _quoted(folder / f"{clinic}.csv")
-            where = f"--name {clinic} --state-dir {clinic}"
+            where = f"--name {clinic} --state-dir {clinic} --members {len(CLINICS)}"
             echo(f"  p2pfl node {table} --label {LABEL} --swarm clinics {where}")
         model = CLINICS[0]
-        echo("Half a minute later:")
-        echo(f"  p2pfl stats {model}")
+        echo("When they have ended by themselves:")
+        echo(f"  p2pfl report {model} --out report.html")
         echo(f"  p2pfl predict {model} {_quoted(folder / NEW_PATIENTS)} --out predictions.csv")
 
 

@@ -5,7 +5,8 @@ can leave. A command runs on the first one unless its comment says "second" or "
 home of its own; the folder they work in is common, as if files had been carried over. A laptop has
 one terminal: starting a node ends the one that ran there (Ctrl-C), unless the comment says "another
 terminal"; so does reading what a node has left, which would otherwise have to wait for its first
-checkpoint. Commands that need no network run in this process.
+checkpoint. Nodes with `--members` get no Ctrl-C then: the reader waits until they have ended by
+themselves. Commands that need no network run in this process.
 
 What a document says that a command prints is compared: every line must be there, with any numbers.
 A line "..." stands for any lines, one that ends in "..." for any line that begins so, "^C" for
@@ -46,6 +47,8 @@ from tests.integration.netns import Lan
 
 TIMEOUT_S = 90.0
 """How long anything may take on a busy machine."""
+RUN_TIMEOUT_S = 480.0
+"""How long a run that ends by itself may take there."""
 LAPTOPS = {"first": 0, "second": 1, "third": 2}
 ADDRESSES = ("192.168.1.5", "192.168.1.6", "192.168.1.7")
 """The laptops' addresses, as in the documentation."""
@@ -56,7 +59,7 @@ STANDARD, STANDARD_PORT = f"{ADDRESSES[0]}:4000", "--port 4000"
 QUERIES = ("peers", "status", "doctor", "page")
 RUNNING = ("node", "watch")
 """Commands that need a network: those that end by themselves, and those that run until Ctrl-C."""
-READING = ("export", "predict", "record", "stats")
+READING = ("export", "predict", "record", "report", "stats")
 """Commands that read a node's state directory."""
 
 _CRASH_OR_WARNING = re.compile(r"Traceback|Exception ignored|Warning: ")
@@ -174,9 +177,9 @@ class Node:
         self.process.send_signal(signal.SIGINT)
         self.ended()
 
-    def ended(self) -> None:
+    def ended(self, timeout_s: float = TIMEOUT_S) -> None:
         """Wait for a clean exit."""
-        code = self.process.wait(TIMEOUT_S)
+        code = self.process.wait(timeout_s)
         stderr = self.errors.read_text(encoding="utf-8")
         assert code == 0, f"{self.command}: exit code {code}\n{self.stdout}\n{stderr}"
         assert not _CRASH_OR_WARNING.search(stderr), f"{self.command}:\n{stderr}"
@@ -229,7 +232,8 @@ class Session:
                 self._do(step, text)
 
     def end(self) -> None:
-        """Press Ctrl-C wherever something runs."""
+        """Wait for the end of a run that has one, and press Ctrl-C wherever else something runs."""
+        self._await_result()
         for node in self._nodes:
             self._await(node)
         for node in self._nodes:
@@ -280,6 +284,7 @@ class Session:
     def _run_locally(self, command: Command, text: str) -> None:
         short = matching(text, SHORT)
         if text.split()[1] in READING:
+            self._await_result()
             self._stop(self._host(command))
         elif text.split()[1] == "invite":
             for node in self._nodes:
@@ -351,6 +356,17 @@ class Session:
                     f"{node.command}: it does not print {lost}, but:\n{node.stdout}{stderr}"
                 )
             time.sleep(_RETRY_S)  # noqa: TID251 (real processes in real time)
+
+    def _await_result(self) -> None:
+        """Wait until the nodes with `--members` have ended, all with the same model."""
+        models = set()
+        for node in [node for node in self._nodes if "--members" in node.command.text]:
+            self._nodes.remove(node)
+            node.ended(RUN_TIMEOUT_S)
+            found = re.search(r"the run has ended with model (\w+)", node.stdout)
+            assert found is not None, f"{node.command}:\n{node.stdout}"
+            models.add(found[1])
+        assert len(models) <= 1, models
 
     def _stop(self, host: int) -> None:
         """Press Ctrl-C in every terminal of a laptop."""
