@@ -63,11 +63,12 @@ def test_files_that_a_document_names_exist(document: str) -> None:
     text = (ROOT / document).read_text(encoding="utf-8")
     linked = re.findall(r"\]\(([^)#:]+)\)", text)
     code = re.findall(
-        r"`((?:core|node|lan|dashboard|learning|sim)/(?!test_)\w+\.py|(?:tests|docs|examples)/[\w/]+\.\w+)",
+        r"`((?:\w+/)+\w+\.py|(?:tests|docs|examples)/[\w/]+\.\w+)",
         text,
     )
     for name in [*linked, *code]:
-        places = [ROOT / name, ROOT / "p2pfl" / name, (ROOT / document).parent / name]
+        places = [ROOT / name, ROOT / "p2pfl" / name, ROOT / "tests" / name]
+        places.append((ROOT / document).parent / name)
         assert any(place.exists() for place in places), f"{document} names {name}"
 
 
