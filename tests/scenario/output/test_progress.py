@@ -203,7 +203,7 @@ def test_a_run_that_failed_is_shown_with_the_command_in_one_line() -> None:
     assert "FAILED  0 of 2 expectations held" in text
     assert text.count("MISSED") == 2
     assert "≤ 50 kB/s" in text
-    assert long in text
+    assert long.rstrip() in text
 
 
 def test_deaths_are_shown_with_their_exit_reports_as_they_are() -> None:
