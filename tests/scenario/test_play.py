@@ -80,6 +80,7 @@ def test_nodes_are_killed_stopped_and_started_when_the_scenario_says_so() -> Non
     assert trace.done == {"killed": 1, "asked to stop": 1, "started again": 2, "joined late": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ready_s", "last_share", "seconds"),
     [(10.5, 0.1, 20), (19.5, 0.1, 24), (41.5, 0.1, 52), (40.5, 1.0, 60)],

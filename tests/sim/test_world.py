@@ -83,6 +83,7 @@ def play(world: World, script: Callable[[], Awaitable[None]]) -> None:
     assert world.deaths == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3, 6, 20])
 def test_a_killed_process_is_dead_to_all_others_within_five_seconds(n: int) -> None:
     world, recorder = make_world(n)
@@ -232,6 +233,7 @@ async def test_a_paused_host_does_nothing_until_it_resumes(world, recorder) -> N
     assert host.starts == 1
 
 
+@pytest.mark.slow
 @running(hosts=3)
 async def test_a_clock_jump_affects_one_host_and_disturbs_no_exchange(world, recorder) -> None:
     await asyncio.sleep(5.0)
@@ -415,6 +417,7 @@ async def test_the_shared_model_and_the_documents_survive_a_kill(world, recorder
     assert first.node.documents.store.named("note")[third.disk.node].data == b"kept"
 
 
+@pytest.mark.slow
 @running(2)
 async def test_kept_models_are_thinned_out_and_a_full_disk_keeps_them(world, recorder):
     host = world.hosts[0]

@@ -69,6 +69,7 @@ def test_a_run_in_cycles_ends_when_the_mean_node_has_done_them_or_nobody_trains(
     assert "of 12 cycles" in dead.notes[0]
 
 
+@pytest.mark.slow
 def test_reporting_progress_changes_nothing() -> None:
     updates: list[Progress] = []
     spec = scenario(faults={"events": [{"at": 1.0, "until": 2.0, "pause": ["n2"]}]})
@@ -161,6 +162,7 @@ def test_consensus_distance_counts_only_running_nodes() -> None:
     assert np.isnan(nobody.distance[1:]).all(), "one alone is no swarm"
 
 
+@pytest.mark.slow
 def test_sampling_changes_nothing_and_takes_no_time() -> None:
     spec = scenario(**AVERAGING, network={"latency_sigma": 0.5})
     log = EventLog()
