@@ -81,3 +81,11 @@ def test_a_key_that_is_set_holds_beside_a_momentum_of_zero():
     config = NodeConfig(train={"momentum": 0, "share_moments": True, "weighting": "linear"})
     assert config.shares_moments
     assert config.weighting == "linear"
+
+
+def test_a_copy_can_be_updated_from_a_dump():
+    given = TrainConfig(momentum=0.5, drift_correction=False)
+    copied = given.model_copy(update=TrainConfig(weighting="sqrt").model_dump())
+    assert copied.momentum == 0.9
+    assert copied == TrainConfig(weighting="sqrt")
+    assert not given.is_auto("momentum")

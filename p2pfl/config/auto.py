@@ -8,7 +8,7 @@ Comparisons, copies and dumps all keep the difference.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 from pydantic import (
     SerializationInfo,
@@ -30,6 +30,15 @@ class WithAuto(Frozen):
     def is_auto(self, key: str) -> bool:
         """Whether the node chooses this one of the `AUTO_KEYS`."""
         return key not in self.model_fields_set
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """As pydantic's, but `update` may hold `"auto"`, as a dump does."""
+        given = dict(update or {})
+        fields = type(self).model_fields
+        usual = {key: fields[key].default for key in self.AUTO_KEYS if given.get(key) == AUTO}
+        copied = super().model_copy(update=given | usual, deep=deep)
+        copied.model_fields_set.difference_update(usual)
+        return copied
 
     @model_validator(mode="before")
     @classmethod
