@@ -79,8 +79,6 @@ class Download:
             if failures or is_slow or peer not in sources:
                 peer = sources[(sources.index(peer) + 1) % len(sources) if peer in sources else 0]
             part, following = span(size, self._next, values)
-            if self._next == following == 0:
-                part = b""  # the whole model
             is_free = is_fast and not self._rpc.throttle.plan and peer not in self._peers.metered
             codec = configured if configured in CODECS else "float32" if is_free else "int8"
             nbytes = CODECS[codec].nbytes(min(values, size))
