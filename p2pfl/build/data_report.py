@@ -32,7 +32,7 @@ class DataReport:
         return any(document.name != DOCUMENT for document in self._node.documents.store)
 
     async def json(self) -> bytes:
-        """The `analytics.report.Report`."""
+        """The `tables.analytics.report.Report`."""
         node = self._node
         async with self._making:
             live = {node.id, *node.members.live()}

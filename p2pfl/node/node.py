@@ -94,7 +94,7 @@ class Node:
         evidence: stores the proof when a peer is banned; may block on the disk.
         monitor: samples the device for the throttle; None without a real device.
         plan: the saved account of the data plan.
-        first_seq: number of the first exchange; see `core.reply_cache.OpenExchanges`.
+        first_seq: number of the first exchange; see `OpenExchanges`.
         home: path of the node's identity file, for messages.
 
     Raises:

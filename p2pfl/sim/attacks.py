@@ -171,7 +171,7 @@ class Attack:
         forge: computes the model to send.
         corrupt: damages the encoded payload.
         claims_age: claims the maximum model age.
-        trains: how the attacker's node trains; see `learning.poison`.
+        trains: how the attacker's node trains; see `poison.py`.
         traffic: sends extra packets, `strength` times per second.
         equivocates: signs two different models for every seq.
         delays: delays each reply by `strength` times the initiator's timeout.

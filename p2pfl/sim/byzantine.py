@@ -2,7 +2,7 @@
 
 The wrapper replaces the model, age or bytes of outgoing requests and replies as the attack
 specifies (`attacks.py`). It removes the effect of the forgery from incoming flows. The wrapped
-`Node` therefore trains normally (except for `learning.poison`) and knows what an honest member
+`Node` therefore trains normally (except for `poison.py`) and knows what an honest member
 would know.
 
 Attackers collude through one shared view of the world; reading it has no side effects and takes no

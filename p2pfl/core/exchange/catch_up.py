@@ -8,7 +8,7 @@
     take_older                   cleared
     fetching         cleared at its end    PULL or DOWNLOAD while it lasts
 
-`node/exchange/catch_up.py` does the fetching; `exchange.py` replaces the weights.
+`node/exchange/catch_up.py` does the fetching; `replica.py` replaces the weights.
 """
 
 from __future__ import annotations

@@ -3,8 +3,10 @@
     peer      any node that has been heard, or heard of
     member    a peer that the failure detector takes for alive or suspect (`membership.py`), or
               for which such a member vouches because this node cannot reach it (`vouching.py`)
-    trainer   a member with data that is not under suspicion, and that is known first-hand or by a
-              vouch; a rumour is not enough, since anybody can start one
+    trainer   a member with data that is alive and known first-hand, or is vouched for; a rumour is
+              not enough, since anybody can start one
+
+A banned peer is no member, since `Trust` has it declared dead. A suspended one still counts.
 
 So a swarm has the same trainers on a LAN and behind NATs. Momentum, weighting by data and
 `privacy.members` count trainers. The status gossip is for display, and nothing here reads it.

@@ -9,7 +9,7 @@ Status is for display only and is not authenticated. A forged state lasts only w
 because a state written `_OVERRIDE_S` later replaces any version.
 
 Every node computes swarm-wide statistics from the states (`summary`). For the consensus distance, a
-state includes a sketch of the weights (`core.sketch`). Models move farther in a second than they
+state includes a sketch of the weights (`sketch.py`). Models move farther in a second than they
 are apart, so all nodes sketch at the same time on a shared clock: each advances its clock to the
 latest one it receives (Lamport, CACM 21(7), 1978).
 """

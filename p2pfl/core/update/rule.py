@@ -8,8 +8,12 @@ A cycle has K local steps at the learning rate eta:
     3.            x += delta (`Replica.apply`), while exchanges go on adding flows to x
     4. `learn`    m and c are updated from all that has moved x since the previous cycle
 
+`Trainer` runs the cycle. m is applied and updated only around cycles with a mix (`Momentum`), and
+an update is dropped if the weights were replaced while it was computed.
+
 `choose_rule` lists the stages in their order. It decides once, at the start, which are in force;
-`NodeConfig` switches all off with privacy or in robust mode. docs/optimizer.md has the formulas.
+`NodeConfig` switches all off with privacy or in robust mode, and with `momentum = 0` those that are
+"auto". docs/optimizer.md has the formulas.
 """
 
 from __future__ import annotations

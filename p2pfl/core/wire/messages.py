@@ -162,7 +162,7 @@ class Revocation:
 
 @frozen
 class NodeStatus:
-    """A node's self-reported status, gossiped for display (`core.status`).
+    """A node's self-reported status, gossiped for display (`replication/status.py`).
 
     It is not signed: any node that forwards it could have changed it.
 

@@ -1,4 +1,4 @@
-"""A task's data: arrays and tables in memory, or a torch loader (`pytorch/data.py`)."""
+"""A task's data: arrays and tables in memory, or a torch loader (`loader.py`)."""
 
 from __future__ import annotations
 

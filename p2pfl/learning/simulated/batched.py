@@ -2,7 +2,7 @@
 
 A node begins a job when its training starts in virtual time, and asks for the result when it is
 over. What others began in between is trained together with it, as a stack of models: numpy models
-here, torch modules in `pytorch/stack.py`. Models that cannot be stacked (with buffers, dropout, an
+here, torch modules in `stack.py`. Models that cannot be stacked (with buffers, dropout, an
 optimizer of their own, or more than `LARGE` values) are trained by learners of their own.
 
 Which jobs share a batch depends on the order of calls, never on the clock, so the same seed gives

@@ -32,7 +32,7 @@ from p2pfl.scenario.spec import Scenario
 from p2pfl.support.system import interrupts_held, require_posix
 
 Summary: TypeAlias = Mapping[str, Any]
-"""A run's result, as `tables.summary` returns it: figures, ok, wall_s, event_hash, ..."""
+"""A run's result, as `output.tables.summary` returns it: figures, ok, wall_s, event_hash, ..."""
 
 _CONNECTING_S = 5.0
 _ENVIRONMENT = {
