@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from operator import attrgetter
 from typing import Any, TypeAlias, get_args
@@ -31,11 +31,11 @@ from p2pfl.core.codecs import MOMENTS, NEAR, TERNARY, Bytes, Encoded, codec_of
 from p2pfl.core.wire.fields import brief_repr, checks_of, codec_name, count, many, parsed, record
 from p2pfl.core.wire.messages import (
     BITMAP,
+    COPY_VALUES_MAX,
     SLICE_MAX,
     STATUS_BYTES_MAX,
     Body,
     CatchUp,
-    COPY_VALUES_MAX,
     Copied,
     CopyModel,
     Exchange,
