@@ -72,7 +72,11 @@ class NodeNews:
     """
 
     def __init__(
-        self, comparisons: Callable[[], list[str]] = list, *, verbose: bool = False, is_log: bool = False
+        self,
+        comparisons: Callable[[], list[str]] = list,
+        *,
+        verbose: bool = False,
+        is_log: bool = False,
     ) -> None:
         self._comparisons = comparisons
         self._verbose = verbose

@@ -61,7 +61,9 @@ def test_a_restart_for_a_new_spec_is_no_departure():
 def test_the_protocols_figures_are_for_verbose_and_for_logs():
     assert told(NodeNews(), range(30)) == ["accuracy 0.900  auc 0.95  peers 0"]
     (line,) = told(NodeNews(verbose=True), [5])
-    assert line == "cycle 7  age 140  accuracy 0.900  auc 0.95  peers 0  exchanges 0  staleness 0.50"
+    assert (
+        line == "cycle 7  age 140  accuracy 0.900  auc 0.95  peers 0  exchanges 0  staleness 0.50"
+    )
     assert told(NodeNews(is_log=True), [5]) == [line]
 
 

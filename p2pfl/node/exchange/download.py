@@ -28,6 +28,8 @@ log = logging.getLogger(__name__)
 FIRST_VALUES = 1 << 16
 """The first part; a model of this size is pulled whole."""
 _PART_S, _TIMEOUT_S, _RETRY_S, _FAILURES_MAX = 1.0, 10.0, 0.5, 6
+_SMALL_TRIES = 2
+"""An exchange brings a small model too, and a node that is behind starts none meanwhile."""
 
 
 async def pull(rpc: Rpc, peer: str, request: Pull, timeout_s: float) -> tuple[Model | None, float]:
@@ -74,7 +76,8 @@ class Download:
         weights = self._weights = np.empty_like(state.x) if self._weights is None else self._weights
         values, failures, is_fast = FIRST_VALUES, 0, True
         is_slow, least_age = False, max(age - (steps_of(age) + 1) // 2, state.age)
-        while failures < _FAILURES_MAX and self._is_wanted(age) and (sources := self._sources()):
+        tries = _FAILURES_MAX if state.is_downloading else _SMALL_TRIES
+        while failures < tries and self._is_wanted(age) and (sources := self._sources()):
             sources = [one for one in sources if one not in self._peers.metered] or sources
             if failures or is_slow or peer not in sources:
                 peer = sources[(sources.index(peer) + 1) % len(sources) if peer in sources else 0]

@@ -177,7 +177,11 @@ class Responder:
         if isinstance(body, SwapMoments):
             return self.swaps.refusal(body)
         if isinstance(body, CopyModel):
-            return Busy(_BUSY_RETRY_S) if self.rpc.settings.differs(sender) else self.copies.refusal(body)
+            return (
+                Busy(_BUSY_RETRY_S)
+                if self.rpc.settings.differs(sender)
+                else self.copies.refusal(body)
+            )
         payload = payload_of(body)
         if payload is None:
             return None

@@ -1,6 +1,7 @@
 """What makes a seal hold, and which of two is the result."""
 
 from dataclasses import replace
+from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -43,7 +44,9 @@ def test_nothing_in_a_seal_can_be_changed_or_left_out():
     anna, ben = seal.receipts
     changed = {
         "lacks the receipt of b": replace(seal, receipts=(anna,)),
-        "none of its sites": replace(seal, receipts=(anna, ben, *seal_of(nodes=["c" * 32]).receipts)),
+        "none of its sites": replace(
+            seal, receipts=(anna, ben, *seal_of(nodes=["c" * 32]).receipts)
+        ),
         "one twice": replace(seal, receipts=(anna, ben, ben)),
         "signature of b": replace(seal, receipts=(anna, replace(ben, loss=0.1))),
         "signature of a": replace(seal, receipts=(replace(anna, proof=ben.proof), ben)),
@@ -74,7 +77,7 @@ def test_seals_rank_by_run_generation_end_era_company_and_loss():
         seal_of(4.0, age=age_of(1, 5)),
         seal_of(5.0, run=2),
     ]
-    assert sorted(rising[::-1], key=lambda seal: seal.rank) == rising
+    assert all(lower.rank < higher.rank for lower, higher in pairwise(rising))
 
 
 @pytest.mark.parametrize(("members", "losses"), [(0, (0.1, 0.9)), (2, (None, None))])

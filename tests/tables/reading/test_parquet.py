@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import TaskError
-from p2pfl.tables.columns import limits
 from p2pfl.tables.cells.options import ReadOptions
+from p2pfl.tables.columns import limits
 from p2pfl.tables.reading.reading import read_for_prediction
 
 pa = pytest.importorskip("pyarrow")

@@ -5,8 +5,8 @@ import pytest
 
 from p2pfl.errors import TaskError
 from p2pfl.support.memory_limit import OUT_OF_MEMORY
-from p2pfl.tables.columns import limits
 from p2pfl.tables.cells.options import ReadOptions
+from p2pfl.tables.columns import limits
 from p2pfl.tables.reading.reading import is_table, read_table
 from tests.tables.workbooks.written import MAIN, Xml, write_parts, xlsb_parts, xlsx_parts
 
