@@ -176,13 +176,16 @@ def test_task_files_agree_on_one_scaling_that_a_host_follows_and_resume_with_it(
 def test_a_slow_site_finds_a_host_that_has_taken_the_model_of_another_meanwhile(sites):
     quick = sites.add("quick", patients(100), behind_nat=True)
     slow = sites.add("slow", patients(100, 1), behind_nat=True)
-    slow.latency_s = 0.4
+    slow.latency_s = 0.2
     host = sites.add("host")
 
     async def script():
         sites.start(slow, host)
-        await asyncio.sleep(0.7)  # the host has told the slow site that it has no model
+        await asyncio.sleep(0.3)  # the host is telling the slow site that it has no model
+        lost = sites.world.network.links.cut([slow.address], [host.address])
         sites.start(quick)
+        await asyncio.sleep(12)
+        sites.world.network.links.repair(lost)
         await until(lambda: sites.have_mixed() and sites.spec(host), within_s=40)
 
     sites.play(script)
