@@ -368,7 +368,7 @@ class ArrayWeights:
         self._private = sorted(self._arrays.keys() - {entry.name for entry in entries})
         self.summary = f"{self.layout.size:,} values travel"
         if self._private:
-            self.summary += f"; private: {', '.join(self._private)}"
+            self.summary += f"; local: {', '.join(self._private)}"
 
     def take(self, tree: Any) -> None:
         """Take the loop's present weights.

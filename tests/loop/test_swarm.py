@@ -216,7 +216,7 @@ def test_a_variable_that_keras_does_not_train_is_private():
         trainable = False
 
     weights = ArrayWeights([np.ones(2), np.ones(3).view(Variance)], None, {})
-    assert weights.summary == "2 values travel; private: 1"
+    assert weights.summary == "2 values travel; local: 1"
 
 
 @virtually

@@ -191,7 +191,7 @@ class TorchLearner(Learner):
             delta -= weights
             update = checked_update(delta, np.array(losses), statistics.mean(rates))
             if any(np.isnan(array).any() for array in private.values()):
-                raise LearnerError(f"private weights are not finite after {steps} local steps")
+                raise LearnerError(f"local weights are not finite after {steps} local steps")
         except LearnerError:
             private, progress = self._captured
             self._weights.restore(private)

@@ -285,7 +285,7 @@ class ModuleWeights:
         if self._measured:
             text += f", {self._size(self._measured):,} of them statistics"
         if private:
-            text += f"; private: {abbreviated(private, [*self._trained, *self._measured])}"
+            text += f"; local: {abbreviated(private, [*self._trained, *self._measured])}"
         if self._frozen:
             text += f"; frozen: {self.layout.facts['frozen base']}"
         if held:

@@ -90,7 +90,7 @@ def test_a_frozen_base_is_hashed_even_if_shared_does_not_list_it():
 def test_private_heads_may_have_other_classes_and_shared_ones_may_not():
     few, many = (learner(lambda n=n: normalised(n), shared=body, classes=range(n)) for n in (3, 5))
     assert few.layout.digest == many.layout.digest
-    assert "private: 3.*" in few.summary
+    assert "local: 3.*" in few.summary
     assert learner(classes=[*"abc"]).layout.digest != learner(classes=[*"bac"]).layout.digest
 
 
