@@ -49,7 +49,7 @@ class TableConfig(Frozen):
         None, description="the order of day, month and year, where 01/02/2024 leaves it open"
     )
     encoding: str | None = Field(
-        None, description="the encoding of a file that is neither Unicode nor Windows-1252"
+        None, description="the code page of a text file that is not Unicode; by default a guess"
     )
     sheet: str | None = Field(None, description="the sheet of a workbook, by name")
     spec: str | None = Field(
@@ -150,7 +150,7 @@ class DeviceConfig(NodeConfig):
     )
     kept_models_bytes: NonNegative | None = Field(
         None,
-        description="disk space for the shared, the best and earlier models (`p2pfl models`); by "
+        description="disk space for the sealed and other kept models (`p2pfl models`); by "
         "default 1e9, or room for three models. 0 keeps none, not in memory either",
     )
     page: bool = Field(

@@ -50,9 +50,9 @@ class NodeConfig(Frozen):
     )
     checkpoint_bytes_per_day: Positive = Field(
         3e9,
-        description="daily write budget of checkpoints, to limit disk wear; the journal adds up "
+        description="bytes that checkpoints write a day, to limit disk wear; the journal adds up "
         "to 2 GB. With up to 5 million weights a crash loses at most ten minutes of "
-        "training; larger models say at startup how much",
+        "training; above that, the node says at startup how much",
     )
     checkpoint_share: float = Field(
         0.05, gt=0, le=1, description="share of the time that writing checkpoints may take"
