@@ -28,7 +28,7 @@ NODE_OPTIONS: Sections = {
     "Limits on this device": "--rate --data-plan --quiet-hours --only-on-ac "
     "--only-when-load-below --nice --threads",
     "Training": "--learning-rate --batch-size --device --precision --cycles --target-accuracy",
-    "The end of a run": "--wait-minutes --run-number",
+    "The end of a run": "--wait-minutes --run-number --seal",
     "State and output": "--state-dir --page --tensorboard --quiet --verbose",
     "Experiments": "--shard --partition --data-seed --seed --step-s",
     "Configuration": "--config --set --allow-code",

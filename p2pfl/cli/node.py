@@ -71,6 +71,7 @@ _OPTIONS = (
     ("--members", "N", ""),
     ("--wait-minutes", "N", ""),
     ("--run-number", "N", ""),
+    ("--seal/--no-seal", "", ""),
     ("--cycles", "N", ""),
     ("--minutes", "N", ""),
     ("--target-accuracy", "SHARE", ""),

@@ -49,7 +49,9 @@ def test_old_options_set_their_successors_with_one_notice(notices):
 
 def test_old_names_are_not_in_the_help():
     assert not re.search(r"run-key|admit |deny ", output("--help"))
-    assert not re.search(r"--run|--trust", output("node", "--help") + output("id", "--help"))
+    assert not re.search(
+        r"--run(?!-number)|--trust", output("node", "--help") + output("id", "--help")
+    )
 
 
 def test_an_address_for_the_page_is_refused_with_the_fix():

@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 
 from pydantic import TypeAdapter
 
-from p2pfl.core.generations import steps_of
 from p2pfl.core.results.provenance import Provenance
 
 KEY = "provenance"
@@ -58,7 +57,6 @@ def for_export(provenance: Provenance) -> dict[str, str]:
     """Return the entries that an exported model carries."""
     about = {
         "trained_at": time_text(provenance.at),
-        "age": str(steps_of(provenance.age)),
         "contributors": json.dumps(dict(provenance.contributors)),
         "steps_apart": str(provenance.steps_apart),
     }

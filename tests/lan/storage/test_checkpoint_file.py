@@ -439,7 +439,7 @@ def test_exports_while_a_node_saves_all_the_time_are_whole_and_at_most_one_save_
     [
         (".", "m.pt", r"must end in \.safetensors or \.npz"),
         (".", ".npz", r"must end in \.safetensors or \.npz"),
-        ("nowhere", "m.npz", "no state directory .*nowhere; give the one"),
+        ("nowhere", "m.npz", "no state directory .*nowhere, .*; give the directory"),
         ("empty", "m.npz", "holds no checkpoint; wait until"),
         (".", "there.npz", "exists; give another name, or --overwrite"),
         (".", "folder.npz", "exists; give another name$"),

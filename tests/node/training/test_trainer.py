@@ -58,6 +58,7 @@ async def test_evaluation_and_reload_failures_are_reported_once_and_stop_nothing
 
 
 @pytest.mark.parametrize(("rule", "mean"), [("equal", 1 / 2), ("linear", 1 / 11)])
+@pytest.mark.slow
 @virtual
 async def test_a_node_with_little_data_pulls_less_while_the_other_is_there(swarm, rule, mean):
     train = {"weighting": rule, "steps_max": 5, "cycle_min_s": 0.1, "momentum": 0.0}
