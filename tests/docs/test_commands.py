@@ -11,7 +11,9 @@ from pathlib import Path
 
 import click
 import pytest
+from click.testing import CliRunner
 
+from p2pfl.cli import cli
 from p2pfl.errors import P2pflError
 from tests.docs.plan import ELSEWHERE, PARSED, SHORT
 from tests.docs.playing import (
@@ -74,6 +76,16 @@ def test_a_command_that_needs_a_network_parses_without_one(command: Command) -> 
 def test_there_are_commands_in_every_kind_of_block() -> None:
     assert {"README.md", "docs/tutorial.md", "docs/scenarios.md"} <= set(RUNNABLE)
     assert {command.shown is None for command in commands()} == {True, False}
+
+
+@pytest.mark.parametrize("document", ["README.md", "docs/tutorial.md"])
+def test_the_first_path_is_the_one_that_the_samples_suggest(document, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    printed = CliRunner().invoke(cli, ["samples", "clinics"]).output.splitlines()
+    suggested = [line.strip() for line in printed if line.startswith("  p2pfl ")]
+    documented = [command.text for command in commands() if command.document == document]
+    assert len(suggested) == 5
+    assert [text for text in documented if text in suggested] == suggested
 
 
 @pytest.mark.parametrize("table", [ELSEWHERE, PARSED, SHORT])
