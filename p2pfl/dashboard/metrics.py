@@ -64,7 +64,7 @@ class Metrics:
         return iter(())
 
     def collect(self) -> Iterator[Metric]:
-        """Yield every metric whose value is known."""
+        """Yield every metric."""
         return with_old_metrics(self._current())
 
     def _current(self) -> Iterator[Metric]:
@@ -134,14 +134,18 @@ class Metrics:
 
 
 def _field_metric(prefix: str, field: Field, value: object) -> Iterator[Metric]:
-    """Yield the metric of a schema field, if it has one and the value is known."""
+    """Yield the metric of a schema field, if it has one; without a sample while it is unknown."""
     unit = _UNITS.get(field.format, "")
     name = field.metric
     if name is None:
         name = field.key.removesuffix("_s").removesuffix(unit) + unit
     size = len(value) if isinstance(value, Collection) else value
-    if name and field.format != "text" and isinstance(size, int | float) and math.isfinite(size):
-        yield _family(f"{prefix}{name}", field.meaning.capitalize(), (), {(): size})
+    if not name or field.format == "text":
+        return
+    samples: dict[tuple[str, ...], float] = {}
+    if isinstance(size, int | float) and math.isfinite(size):
+        samples[()] = size
+    yield _family(f"{prefix}{name}", field.meaning.capitalize(), (), samples)
 
 
 def _sum_by(
