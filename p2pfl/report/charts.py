@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from xml.etree.ElementTree import Element
+from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
 from p2pfl.report.markup import tag
 from p2pfl.report.pooling import Point

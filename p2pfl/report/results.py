@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from xml.etree.ElementTree import Element
+from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
 from p2pfl.report import wording
 from p2pfl.report.charts import bar, calibration_chart
