@@ -543,6 +543,26 @@ async def test_a_transport_closes_in_the_middle_of_handshakes() -> None:
     # that nothing was left open is checked by whoever runs this: warnings are errors
 
 
+async def test_a_handshake_cancelled_as_it_completes_does_not_spoil_the_next(boris, monkeypatch):
+    completes = SSLProtocol._on_handshake_complete
+
+    def cancel_then_complete(protocol, error):
+        if protocol._server_side:
+            monkeypatch.undo()
+            (task,) = (task for task in asyncio.all_tasks() if task.get_name() == "handshake")
+            task.cancel()
+        completes(protocol, error)
+
+    async with anna_and_boris(boris) as (client, server, _):
+        monkeypatch.setattr(SSLProtocol, "_on_handshake_complete", cancel_then_complete)
+        context = member("anna").client_context()
+        reader, writer = await asyncio.open_connection("127.0.0.1", server.port, ssl=context)
+        with closing(writer):
+            assert await reader.read() == b""
+            got = await client.request(server.address, probe_from(ANNA))
+    assert got.body == Ack(1, 1)
+
+
 # --- a member gone bad ---------------------------------------------------------------------------
 
 

@@ -141,6 +141,7 @@ class Connection:
         host: the remote address.
         since: time of acceptance, monotonic seconds.
         handler: its aiohttp protocol.
+        is_handed_over: the event loop owns the socket, and alone may close it.
         transport: None until the handshake is complete.
         peer: the identity in its certificate; None without TLS.
         has_requested: it has sent a complete request head.
@@ -151,6 +152,7 @@ class Connection:
     host: str
     since: float
     handler: web.RequestHandler
+    is_handed_over: bool = False
     transport: asyncio.Transport | None = None
     peer: PeerNode | None = None
     has_requested: bool = False
@@ -348,6 +350,7 @@ class Listener:
             async with asyncio.timeout(HANDSHAKE_S):
                 if self._context is not None and not await _speaks_tls(connection.socket):
                     raise WireError("spoke no TLS to a node that has a key")
+                connection.is_handed_over = True
                 connection.transport, _ = await loop.connect_accepted_socket(
                     lambda: connection.handler,
                     connection.socket,
@@ -481,8 +484,10 @@ class Listener:
 
 
 def _close_unless_open(connection: Connection, _: asyncio.Task[None]) -> None:
-    if connection.transport is None:
+    if not connection.is_handed_over:
         connection.socket.close()
+    elif connection.transport is None:
+        connection.close()
 
 
 async def _speaks_tls(accepted: socket.socket) -> bool:
