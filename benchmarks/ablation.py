@@ -33,6 +33,7 @@ SEEDS = (40, 41, 42)
 SHORT_CYCLES = "train.steps_max=5"
 ON_OFF = "churn={mode='on-off', offline=0.3, session_s=2}"
 LONG_SLEEP = "duration.seconds=10", "faults.events=[{at=0.5, until=7.5, pause=['n1-n2']}]"
+LONG_SPLIT = "duration.seconds=12", "faults.events=[{at=1, until=7, partition=0.4}]"
 DEPARTURE = "duration.seconds=16", "churn.events=[{at=3, kill=['n1-n2']}]"
 LONG_RUN = "nodes=8", "duration.seconds=60", "network.latency_s=0.5"
 CASES = {
@@ -50,6 +51,7 @@ CASES = {
     ),
     "long run": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.1", *LONG_RUN]),
     "departure": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.1", *DEPARTURE]),
+    "long split": ("sgd", LONG_SPLIT),
     "jitter": ("sgd", [SHORT_CYCLES, "network.latency_s=0.05", "network.latency_sigma=1.5"]),
     "return": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.5", *LONG_SLEEP]),
     "unequal": ("sgd", [SHORT_CYCLES, "task.partition=quantity:0.3"]),
@@ -158,6 +160,7 @@ def correction() -> list[dict[str, Any]]:
     return rows(
         {
             "leak": without("crashes, departure", LEAK=0.0),
+            "clip": without("sleep, long split", JUMP=math.inf),
             "gap": without("parts", _GAP_SMOOTHING=0.0),
             "rare blocks": without("parts", RARE_GAPS=math.inf),
             "fading": without("parts", OVERDUE_GAPS=math.inf),

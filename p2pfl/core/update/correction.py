@@ -23,6 +23,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import BLOCK, Part, Step, Values
 from p2pfl.core.update.stage import Stage
@@ -30,6 +31,8 @@ from p2pfl.core.wire.messages import Body, Exchange, Packet, QueryOutcome
 
 GAIN = 0.15
 LEAK = 0.015
+JUMP = 2.0
+"""Flows count up to this multiple of the mean norm of a training update, or of earlier flows."""
 RARE_GAPS = 3.0
 """A block that has waited for more than so many usual gaps gets a longer G, or would overshoot."""
 OVERDUE_GAPS = 4.0
@@ -121,6 +124,7 @@ class DriftCorrection(Stage):
         self.term = None
         self._waited = np.zeros(blocks, np.float32)
         self._gap = np.ones(blocks, np.float32)
+        self._flow_norm = 0.0
         self._excluded: Vector | None = None
         self._has_counted = False
         self._has_excluded = False
@@ -197,7 +201,10 @@ class DriftCorrection(Stage):
 
 
 class CorrectionUpdate:
-    """One cycle's update of a `DriftCorrection`: `learn` from each chunk."""
+    """One cycle's update of a `DriftCorrection`: `measure` all chunks, `clip`, `learn` all.
+
+    Both take x and the x at the end of the previous cycle, (d,) float32.
+    """
 
     def __init__(self, owner: DriftCorrection, term: Vector, delta: Vector, gain: float) -> None:
         self.term = term
@@ -210,9 +217,23 @@ class CorrectionUpdate:
         flowing = self._waited <= least + _FADED_CYCLES  # unused embeddings never do
         usual = max(self._gap[flowing].mean(), least)
         self._span = np.maximum(usual, self._waited / RARE_GAPS)
+        self._flow_squared = 0.0
+
+    def measure(self, at: slice, x: Vector, previous: Vector) -> None:
+        """Add a chunk's flow per cycle to the norm that `clip` limits."""
+        flow, _ = self._flow(at, x, previous)
+        self._flow_squared += float(np.sum(_block_squares(flow) / self._span[_blocks(at)] ** 2))
+
+    def clip(self, update_norm: float) -> None:
+        """Limit the measured flow (`JUMP`); `update_norm` is a training update's mean l2 norm."""
+        norm = math.sqrt(self._flow_squared)
+        limit = JUMP * max(update_norm, self._owner._flow_norm)
+        if norm > limit:
+            self._gain *= limit / norm
+        self._owner._flow_norm = smoothed(self._owner._flow_norm, min(norm, limit))
 
     def learn(self, at: slice, x: Vector, previous: Vector) -> None:
-        """Update a chunk of c from x and the x at the end of the previous cycle, (d,) float32."""
+        """Update a chunk of c."""
         blocks = _blocks(at)
         waited = self._waited[blocks]
         gap = self._gap[blocks]

@@ -70,7 +70,7 @@ class QuasiGlobalMomentum:
             steps: K.
             mixed: whether an exchange happened in this cycle.
             update_norm: l2 norm of the update.
-            correction: is updated in the same pass, because it needs `previous` too.
+            correction: is updated in the same passes, because it needs `previous` too.
         """
         if self.beta == 0:
             self.drift = None
@@ -92,9 +92,14 @@ class QuasiGlobalMomentum:
         # at a learning rate of zero, any movement is noise
         mixed = mixed and self.beta > 0 and learning_rate > 0
         moved_squared = 0.0
-        for at in chunks(x.size) if mixed else ():
-            moved_squared += squared(previous[at] - x[at])
+        for at in chunks(x.size) if mixed or correction is not None else ():
+            if mixed:
+                moved_squared += squared(previous[at] - x[at])
+            if correction is not None:
+                correction.measure(at, x, previous)
             yield
+        if correction is not None:
+            correction.clip(self.update_norm)
         share = 0.0
         if mixed:
             scale = 1.0

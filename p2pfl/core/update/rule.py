@@ -131,7 +131,7 @@ class UpdateRule:
             yield
 
     def learn(self, x: Vector, update: AddedUpdate, *, has_mixed: bool) -> Iterator[None]:
-        """Update m and c, in one pass over x; `has_mixed`: the node ever has."""
+        """Update m and c, in the same passes over x; `has_mixed`: the node ever has."""
         estimate, correction, resets = self.momentum.estimate, self.correction, self._resets
         # learning costs a model of memory; without it, a restored correction would never fade
         is_correcting = correction is not None and correction.term is not None
