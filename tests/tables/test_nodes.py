@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.core.results.statement import unpack_statement
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.kept_models import list_models
@@ -131,7 +132,9 @@ def test_a_private_site_needs_a_pinned_spec_and_publishes_no_summary(tmp_path):
     output("spec", table, "--label", "state", "--ignore", "cost", "--out", tmp_path / "spec.toml")
     node = train(table, spec=tmp_path / "spec.toml", privacy=privacy)
     assert node.trainer.learner.budget.spent > 0
-    assert {document.name for document in node.documents.store} == {"spec", "findings"}
+    documents = {document.name: document.data for document in node.documents.store}
+    assert set(documents) == {"spec", "findings", "run"}
+    assert unpack_statement(documents["run"]).rows == 0
 
 
 @pytest.mark.parametrize("suffix", [".safetensors", ".npz"])
@@ -202,7 +205,10 @@ def test_a_run_keeps_its_split_and_publishes_no_value_of_a_group(tmp_path, caplo
     second = train(table)
     assert "--group family" in caplog.text
     assert "hold-out" not in caplog.text
-    documents = [zlib.decompress(one.data) for one in second.documents.store]
+    documents = [
+        one.data if one.name == "run" else zlib.decompress(one.data)
+        for one in second.documents.store
+    ]
     assert documents
     assert not any(b"kin1" in one for one in documents)
 
