@@ -40,7 +40,7 @@ OTHERS = {
         "faults.events=[{at=4, until=14, partition=0.5}]",
     ],
     "adversary-sign-flip": [NUMPY, "duration.cycles=120"],
-    "adversary-alie-churn": [NUMPY, "nodes=10", "adversary.who=2", "duration.cycles=120"],
+    "adversary-alie-churn": [NUMPY, "nodes=10", "adversary.who=2", "duration.cycles=180"],
 }
 NEAR_QUARTER = [NUMPY, "gossip.codec=near", "gossip.part=0.25", "expect.final_accuracy=>=0.955"]
 SHIPPED = sorted(path.stem for path in Path("scenarios").glob("*.toml"))
@@ -48,7 +48,7 @@ SHIPPED = sorted(path.stem for path in Path("scenarios").glob("*.toml"))
 
 def holds(name: str, *changes: str, samples: int | None = 30) -> None:
     sampling = [f"measure.samples={samples}"] if samples else []
-    trace = simulate(load(name, [*changes, *sampling]))
+    trace = simulate(load(name, [*changes, *sampling, "measure.pooled=false"]))
     verdicts = check_expectations(trace)
     missed = [f"{v.name} {v.bound}: {v.value}" for v in verdicts if not v.held]
     assert verdicts

@@ -29,10 +29,13 @@ PLANTED = {
     "has not ended": (Departure, "lacking", lambda departure, seal: []),
     "is not signed by all": (Sealing, "waiting_left_s", -1.0),
 }
+FIRST_SEED = {"has not ended": 19, "is not signed by all": 14}
+"""Where to begin the search for a fault that few seeds show."""
 
 
 @SLOW
 @pytest.mark.parametrize("failure", PLANTED)
 def test_a_planted_fault_is_found(failure, monkeypatch):
     monkeypatch.setattr(*PLANTED[failure])
-    assert any(failure in " ".join(failures_of(seed)) for seed in range(40))
+    seeds = range(FIRST_SEED.get(failure, 0), 40)
+    assert any(failure in " ".join(failures_of(seed)) for seed in seeds)
