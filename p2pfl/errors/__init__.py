@@ -8,6 +8,7 @@
     │       └── ProtectionError  the start would drop its key, certificate or epsilon
     ├── LearnerError           ours: training went wrong (non-finite loss or weights)
     ├── NetworkError           ours: no usable interface, port in use, multicast refused
+    ├── SumError               a question to the sites of a roster ends without a result
     └── PeerError              the peer's: recorded against the peer, never stops the node
         ├── PeerUnreachable    it could not be connected to: the request never left
         │   ├── PeerGone       its device says that nobody listens there
@@ -73,6 +74,10 @@ class LearnerError(P2pflError):
 
 class NetworkError(P2pflError):
     """This device's network cannot be used: no interface, port in use, multicast refused."""
+
+
+class SumError(P2pflError):
+    """A question to the sites of a roster cannot be asked, or ends without a result."""
 
 
 class PeerError(P2pflError):
