@@ -69,9 +69,9 @@ PYTEST := $(BIN)/pytest -n 3 --dist worksteal --durations=$(SLOWEST)
 test: install  ## the quick tier, in five minutes; with ARGS, those tests of both tiers
 	$(if $(ARGS),$(BIN)/pytest $(ARGS),$(PYTEST) -m 'not slow')
 
-test-slow: install  ## all other tests; those with real processes come last, when the cores are free
-	$(PYTEST) -m slow --ignore=tests/integration; first=$$?; \
-		$(PYTEST) -m slow tests/integration && exit $$first
+test-slow: install  ## the slower tier; tests with real processes come last, when the cores are free
+	$(PYTEST) -m 'slow and not extended' --ignore=tests/integration; first=$$?; \
+		$(PYTEST) -m 'slow and not extended' tests/integration && exit $$first
 
 test-lowest:  ## the quick tests that need no torch, with the lowest versions that pyproject.toml allows
 	$(PYTHON) -m venv --clear $(LOWEST)
@@ -82,6 +82,7 @@ test-lowest:  ## the quick tests that need no torch, with the lowest versions th
 
 test-extended: install  ## before a release, about an hour: all scenarios, JAX, Keras, pretrained models
 	@$(PIP_INSTALL) -c constraints.txt -e '.[frameworks]'
+	$(BIN)/pytest -n 2 -m extended
 	$(BIN)/pytest -n 2 tests/extended
 	$(BIN)/python benchmarks/result.py
 

@@ -31,6 +31,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         is_costly = any(folder in item.path.parents for folder in _SLOW_FOLDERS)
         is_costly |= "chromium" in getattr(item, "fixturenames", ())
+        is_costly |= item.get_closest_marker("extended") is not None
         if is_costly and not item.get_closest_marker("smoke"):
             item.add_marker(pytest.mark.slow)
 
