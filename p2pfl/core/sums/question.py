@@ -59,6 +59,11 @@ class Roster:
         """The node ids, in the order that all sites share."""
         return tuple(sorted(self.names))
 
+    @property
+    def honest(self) -> int:
+        """The number of sites whose shares of the noise add up to all of it."""
+        return len(self.names) - self.colluding
+
 
 @dataclass(frozen=True, slots=True)
 class Question:

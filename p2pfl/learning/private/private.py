@@ -4,14 +4,12 @@
 
 The records are all that the budget allows, or a Poisson sample of them. Whatever an optimizer makes
 of this is post-processing. A record whose gradient is not finite counts as zero, because an error
-would give it away. Sum and noise are rounded to a common grid before they are added, so the last
-bits of the result tell nothing (Jin et al., arXiv:2112.05307).
+would give it away.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -20,8 +18,9 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.parameters import Vector
 from p2pfl.core.privacy.budget import Budget, Hashes, Rows, is_unique
+from p2pfl.core.privacy.gaussian import MARGIN, add_noise, normal, uniform
 from p2pfl.core.privacy.privacy import sigma_for
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.data import Data, count, fingerprints
@@ -34,10 +33,6 @@ log = logging.getLogger(__name__)
 Sum: TypeAlias = NDArray[np.float64]
 ClippedSum: TypeAlias = Callable[[NDArray[np.intp], float], Sum]
 """(rows, C) -> (d,) the sum of these records' gradients, each clipped to norm C."""
-
-_GRID_BITS = 24
-_MARGIN = 0.999
-"""Records are clipped to this share of C; the rest covers rounding, to float32 and to the grid."""
 
 
 class Mechanism:
@@ -145,7 +140,7 @@ class Mechanism:
         """
         sigma = sigma_for(epsilon, self.budget.config.delta, 1)
         sums = np.array(statistic(self.budget.take_release(sigma)), np.float64)
-        return self.noised(sums.ravel(), sensitivity / _MARGIN, sigma).reshape(sums.shape)
+        return self.noised(sums.ravel(), sensitivity / MARGIN, sigma).reshape(sums.shape)
 
     def gradient(self, clipped_sum: ClippedSum) -> Vector:
         """Charge one step and return its gradient, (d,) float32.
@@ -155,19 +150,13 @@ class Mechanism:
         """
         (rows, divisor), config = self.budget.take(), self.budget.config
         if config.sample_rate < 1:
-            rows = rows[self._uniform(len(rows)) < config.sample_rate]
-        total = clipped_sum(rows, _MARGIN * config.clip)
+            rows = rows[uniform(len(rows), self._random_bytes) < config.sample_rate]
+        total = clipped_sum(rows, MARGIN * config.clip)
         return (self.noised(total, config.clip, self.budget.sigma) / divisor).astype(np.float32)
 
     def noised(self, total: Sum, clip: float, sigma: float) -> Sum:
         """Add N(0, (sigma clip)^2) to a (d,) sum in place, on a grid of a power of two."""
-        # rounding moves two sums apart by at most sqrt(d) steps, which must fit in the margin
-        step = clip * min(sigma / 2**_GRID_BITS, (1 - _MARGIN) / 2 / math.sqrt(total.size))
-        step = 2.0 ** math.floor(math.log2(step))
-        for at in chunks(total.size):
-            noise = self._normal(at.stop - at.start) * (sigma * clip / step)
-            total[at] = (np.rint(total[at] / step) + np.rint(noise)) * step
-        return total
+        return add_noise(total, clip, sigma, self._normal)
 
     def seed(self) -> int:
         """A secret seed for the generator of an accelerator."""
@@ -180,13 +169,8 @@ class Mechanism:
     def _noisy_count(self, records: int, sigma: float) -> float:
         return float(self.noised(np.array([float(records)]), 1.0, sigma)[0])
 
-    def _uniform(self, size: int) -> Sum:
-        return (np.frombuffer(self._random_bytes(8 * size), "<u8") >> 11).astype(float) * 2.0**-53
-
     def _normal(self, size: int) -> Sum:
-        """Box-Muller; each pair gives one value, since two would constrain each other."""
-        radius = np.sqrt(-2 * np.log1p(-self._uniform(size)))
-        return radius * np.cos(2 * np.pi * self._uniform(size))  # type: ignore[no-any-return]
+        return normal(size, self._random_bytes)
 
 
 class SingleRecords:
