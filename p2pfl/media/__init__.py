@@ -1,0 +1,49 @@
+"""From an image file or a text to its embedding under a frozen, pinned backbone.
+
+Importing this package loads neither torch, transformers nor Pillow; they are loaded when something
+is not in the cache. It knows nothing of tables.
+"""
+
+from p2pfl.media.backbones.pin import WIDTH_MAX, Backbone, Kind
+from p2pfl.media.choice import Places, known, named, pinned
+from p2pfl.media.embedder import Embedded, Embedder, Interrupted
+from p2pfl.media.images.content import is_image
+from p2pfl.media.images.folder import (
+    ImageFile,
+    Scan,
+    file_beside,
+    has_images,
+    is_image_name,
+    scan_folder,
+)
+from p2pfl.media.mistakes import Mistake, write_mistakes
+from p2pfl.media.ngrams import HASHED
+from p2pfl.media.sifting import Sifted, groups_of, leak_notices, sift, unused_notices
+
+__all__ = [
+    "HASHED",
+    "WIDTH_MAX",
+    "Backbone",
+    "Embedded",
+    "Embedder",
+    "ImageFile",
+    "Interrupted",
+    "Kind",
+    "Mistake",
+    "Places",
+    "Scan",
+    "Sifted",
+    "file_beside",
+    "groups_of",
+    "has_images",
+    "is_image",
+    "is_image_name",
+    "known",
+    "leak_notices",
+    "named",
+    "pinned",
+    "scan_folder",
+    "sift",
+    "unused_notices",
+    "write_mistakes",
+]
