@@ -11,7 +11,7 @@ Sections: TypeAlias = Mapping[str, str]
 """Title -> the names in that section, separated by spaces."""
 
 COMMANDS: Sections = {
-    "Get started": "demo samples node finish init spec invite",
+    "Get started": "demo samples node finish init spec backbones invite",
     "Use the result": "report predict serve models export restore",
     "Watch and troubleshoot": "status stats page watch peers doctor",
     "Access and privacy": "key id cert evidence peek",

@@ -1,4 +1,4 @@
-"""The commands for tables: `p2pfl samples`, `p2pfl spec` and `p2pfl predict`."""
+"""The commands for tables: `p2pfl spec` and `p2pfl predict`."""
 
 from __future__ import annotations
 
@@ -173,42 +173,6 @@ def spec(
         for warning in warnings:
             echo(warning)
         echo(f"wrote {out}; read it, then at every site: p2pfl node TABLE --spec {_quoted(out)}")
-
-
-@click.command(epilog="\b\nExample:\n  p2pfl samples clinics\n")
-@click.argument("folder", type=click.Path(file_okay=False, path_type=Path), default="samples")
-@overwrite_option
-@json_option
-@quiet_option
-def samples(folder: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
-    """Write tables to try p2pfl with into FOLDER: three clinics, and new patients.
-
-    The data are made up: skin lesions, of whose patterns each clinic knows only a third well.
-    """
-    from p2pfl.tables.task.samples import CLINICS, LABEL, NEW_PATIENTS, sample_files
-
-    files = {folder / name: text for name, text in sample_files().items()}
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigError(f"cannot make the folder {folder}: {error.strerror}") from None
-    for path in files:
-        check_new(path, overwrite=overwrite)
-    for path, text in files.items():
-        write_new(path, text.encode())
-    if as_json:
-        echo(json.dumps({"files": [*map(str, files)], "label": LABEL}))
-    elif not quiet:
-        echo(f"wrote {', '.join(map(str, files))}")
-        echo("The patients are made up. Start each clinic in a terminal of its own:")
-        for clinic in CLINICS:
-            table = _quoted(folder / f"{clinic}.csv")
-            where = f"--name {clinic} --state-dir {clinic} --members {len(CLINICS)}"
-            echo(f"  p2pfl node {table} --label {LABEL} --swarm clinics {where}")
-        model = CLINICS[0]
-        echo("When they have ended by themselves:")
-        echo(f"  p2pfl report {model} --out report.html")
-        echo(f"  p2pfl predict {model} {_quoted(folder / NEW_PATIENTS)} --out predictions.csv")
 
 
 def _table_config(options: dict[str, Any]) -> TableConfig:

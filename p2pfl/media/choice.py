@@ -70,7 +70,7 @@ def named(kind: Kind, name: str | None = None, places: Places = _NOWHERE) -> Emb
     if kind == "text" and (name == HASHED.name or (name is None and missing_packages(kind))):
         return Embedder(HASHED, quiet=places.quiet)
     require_extra(kind, "embedding images" if kind == "image" else f"the text model {name}")
-    source = locate(kind, name, places.backbones)
+    source = _locate(kind, name, places.backbones)
     if isinstance(source, Known):
         return _from_catalog(source, places)
     return _from_files(source, _public_name(name or ""), places)
@@ -103,7 +103,19 @@ def pinned(backbone: Backbone, name: str | None = None, places: Places = _NOWHER
     return found
 
 
-def locate(kind: Kind, name: str | None, brought: Path | None = None) -> Known | ModelFiles:
+def copy_backbone(kind: Kind, name: str | None, out: Path) -> ModelFiles:
+    """Copy a backbone, named as for `named`, to where `Places(backbones=out)` finds it.
+
+    Raises:
+        ConfigError: there is no such backbone, or it cannot be downloaded or written.
+    """
+    source = _locate(kind, name, None)
+    if isinstance(source, Known):
+        return hub.fetch_known(source).copy_to(out / _folder_name(source.repository))
+    return source.copy_to(out / _folder_name(name or ""))
+
+
+def _locate(kind: Kind, name: str | None, brought: Path | None) -> Known | ModelFiles:
     """What a user's name stands for; a model of the hub outside the catalog is downloaded.
 
     Raises:
@@ -125,12 +137,12 @@ def locate(kind: Kind, name: str | None, brought: Path | None = None) -> Known |
         )
     if brought is None:
         return hub.fetch_named(kind, name)
-    if not os.path.isdir(brought / folder_name(name)):
+    if not os.path.isdir(brought / _folder_name(name)):
         raise _not_brought(kind, name, brought)
-    return ModelFiles.in_folder(kind, brought / folder_name(name))
+    return ModelFiles.in_folder(kind, brought / _folder_name(name))
 
 
-def folder_name(name: str) -> str:
+def _folder_name(name: str) -> str:
     """The folder of a backbone within that of `p2pfl backbones`."""
     return _public_name(name).replace("/", "--")
 

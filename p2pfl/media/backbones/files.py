@@ -9,6 +9,7 @@ import hashlib
 import json
 import os
 import re
+import shutil
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,7 @@ from typing import Any
 
 from p2pfl.errors import ConfigError
 from p2pfl.media.backbones.pin import Kind, digest_of
+from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import open_nonblocking, read_user_file
 
 CONFIG = "config.json"
@@ -110,6 +112,25 @@ class ModelFiles:
                     f"{expected[:16]}...; delete {os.path.realpath(self.folder / name)}, "
                     "and download or copy it again"
                 )
+
+    def copy_to(self, folder: Path) -> ModelFiles:
+        """Copy the files into a folder, and check them on both sides.
+
+        Raises:
+            ConfigError: one has not its hash or cannot be written, or the folder has another model.
+        """
+        self.check()
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            for name in self.hashes:
+                with (self.folder / name).open("rb") as file, atomic_write(folder / name) as copy:
+                    shutil.copyfileobj(file, copy)
+        except OSError as error:
+            raise ConfigError(f"cannot write {folder}: {error.strerror}") from None
+        copied = ModelFiles.in_folder(self.kind, folder)
+        if copied.hashes != self.hashes:
+            raise ConfigError(f"{folder} has files of another model; delete it, and try again")
+        return copied
 
     def json(self, name: str) -> dict[str, Any]:
         """The object in one of the files.

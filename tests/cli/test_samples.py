@@ -1,0 +1,42 @@
+from __future__ import annotations
+
+import csv
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from p2pfl.media import scan_folder
+from tests.cli.commands import json_output, output, refusal
+
+
+def test_each_site_gets_other_digits(tmp_path):
+    for module in ("PIL", "torch", "transformers"):
+        if find_spec(module) is None:
+            pytest.skip(f"needs {module}")
+    *sites, new = (
+        scan_folder(Path(one)).files
+        for one in json_output("samples", tmp_path, "--images")["files"]
+    )
+    assert ["".join(sorted({file.label for file in site})) for site in sites] == [
+        "0123",
+        "456",
+        "789",
+    ]
+    contents = [file.path.read_bytes() for files in (*sites, new) for file in files]
+    assert len(set(contents)) == 420
+    assert "exists" in refusal("samples", tmp_path, "--images")
+
+
+def test_images_name_the_extra_in_the_light_installation(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pfl.media.extra.find_spec", lambda module: None)
+    assert refusal("samples", tmp_path, "--images").endswith("pip install 'p2pfl-node[media]'")
+
+
+def test_each_site_gets_the_tickets_of_half_of_the_teams(tmp_path):
+    assert "north.csv --label team --swarm tickets" in output("samples", tmp_path, "--text")
+    tables = [
+        (tmp_path / f"{site}.csv").read_text().splitlines() for site in ("north", "south", "west")
+    ]
+    teams = [{row["team"] for row in csv.DictReader(lines)} for lines in tables]
+    assert [*map(len, teams), len(set.union(*teams))] == [3, 3, 3, 6]

@@ -1,0 +1,183 @@
+"""Each file is made from one picture, and must decode to what a viewer shows of it."""
+
+from __future__ import annotations
+
+import io
+import struct
+import zlib
+
+import numpy as np
+import pytest
+
+from p2pfl.media import is_image
+from p2pfl.media.images.content import BrokenImageError
+from tests.media.tiny import saved
+
+Image = pytest.importorskip("PIL.Image")
+pydicom = pytest.importorskip("pydicom")
+
+from p2pfl.media.images.decoding import decode_image  # noqa: E402
+
+ROWS, COLUMNS = np.indices((48, 64))
+GREY = np.clip(COLUMNS * 4 + ROWS * 2 - 40, 0, 255).astype(np.uint8)
+COLOUR = np.stack([GREY, ROWS * 5, 255 - COLUMNS * 3], axis=-1).astype(np.uint8)
+DEEP = GREY.astype(np.uint16) * 16
+PHOTO = Image.fromarray(COLOUR)
+
+
+def error(data, expected):
+    found = np.asarray(decode_image(data, 64)[0], float)
+    return np.abs(found - (expected if expected.ndim == 3 else expected[..., None])).mean()
+
+
+def dicom(values, interpretation="MONOCHROME2", syntax=None, **tags):
+    dataset = pydicom.Dataset()
+    dataset.SOPClassUID = pydicom.uid.SecondaryCaptureImageStorage
+    dataset.SOPInstanceUID = "1.2.3"
+    dataset.set_pixel_data(values, interpretation, 8 if values.itemsize == 1 else 12)
+    dataset.update(tags)
+    if syntax == pydicom.uid.RLELossless:
+        dataset.compress(syntax)
+    elif syntax:
+        dataset.file_meta.TransferSyntaxUID = syntax
+    file = io.BytesIO()
+    dataset.save_as(file, enforce_file_format=True)
+    return file.getvalue()
+
+
+@pytest.mark.parametrize("kind", ["JPEG", "PNG", "TIFF", "BMP", "GIF", "WEBP", "JPEG2000"])
+def test_usual_formats_are_read_and_known_by_their_content(kind):
+    data = saved(PHOTO, kind)
+    assert error(data, COLOUR) < 5
+    assert is_image(data[:132])
+
+
+def test_texts_are_not_taken_for_images():
+    assert not any(map(is_image, [b"BMI,age\n21,30\n", b"P5,P6\n1,2\n", b'{"a": 1}', b""]))
+
+
+@pytest.mark.parametrize("kind", ["JPEG", "PNG", "TIFF", "WEBP"])
+def test_a_photograph_is_turned_upright(kind):
+    exif = Image.Exif()
+    exif[274] = 6
+    assert error(saved(PHOTO.rotate(90, expand=True), kind, exif=exif), COLOUR) < 3
+
+
+def test_damaged_exif_data_do_not_spoil_a_photograph():
+    assert error(saved(PHOTO, "PNG", exif=b"Exif\0\0no tiff header"), COLOUR) == 0
+
+
+def test_cmyk_becomes_rgb():
+    assert error(saved(PHOTO.convert("CMYK"), "JPEG", quality=95), COLOUR) < 2
+
+
+@pytest.mark.parametrize(
+    ("values", "kind"),
+    [
+        (DEEP, "PNG"),
+        (DEEP * 16, "TIFF"),
+        (DEEP.astype(">u2"), "TIFF"),
+        (DEEP.astype(np.int32) - 1000, "TIFF"),
+        (DEEP / np.float32(4096), "TIFF"),
+        (np.where(GREY == 0, np.nan, DEEP - np.float32(16)), "TIFF"),
+    ],
+)
+def test_deep_grey_is_stretched_to_8_bits(values, kind):
+    assert error(saved(Image.fromarray(values), kind), GREY) < 1
+
+
+def test_a_few_spots_on_an_even_ground_survive_stretching():
+    values = np.full((100, 100), 500, np.uint16)
+    values[3, 3] = 900
+    assert error(saved(Image.fromarray(values)), (values > 500) * 255) == 0
+
+
+@pytest.mark.parametrize("mode", ["RGBA", "LA", "P"])
+def test_what_is_transparent_is_white(mode):
+    values = np.dstack([GREY, GREY, GREY, np.where(ROWS < 20, 0, 255).astype(np.uint8)])
+    values[:20] = 0
+    data = saved(Image.fromarray(values).convert(mode))
+    assert error(data, np.where(ROWS < 20, 255, GREY)) < 3
+
+
+@pytest.mark.parametrize(
+    "syntax", [None, pydicom.uid.RLELossless, pydicom.uid.DeflatedExplicitVRLittleEndian]
+)
+def test_dicom_is_read_with_its_patient(syntax):
+    data = dicom(DEEP, syntax=syntax, PatientID="P 17 ")
+    assert error(data, GREY) < 1
+    assert decode_image(data, 64)[1] == "P 17"
+
+
+def test_dicom_without_a_preamble_is_read():
+    dataset = pydicom.dcmread(io.BytesIO(dicom(DEEP)))
+    file = io.BytesIO()
+    pydicom.Dataset(dataset).save_as(file, implicit_vr=True, little_endian=True)
+    assert b"DICM" not in file.getvalue()
+    assert error(file.getvalue(), GREY) < 1
+
+
+def test_monochrome1_is_inverted():
+    assert error(dicom(4095 - DEEP, "MONOCHROME1"), GREY) < 1
+
+
+def test_the_first_window_is_applied_after_rescaling_and_is_not_stretched():
+    tags = {"RescaleSlope": 2, "RescaleIntercept": -1024}
+    data = dicom(DEEP, WindowCenter=[7136, 0], WindowWidth=[16320, 10], **tags)
+    assert error(data, GREY / 2) < 1
+
+
+def test_a_window_that_shows_nothing_is_ignored():
+    assert error(dicom(DEEP, WindowCenter=-9000, WindowWidth=10), GREY) < 1
+
+
+def test_of_several_frames_the_middle_one_is_taken():
+    assert error(dicom(np.stack([COLOUR * 0, COLOUR, COLOUR * 0]), "RGB"), COLOUR) == 0
+
+
+def png_that_claims(side):
+    small = saved(Image.new("1", (1, 1)))
+    header = b"IHDR" + struct.pack(">II", side, side) + small[24:29]
+    return small[:12] + header + struct.pack(">I", zlib.crc32(header)) + small[33:]
+
+
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        (b"", "is empty"),
+        (saved(PHOTO, "JPEG")[:-200], "is cut off or damaged"),
+        (saved(PHOTO)[:-60], "is cut off or damaged"),
+        (dicom(DEEP)[:-1000], "is cut off or damaged"),
+        (b"<html>Not found</html>", "is no image of a known format"),
+        (saved(PHOTO, "EPS"), "is no image of a known format"),
+        (png_that_claims(11_000), "has 11,000 x 11,000 pixels, at most 100 megapixels"),
+        (png_that_claims(50_000), "has more than 100 megapixels"),
+        (dicom(DEEP, Rows=60_000, Columns=60_000), "has 60,000 x 60,000 pixels"),
+        (dicom(DEEP).partition(b"\xe0\x7f\x10\0")[0], "is a DICOM file without an image"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_bad_file_is_refused_with_its_reason(data, reason):
+    with pytest.raises(BrokenImageError, match=reason):
+        decode_image(data, 64)
+
+
+def test_a_deflated_dicom_is_measured_before_it_is_unpacked(monkeypatch):
+    monkeypatch.setattr("p2pfl.media.images.dicom.FILE_BYTES_MAX", 5000)
+    with pytest.raises(BrokenImageError, match="unpacks to more than 5 kB"):
+        decode_image(dicom(DEEP * 0, syntax=pydicom.uid.DeflatedExplicitVRLittleEndian), 64)
+
+
+def test_a_file_with_changed_bytes_is_read_or_refused_and_nothing_is_logged(caplog):
+    rng = np.random.default_rng(0)
+    outcomes = set()
+    for intact in (dicom(DEEP), *(saved(PHOTO, kind) for kind in ("JPEG", "PNG", "WEBP"))):
+        for _ in range(60):
+            data = bytearray(intact)
+            data[rng.integers(min(len(data), 600))] ^= 1 << rng.integers(8)
+            try:
+                outcomes.add(decode_image(bytes(data), 64)[0].mode)
+            except BrokenImageError:
+                outcomes.add("refused")
+    assert outcomes == {"RGB", "refused"}
+    assert not caplog.records
