@@ -124,12 +124,15 @@ class Plan:
         start: makes the program; after a restart, it is sent the earlier totals again.
         releases: how many `Noised` it yields at most, by (1.0, sigma). They are charged before the
             first answer, and it may yield nothing else. Empty for an exact question.
+        releases_apart: further `Noised`, over rows that `releases` do not read, such as held-out
+            ones. They spend no more than `releases`, so a row on either side is charged enough.
     """
 
     words: tuple[str, ...]
     rows: Mapping[str, Hashes]
     start: Callable[[], Program]
     releases: Steps = field(default_factory=dict)
+    releases_apart: Steps = field(default_factory=dict)
 
 
 Planner: TypeAlias = Callable[[Question], Plan]

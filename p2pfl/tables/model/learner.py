@@ -13,10 +13,12 @@ import logging
 import math
 from collections.abc import Iterator
 from functools import partial
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.config import TableConfig
 from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.learning.data.batches import Batches, swarm_seed
 from p2pfl.learning.numpy_learner import Floats, Views
@@ -137,10 +139,7 @@ class TableLearner(Learner):
 
     def state(self) -> State:
         """How the table was read, so that new rows are read the same way."""
-        reading = self.site.config.model_dump(include={"missing", "decimal", "dates"})
-        if kept := self.site.config.not_missing:  # release 0.3 refuses a key that it does not know
-            reading["not_missing"] = kept
-        return {MODEL + READING: pack_json(reading)}
+        return {MODEL + READING: pack_json(reading_of(self.site.config))}
 
     def reload(self) -> str:
         """Train on the file's present rows, if it has changed.
@@ -221,6 +220,14 @@ class TableLearner(Learner):
             for name in names:
                 views[name][ramps] = 1 - min(shrink, _SHRINK_MAX)
         return kept
+
+
+def reading_of(config: TableConfig) -> dict[str, Any]:
+    """The value of `READING`."""
+    reading = config.model_dump(mode="json", include={"missing", "decimal", "dates"})
+    if config.not_missing:  # release 0.3 refuses a key that it does not know
+        reading["not_missing"] = list(config.not_missing)
+    return reading
 
 
 def _warn_of_bounds(spec: Spec, table: Table) -> None:

@@ -1,0 +1,85 @@
+"""The statistics of all sites as the first table of a paper."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from datetime import date, timedelta
+
+from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.tables.columns.table import Dates
+from p2pfl.tables.sums.sheet import Sheet, and_list
+from p2pfl.tables.sums.statistics import ColumnFigures, Histogram, Statistics
+
+_HEADER = ("column", "rows", "share", "missing", "mean", "SD", "25%", "median", "75%")
+_BARS_MAX = 16
+
+
+def statistics_sheet(
+    found: Statistics, draw: Callable[[Sequence[int]], str] | None = None
+) -> Sheet:
+    """A line for each column and each level; `draw` adds a picture of each histogram."""
+    header = [*_HEADER, "histogram"] if draw else _HEADER
+    rows = []
+    for column in found.columns:
+        rows.append([column.name, str(column.values), "", str(column.missing), *_numbers(column)])
+        if draw and column.histogram:
+            rows[-1].append(draw(_coarse(column.histogram)).ljust(_BARS_MAX + 2))
+        rows += _levels(column)
+    return Sheet(
+        f"{found.rows:,} rows with a value of {found.columns[0].name}, at {and_list(found.sites)}",
+        header,
+        [row + [""] * (len(header) - len(row)) for row in rows],
+        [*_notes(found)],
+    )
+
+
+def _levels(column: ColumnFigures) -> Iterator[list[str]]:
+    named = [(f"{column.name} = {level}", rows) for level, rows in (column.levels or {}).items()]
+    if column.others:
+        named.append((f"{column.name}, other levels", column.others))
+    for name, rows in named:
+        if 0 < rows < CELL_ROWS:
+            yield [name, f"<{CELL_ROWS}"]
+        else:
+            yield [name, str(rows), f"{rows / column.values:.1%}"]
+
+
+def _numbers(column: ColumnFigures) -> list[str]:
+    if (
+        column.mean is None
+        or column.deviation is None
+        or not (column.quartiles and column.histogram)
+    ):
+        return []
+    if column.kind == Dates.kind:
+        return [_day(column.mean), f"{column.deviation:.0f} days", *map(_day, column.quartiles)]
+    decimals = max(1 - math.floor(math.log10(column.histogram.width)), 0)
+    moments = (f"{one:z.{decimals}f}" for one in (column.mean, column.deviation))
+    return [*moments, *(f"{one:z.15g}" for one in column.quartiles)]
+
+
+def _day(days: float) -> str:
+    try:
+        return str(date(1970, 1, 1) + timedelta(days))
+    except OverflowError:
+        return f"{days:g}"
+
+
+def _coarse(histogram: Histogram) -> list[int]:
+    """From the first to the last bin with rows, in a few bars."""
+    filled = [at for at, rows in enumerate(histogram.counts) if rows]
+    counts = histogram.counts[filled[0] : filled[-1] + 1]
+    size = math.ceil(len(counts) / _BARS_MAX)
+    return [sum(counts[at : at + size]) for at in range(0, len(counts), size)]
+
+
+def _notes(found: Statistics) -> Iterator[str]:
+    if any(column.histogram for column in found.columns):
+        yield (
+            "Counts, means and SDs are exact. Quartiles are rounded to a round step of at most a "
+            "quarter of the SD."
+        )
+    for column in found.columns:
+        if column.withheld:
+            yield f"No figures of {column.name}: {column.withheld}."

@@ -1,0 +1,144 @@
+"""What `p2pfl train` says of its model; the model's file holds it as JSON, under `KEY`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from p2pfl.core.sums.question import SITES_MAX
+from p2pfl.support.units import count_text
+from p2pfl.tables.analytics.figures import figure
+from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.tables.columns.schema import Count, Record, Text
+from p2pfl.tables.model.figures.records import Figures, Rows, Share, Size
+
+KEY = "sums"
+Z = 1.96
+
+
+class Scores(Record):
+    """On the held-out rows of all sites together, without noise."""
+
+    rows: Rows
+    accuracy: Share | None = None
+    figures: Figures
+
+
+class NoisedScore(Record):
+    """On the held-out rows of all sites together; every figure has noise.
+
+    Attributes:
+        value: the accuracy, or the mean absolute error if that counts as `cap` at most.
+        error: its standard error, from the noise and from the choice of rows.
+        baseline: of two classes, the share of the commoner one.
+    """
+
+    rows: Rows
+    value: Size
+    error: Size
+    cap: Size | None = None
+    baseline: Share | None = None
+
+    @property
+    def interval(self) -> tuple[float, float]:
+        """Of 95 %."""
+        margin = Z * self.error
+        return max(self.value - margin, 0), min(self.value + margin, self.cap or 1)
+
+
+class Privacy(Record):
+    """The guarantee for each row.
+
+    Attributes:
+        epsilon: holds while at most `colluding` other sites lie or give their noise away.
+        epsilon_alone: holds if all others do.
+        rows_noise: the standard deviation of the noise on the number of training rows.
+    """
+
+    epsilon: Size
+    epsilon_alone: Size
+    delta: Share
+    colluding: Count
+    rows_noise: Size
+
+
+class Training(Record):
+    """How a model was trained; a later release may add keys.
+
+    Attributes:
+        digest: of the layout and the weights, in hex.
+        sites: their names by node id.
+        steps: the sums of gradients.
+    """
+
+    program: Literal["train"] = "train"
+    version: Literal[1] = 1
+    model_id: Text
+    digest: Text
+    label: Text
+    sites: Annotated[dict[Text, Text], Field(min_length=1, max_length=SITES_MAX)]
+    rows: Count
+    steps: Count
+    has_converged: bool
+    privacy: Privacy | None = None
+    scores: Scores | None = None
+    noised_score: NoisedScore | None = None
+
+    @property
+    def is_drowned(self) -> bool:
+        """Whether the noise is so large that not even the number of rows can be told."""
+        return self.privacy is not None and self.rows < 3 * self.privacy.rows_noise
+
+    @property
+    def why_unscored(self) -> str:
+        """For a model without scores."""
+        if self.privacy:
+            return "the sites hold out too few rows to score it through the noise"
+        return f"fewer than 3 sites hold out {CELL_ROWS} rows"
+
+
+def training_lines(training: Training) -> Iterator[str]:
+    """For a terminal."""
+    privacy = training.privacy
+    rows = f"{training.rows:,} rows"
+    if privacy:
+        rows = f"{rows} (± {Z * privacy.rows_noise:.0f}, by the noise)"
+    yield (
+        f"Model {training.model_id} predicts {training.label}. It was trained in "
+        f"{count_text(training.steps, 'step')} on {rows} of {len(training.sites)} sites."
+    )
+    yield _score(training)
+    if privacy is None:
+        if not training.has_converged:
+            yield "It was still improving; more --steps may give a better one."
+        yield "No noise was added, so the model may give single rows away."
+        return
+    if training.is_drowned:
+        yield "The noise drowns so few rows: expect little of this model."
+    yield (
+        f"This training has epsilon {privacy.epsilon:g} (delta {privacy.delta:g}) for each row if "
+        f"at most {count_text(privacy.colluding, 'other site')} lied or gave noise away, and "
+        f"{privacy.epsilon_alone:g} if all did."
+    )
+
+
+def _score(training: Training) -> str:
+    if noised := training.noised_score:
+        low, high = noised.interval
+        where = f"On about {noised.rows:,} held-out rows"
+        if noised.cap is None:
+            return f"{where}: accuracy {noised.value:.3f} (95%: {low:.3f} to {high:.3f})."
+        return (
+            f"{where}: mean absolute error {figure(noised.value)} (95%: {figure(low)} to "
+            f"{figure(high)}), if none counts as more than {figure(noised.cap)}."
+        )
+    scores = training.scores
+    if scores is None:
+        return f"It has no score: {training.why_unscored}."
+    where = f"On {scores.rows:,} held-out rows"
+    if (errors := scores.figures.errors) is None:
+        return f"{where}: accuracy {scores.accuracy:.3f}."
+    explained = f", R² {1 - (errors.rmse / errors.deviation) ** 2:.3f}" if errors.deviation else ""
+    return f"{where}: mean absolute error {figure(errors.mae)}{explained}."

@@ -1,0 +1,88 @@
+from datetime import date, timedelta
+
+import numpy as np
+import pytest
+
+from p2pfl.tables.sums.arguments import Stats
+from p2pfl.tables.sums.statistics import Statistics
+from p2pfl.tables.sums.statistics_sheet import statistics_sheet
+from tests.tables.sums.hospitals import COST, answer, plans, refusal, sites, spec_of, tables
+
+
+def with_extra(value, **column):
+    rows = [[row | {"extra": value(at, row)} for row in one] for at, one in enumerate(tables())]
+    return sites(rows, spec_of(more=[{"kind": "number", "name": "extra", **column}]))
+
+
+def statistics(members, **arguments):
+    return Statistics.model_validate(answer(Stats(**arguments), members).result.values)
+
+
+def test_figures_are_those_of_the_pooled_rows():
+    found = statistics(sites(tables(), spec_of(COST)))
+    rows = [row for table in tables() for row in table]
+    assert found.rows == 420
+    for column in found.columns[:4]:
+        values = np.array([row[column.name] for row in rows if row[column.name] != ""])
+        assert (column.values, column.missing) == (len(values), 420 - len(values))
+        assert column.mean == pytest.approx(values.mean(), rel=1e-9)
+        assert column.deviation == pytest.approx(values.std(ddof=1), rel=1e-9)
+        quartiles = np.quantile(values, [0.25, 0.5, 0.75], method="inverted_cdf")
+        assert column.quartiles == pytest.approx(quartiles, abs=0.501 * column.histogram.width)
+        assert column.histogram.width <= column.deviation / 4
+        assert sum(column.histogram.counts) == len(values)
+    pain = found.columns[4]
+    assert pain.levels == {one: sum(row["pain"] == one for row in rows) for one in pain.levels}
+
+
+def test_a_range_that_is_far_too_wide_costs_no_precision():
+    found = statistics(with_extra(lambda at, row: row["age"], range=[0, 1e8]))
+    age, extra = found.columns[1], found.columns[-1]
+    assert (extra.mean, extra.deviation) == pytest.approx((age.mean, age.deviation), rel=1e-6)
+
+
+def test_a_constant_column_and_dates_are_shown_as_such():
+    constant = statistics(with_extra(lambda at, row: 37.2, range=[30, 45]), columns=("extra",))
+    assert [float(cell) for cell in statistics_sheet(constant).rows[-1][4:]] == [
+        37.2,
+        0,
+        *[37.2] * 3,
+    ]
+    days = with_extra(
+        lambda at, row: str(date(2024, 3, 1) + timedelta(at)), kind="date", range=[19_000, 21_000]
+    )
+    assert statistics_sheet(statistics(days)).rows[-1][6:] == [f"2024-03-0{n}" for n in (1, 2, 4)]
+
+
+def test_a_column_of_two_sites_enters_no_sum_but_that_of_counts():
+    def totals(shift):
+        members = with_extra(lambda at, row: row["age"] + shift if at < 2 else "", range=[0, 100])
+        outcome = answer(Stats(), members)
+        assert "No figures of extra: only 2 sites have 10 values or more." in outcome.result.text
+        return np.concatenate(outcome.totals)
+
+    assert np.array_equal(totals(0), totals(7))
+
+
+def test_a_huge_value_costs_only_its_own_column():
+    found = statistics(with_extra(lambda at, row: 1e99 if at else 1, range=[0, 100]))
+    assert "far outside the spec's range" in found.columns[-1].withheld
+    assert found.columns[1].mean == pytest.approx(50, abs=3)
+
+
+def test_a_rare_level_is_printed_without_its_count():
+    rows = tables()
+    rows[0][0]["pain"] = "unbearable"
+    sheet = statistics_sheet(statistics(sites(rows), columns=("pain",)))
+    assert sheet.rows[-1][:3] == ["pain = unbearable", "<10", ""]
+
+
+def test_two_sites_with_rows_get_no_statistics():
+    text, sums = refusal(Stats(), sites(tables((50, 50, 9))))
+    assert (text.split(",")[0], sums) == ("only 2 sites have 10 rows or more", 1)
+
+
+def test_the_plan_has_the_rows_of_each_column():
+    rows = plans(Stats(), sites(tables()))[0].rows
+    assert len(rows["state"]) == 150
+    assert len(rows["pulse"]) == sum(row["pulse"] != "" for row in tables()[0])
