@@ -1,4 +1,4 @@
-"""Validates a node's input and loads its task, before anything is written."""
+"""Validates a node's input and loads its task, before anything but embeddings is written."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ from p2pfl.node import check_config
 from p2pfl.node.model_change import Follower
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Learner
+from p2pfl.tables.reading.folder import is_folder
 from p2pfl.tables.reading.reading import is_table
 
 if TYPE_CHECKING:
@@ -207,7 +208,7 @@ def _source(
         if make_learner is not None:
             raise ConfigError("a training loop has data; start a member without data by itself")
         return _without_data(config, invitation)
-    if make_learner is None and is_table(config.task):
+    if make_learner is None and (is_table(config.task) or is_folder(config.task)):
         return _from_table(config, seed)
     if config.table != TableConfig():
         option = min(config.table.model_fields_set).replace("_", "-")
@@ -236,12 +237,13 @@ def _from_table(config: DeviceConfig, seed: int) -> _Source:
     found = resuming.last_checkpoint(path)
     options = resuming.with_earlier_options(config.table, path)
     split = resuming.earlier_split(path)
-    table = TableTask(config.model_copy(update={"table": options}), seed, found, split)
+    cached = resuming.with_cache(options, path)
+    table = TableTask(config.model_copy(update={"table": cached}), seed, found, split)
     return _Source(
         table.config,
         table.first_learner,
-        recipe=resuming.recipe(table.config.table, table.site.split),
-        label=Path(config.task).name,
+        recipe=resuming.recipe(options, table.site, config.task),
+        label=table.site.table.source,
         follower=table.follower,
         table=table,
         analyst=Analyst(table, table.config),

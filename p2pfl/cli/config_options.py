@@ -21,6 +21,16 @@ FORMAT_OPTIONS = (
     ("--encoding", "NAME", ""),
     ("--sheet", "NAME", ""),
 )
+BACKBONE_OPTIONS = (
+    ("--image-model", "NAME", ""),
+    ("--text-model", "NAME", ""),
+    ("--backbones", "DIR", ""),
+)
+EMBEDDING_OPTIONS = (
+    ("--image-folder", "DIR", ""),
+    *BACKBONE_OPTIONS,
+    ("--embedding-cache", "DIR", ""),
+)
 READING_OPTIONS = (
     ("--label", "COLUMN", ""),
     ("--negative", "VALUE", ""),
@@ -28,6 +38,7 @@ READING_OPTIONS = (
     ("--group", "COLUMN", ""),
     ("--kind", "COLUMN=KIND", ""),
     *FORMAT_OPTIONS,
+    *EMBEDDING_OPTIONS,
 )
 
 

@@ -103,6 +103,7 @@ _COMPLETE = {"swarm": swarms, "topology": rules, "codec": codecs, "partition": p
     epilog="""\b
 Examples:
   p2pfl node patients.csv --label disease --swarm heart   at each site
+  p2pfl node scans/ --swarm derm                       a folder per class
   p2pfl node digits-numpy --swarm kitchen --shard 1/3  on the first laptop
   p2pfl node digits-numpy --swarm kitchen --shard 2/3  on the second
   p2pfl node my_task.py --join p2pfl-invite-...       from `p2pfl invite`
@@ -156,13 +157,15 @@ def node(
 ) -> None:
     """Run one node on this device until stopped.
 
-    TASK is what to train: a table (CSV, TSV, xlsx, parquet) with --label; `digits`, `digits-numpy`,
-    `breast-cancer` or `mnist5k`; or your own Python file (make one with `p2pfl init my_task.py`).
-    The node finds others of the same --swarm on this network by itself, trains on its own data, and
-    mixes models with them. Ctrl-C stops it cleanly; a restart resumes from its checkpoint.
+    TASK is what to train: a table (CSV, TSV, xlsx, parquet) with --label; a folder of images;
+    `digits`, `digits-numpy`, `breast-cancer` or `mnist5k`; or your own Python file (make one with
+    `p2pfl init my_task.py`). The node finds others of the same --swarm on this network by itself,
+    trains on its own data, and mixes models with them. Ctrl-C stops it cleanly; a restart resumes
+    from its checkpoint.
     """
     with gc_paused():
         from p2pfl.build import prepare
+        from p2pfl.build.options import state_path
         from p2pfl.learning.data.workers import end_workers
 
     is_task_explicit = options["task"] is not None or any(
@@ -173,7 +176,9 @@ def node(
     try:
         ready = prepare(config, key, join=join, allow_code=allow_code or is_task_explicit)
     except KeyboardInterrupt:
-        echo("stopped while the task was being loaded; nothing was written", err=True)
+        cache = Path(config.table.embedding_cache or state_path(config) / "embeddings")
+        kept = "the embeddings so far are kept" if cache.is_dir() else "nothing was written"
+        echo(f"stopped while the task was being loaded; {kept}", err=True)
         sys.exit(INTERRUPTED)
     reason, code = system.run(_run(ready, network, quiet=quiet, verbose=verbose))
     if not quiet:

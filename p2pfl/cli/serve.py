@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pfl.cli.config_options import FORMAT_OPTIONS, config_options
+from p2pfl.cli.config_options import BACKBONE_OPTIONS, FORMAT_OPTIONS, config_options
 from p2pfl.cli.models import choice_notes, describe_model, model_option, saved_node_argument
 from p2pfl.cli.options import FloatRange, quiet_option
 from p2pfl.cli.output import OutputError, echo
@@ -32,6 +32,7 @@ Examples:
   p2pfl serve north
   curl localhost:8000/v1/predict --data-binary @new.csv
   curl localhost:8000/v1/predict -d '{"age": 63, "sex": "male"}'
+  curl localhost:8000/v1/predict --data-binary @scan.png
   p2pfl serve heart.safetensors --port 9000
 """
 )
@@ -67,7 +68,7 @@ Examples:
     show_default=True,
     help="The largest request, in megabytes.",
 )
-@config_options(*_TEXT_OPTIONS)
+@config_options(*_TEXT_OPTIONS, *BACKBONE_OPTIONS)
 @quiet_option
 def serve(
     source: Path,
@@ -85,13 +86,15 @@ def serve(
     the node has a new result, or the file is replaced, that is served within seconds. Each answer
     has the id of its model.
     """
+    from p2pfl.tables.model.predictor import embedders_for
     from p2pfl.tables.model.site import read_options
     from p2pfl.tables.serving.served_model import ModelSource
     from p2pfl.tables.serving.server import PredictionServer
 
     given = {name: value for name, value in options.items() if value not in (None, ())}
-    reading = read_options(from_mapping(given, TableConfig, where="options"))
-    models = ModelSource(source, model)
+    config = from_mapping(given, TableConfig, where="options")
+    reading = read_options(config)
+    models = ModelSource(source, model, embedders_for(source, config))
     chosen = models.model.saved.chosen
     for note in choice_notes(source, chosen, model) if chosen and not quiet else ():
         echo(f"note: {note}", err=True)

@@ -12,10 +12,12 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
+from p2pfl.cli.new_files import check_new, overwrite_option
 from p2pfl.cli.options import json_option, running_node_argument
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.support import system
+from p2pfl.support.units import count_text
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials
@@ -34,6 +36,7 @@ Examples:
   p2pfl stats --swarm heart            from any node that mDNS finds
   p2pfl stats 192.168.1.5:4000 --key-file swarm.key
   p2pfl stats north --column age
+  p2pfl stats north --mistakes mistakes.html
 """
 )
 @running_node_argument
@@ -42,6 +45,13 @@ Examples:
     "--column", "columns", multiple=True, metavar="NAME", help="Show this column only (repeatable)."
 )
 @click.option("--all", "is_whole", is_flag=True, help="Show every column, as a pipe gets them.")
+@click.option(
+    "--mistakes",
+    metavar="FILE",
+    type=click.Path(path_type=Path),
+    help="Write the site's rows that the model gets most wrong to this HTML file, instead.",
+)
+@overwrite_option
 @observer_options
 @json_option
 def stats(
@@ -49,6 +59,8 @@ def stats(
     swarm: str | None,
     columns: tuple[str, ...],
     is_whole: bool,
+    mistakes: Path | None,
+    overwrite: bool,
     interfaces: tuple[str, ...],
     as_json: bool,
     **keys: str | None,
@@ -64,6 +76,9 @@ def stats(
     if which is None and keys["cert"] is None and keys["state_dir"] is not None:
         which = keys["state_dir"]
     state_dir = None if which is None else state_dir_of(which, swarm)
+    if mistakes is not None:
+        _write_mistakes(state_dir, mistakes, overwrite=overwrite, as_json=as_json)
+        return
     if state_dir is not None:
         report = _saved_report(state_dir)
     else:
@@ -78,6 +93,30 @@ def stats(
     is_brief = sys.stdout.isatty() and not (is_whole or columns)
     for line in report_lines(report, is_brief=is_brief):
         echo(line)
+
+
+def _write_mistakes(state_dir: Path | None, out: Path, *, overwrite: bool, as_json: bool) -> None:
+    from p2pfl.media import write_mistakes
+    from p2pfl.tables.model.mistakes import worst_mistakes
+    from p2pfl.tables.model.predictor import load
+    from p2pfl.tables.task.resuming import last_site
+
+    if state_dir is None:
+        raise ConfigError(
+            "--mistakes shows a site's own data; give the name or state directory of a node of "
+            "this device"
+        )
+    check_new(out, overwrite=overwrite)
+    predictor = load(state_dir)
+    found, rows = worst_mistakes(last_site(state_dir), predictor)
+    write_mistakes(out, found, among=rows)
+    if as_json:
+        echo(json.dumps({"file": str(out), "mistakes": len(found), "rows": rows}))
+    else:
+        count = count_text(len(found), "mistake")
+        echo(
+            f"wrote {out}: the worst {count} in {rows:,} rows; it shows your data, so keep it here"
+        )
 
 
 def _saved_report(folder: Path) -> Report:

@@ -132,9 +132,12 @@ def _pair(scores: ScoreReport, key: str) -> str:
 
 
 def _column(column: ColumnReport, prefix: str = "") -> Iterator[str]:
-    yield one_line(f"{prefix}{column.name} ({column.kind})")
+    by = f", by {column.backbone}" if column.backbone else ""
+    yield one_line(f"{prefix}{column.name} ({column.kind}{by})")
     named = [*column.sites.items(), (_ALL, column.overall)]
     cells = _level_cells if column.kind == "category" else _number_cells
+    if column.backbone:
+        cells = _tally_cells
     yield from _table(
         [
             {"site": site, "values": _count(one.values), "missing": _share(one.missing_share)}
@@ -152,6 +155,10 @@ def _level_cells(column: ColumnReport, figures: Figures) -> dict[str, str]:
         for at, (level, rows) in enumerate(shown)  # the blanks keep shortened levels apart
     }
     return cells | {"others": _share(1 - sum(rows or 0 for _, rows in shown) / total)}
+
+
+def _tally_cells(column: ColumnReport, figures: Figures) -> dict[str, str]:
+    return {reason: _count(figures.left_out.get(reason)) for reason in column.overall.left_out}
 
 
 def _number_cells(column: ColumnReport, figures: Figures) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import sys
 from collections import Counter
@@ -11,7 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pfl.cli.config_options import FORMAT_OPTIONS, READING_OPTIONS, config_options
+from p2pfl.cli.config_options import (
+    EMBEDDING_OPTIONS,
+    FORMAT_OPTIONS,
+    READING_OPTIONS,
+    config_options,
+)
 from p2pfl.cli.models import choice_notes, describe_model, model_option, saved_node_argument
 from p2pfl.cli.new_files import check_new, overwrite_option, write_new
 from p2pfl.cli.options import json_option, quiet_option
@@ -19,17 +25,20 @@ from p2pfl.cli.output import echo
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
+from p2pfl.support.units import count_text, list_text
 
 if TYPE_CHECKING:
     from p2pfl.tables.spec.spec import Spec
 
 _SHOWN_CLASSES = 6
+_SHOWN_FILES = 10
 
 
 @click.command(
     epilog="""\b
 Examples:
   p2pfl predict state new.csv --out predictions.csv
+  p2pfl predict state scans/ --out predictions.csv
   p2pfl predict heart.safetensors new.xlsx --out predictions.csv
 """
 )
@@ -45,7 +54,7 @@ Examples:
     help="Name a class from this probability on, and not only where it is the likeliest.",
 )
 @model_option
-@config_options(*FORMAT_OPTIONS)
+@config_options(*FORMAT_OPTIONS, *EMBEDDING_OPTIONS)
 @overwrite_option
 @json_option
 @quiet_option
@@ -63,13 +72,17 @@ def predict(
     """Write the rows of TABLE with a column `prediction`, and the probability of each class.
 
     MODEL is the name or state directory of a node on a table, or a file from `p2pfl export`.
-    TABLE has the columns that it was trained on, in any order; it needs no label.
+    TABLE has the columns that it was trained on, in any order; it needs no label. For a model of
+    images it may be a folder or one image.
     """
+    import numpy as np
+
     from p2pfl.lan.storage.model_file import read_model
-    from p2pfl.tables.model.predictions_file import predictions_csv
-    from p2pfl.tables.model.predictor import predictor_of
+    from p2pfl.tables.model.predictions_file import predicted_names, predictions_csv
+    from p2pfl.tables.model.predictor import embedders_for, predictor_of
     from p2pfl.tables.model.site import read_options
     from p2pfl.tables.model.thresholds import chosen_classes, parse_thresholds, rare_class_note
+    from p2pfl.tables.task.resuming import EMBEDDINGS
 
     if out is None and as_json:
         raise ConfigError("--json describes a written file; add --out FILE")
@@ -78,17 +91,24 @@ def predict(
             raise ConfigError(f"--out {out}: predictions are written as .csv or .tsv")
         check_new(out, overwrite=overwrite, inputs=(table,))
     saved = read_model(source, model)
-    predictor = predictor_of(saved, source)
+    config = _table_config(options)
+    if config.embedding_cache is None and os.access(source / EMBEDDINGS, os.W_OK):
+        config = config.model_copy(update={"embedding_cache": str(source / EMBEDDINGS)})
+    predictor = predictor_of(saved, source, embedders_for(source, config))
     classes = predictor.spec.classes
     thresholds = parse_thresholds(threshold, classes)
-    rows, cells = predictor.read(table, read_options(_table_config(options)))
+    rows, cells = predictor.read(table, read_options(config))
     outputs = predictor.outputs(rows)
     chosen = chosen_classes(outputs, thresholds) if classes else None
     separator = "\t" if out is not None and out.suffix.lower() == ".tsv" else cells.separator
     data = predictions_csv(cells, classes, outputs, separator, chosen)
     notes = [*rows.notes, *rows.warnings, *predictor.cautions(rows)]
-    if classes and not thresholds and (rare := rare_class_note(outputs, classes)):
+    known = outputs[~np.isin(rows.row_numbers, list(rows.unreadable))]
+    if classes and len(known) and not thresholds and (rare := rare_class_note(known, classes)):
         notes.append(rare)
+    if unreadable := list(rows.unreadable.values()):
+        count = count_text(len(unreadable), "row")
+        echo(f"warning: no prediction for {count}: {list_text(unreadable, _SHOWN_FILES)}", err=True)
     if saved.chosen is not None:
         notes += choice_notes(source, saved.chosen, model)
     for note in () if quiet else notes:
@@ -97,7 +117,8 @@ def predict(
         _print_table(data)
         return
     write_new(out, data)
-    counts = Counter(classes[at] for at in (() if chosen is None else chosen))
+    names = () if chosen is None else predicted_names(classes, outputs, chosen)
+    counts = Counter(filter(None, names))
     if as_json:
         facts = {"file": str(out), "rows": rows.rows, "label": predictor.label, "classes": counts}
         echo(json.dumps(facts))
@@ -105,9 +126,9 @@ def predict(
         found = ", ".join(f"{name} {count:,}" for name, count in counts.most_common(_SHOWN_CLASSES))
         if len(counts) > _SHOWN_CLASSES:
             found += ", ..."
-        if not classes and rows.rows:
-            found = f"from {outputs.min():.6g} to {outputs.max():.6g}"
-        echo(f"wrote {out}: {predictor.label} for {rows.rows:,} rows ({found})")
+        if not classes and len(known):
+            found = f"from {known.min():.6g} to {known.max():.6g}"
+        echo(f"wrote {out}: {predictor.label} for {len(known):,} rows ({found})")
         if saved.chosen is not None:
             echo(describe_model(saved.chosen))
 
@@ -165,6 +186,8 @@ def spec(
     found, warnings = _spec_of(sources, config, private=private, quiet=quiet or as_json)
     if spec_version == 1:
         found = found.as_version_1()
+        if found.version != 1:
+            raise ConfigError("a spec of version 1 has no images or texts; upgrade the other sites")
     write_new(out, spec_text(found.for_privacy() if private else found).encode())
     if as_json:
         facts = {"file": str(out), "label": found.label.name, "columns": found.kinds}
@@ -187,13 +210,14 @@ def _spec_of(
     from p2pfl.tables.analytics.rehearsal import fit_and_check, private_refusals
     from p2pfl.tables.model.predictor import load
     from p2pfl.tables.model.site import Site
+    from p2pfl.tables.reading.folder import is_folder
     from p2pfl.tables.reading.reading import describe, is_table
 
     if len(sources) == 1 and not is_table(sources[0]):
         if config != TableConfig():
             raise ConfigError(f"{sources[0]} is no table (csv, tsv, xlsx, parquet)")
         return load(sources[0]).spec, []
-    if config.label is None:
+    if config.label is None and not all(map(is_folder, sources)):
         raise ConfigError("name the column to predict with --label COLUMN")
     sites = {}
     for source in sources:

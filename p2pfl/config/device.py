@@ -15,9 +15,12 @@ from pydantic import (
 from p2pfl.config.base import Count, Frozen, NonNegative, Positive
 from p2pfl.config.node import NodeConfig
 
+MEDIA_KEYS = ("image_folder", "image_model", "text_model", "backbones", "embedding_cache")
+"""The keys of a `TableConfig` that concern images and texts alone."""
+
 
 class TableConfig(Frozen):
-    """How to learn from a table, when the task is a CSV, TSV, xlsx or parquet file."""
+    """How to learn from a table, when the task is a table's file or a folder of images."""
 
     model_config = ConfigDict(coerce_numbers_to_str=True)
 
@@ -39,8 +42,8 @@ class TableConfig(Frozen):
     )
     kind: tuple[str, ...] = Field(
         (),
-        description="what a column holds, as in zip=category: number, category or date; for the "
-        "label it chooses between regression and classes",
+        description="what a column holds, as in zip=category: number, category, date, image or "
+        "text; for the label it chooses between regression and classes",
     )
     decimal: Literal[".", ","] | None = Field(
         None, description="the decimal mark, where 1.234 can be read in two ways"
@@ -52,6 +55,31 @@ class TableConfig(Frozen):
         None, description="the code page of a text file that is not Unicode; by default a guess"
     )
     sheet: str | None = Field(None, description="the sheet of a workbook, by name")
+    image_folder: str | None = Field(
+        None,
+        min_length=1,
+        description="folder of the images that a table names; by default that of the table",
+    )
+    image_model: str | None = Field(
+        None,
+        min_length=1,
+        description="the backbone for images, by its hub name or folder; by default "
+        "facebook/dinov2-small",
+    )
+    text_model: str | None = Field(
+        None,
+        min_length=1,
+        description="the backbone for texts, by its hub name or folder, or hashed; by default a "
+        "multilingual MiniLM, and hashed without the extra `media`",
+    )
+    backbones: str | None = Field(
+        None, min_length=1, description="folder from `p2pfl backbones`, in place of a download"
+    )
+    embedding_cache: str | None = Field(
+        None,
+        min_length=1,
+        description="folder in which embeddings are kept; by default in the state directory",
+    )
     spec: str | None = Field(
         None,
         min_length=1,
@@ -79,10 +107,10 @@ class TableConfig(Frozen):
     def _as_list(cls, value: object) -> object:
         return (value,) if isinstance(value, str | int | float) else value
 
-    @field_validator("spec", mode="before")
+    @field_validator("spec", *MEDIA_KEYS, mode="before")
     @classmethod
     def _emptied(cls, value: object) -> object:
-        """TOML has no None with which to take back the spec of the last start."""
+        """TOML has no None with which to take back an option of the last start."""
         return None if value == [] else value
 
     @field_validator("group", mode="before")

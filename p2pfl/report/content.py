@@ -25,12 +25,23 @@ FORMAT = "p2pfl-report-1"
 
 
 @dataclass(frozen=True)
+class Embedded:
+    """A column of images or texts, and the name and digest of the backbone that reads it."""
+
+    column: str
+    kind: str
+    backbone: str
+    digest: str
+
+
+@dataclass(frozen=True)
 class Subject:
     """What the model predicts, and from what; a task file has no label.
 
     Attributes:
         negative: the values of the label that form the class `negative`, if that was asked for.
         is_made_up: the tables are those of `p2pfl samples`.
+        embedded: the columns of images or texts.
     """
 
     kind: Literal["two classes", "classes", "quantity", "task"]
@@ -39,6 +50,7 @@ class Subject:
     columns: tuple[str, ...] = ()
     negative: tuple[str, ...] = ()
     is_made_up: bool = False
+    embedded: tuple[Embedded, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -133,6 +145,12 @@ def _seal_of(saved: SavedModel, path: Path) -> Seal:
 def _table(spec: Spec) -> Subject:
     label = spec.label
     subject = Subject("quantity", label.name, columns=tuple(spec.kinds), is_made_up=is_sample(spec))
+    embedded = (
+        Embedded(one.name, one.kind, one.backbone.name, one.backbone.digest)
+        for one in spec.columns
+        if one.backbone
+    )
+    subject = replace(subject, embedded=tuple(embedded))
     if not isinstance(label, ClassLabel):
         return subject
     kind: Literal["two classes", "classes"] = (

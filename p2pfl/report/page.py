@@ -77,7 +77,9 @@ def _warnings(report: Report) -> Element | None:
     if not (found or reviewed):
         return None
     text = "This was found:" if found else "Nothing was found."
-    if reviewed:
+    if reviewed and len(report.subject.embedded) == len(report.subject.columns):
+        text = f"The classes of {names(reviewed)} were checked for differing names. {text}"
+    elif reviewed:
         text = (
             f"The tables of {names(reviewed)} were checked automatically for differing units and "
             "codes, for stand-ins for missing values, and for columns that give the answer away. "
@@ -89,7 +91,7 @@ def _warnings(report: Report) -> Element | None:
 def _protection(report: Report) -> Element:
     alike: dict[tuple[str, str], list[str]] = defaultdict(list)
     for site in report.sites:
-        left = wording.disclosure(site, is_table=report.subject.kind != "task")
+        left = wording.disclosure(site, report.subject)
         alike[wording.protection(site), left].append(site.name)
     rows = [[", ".join(sites), left, guard] for (guard, left), sites in alike.items()]
     readers = "Connections were encrypted, and only members of the group could take part."
@@ -101,6 +103,11 @@ def _protection(report: Report) -> Element:
             "Without added noise, whoever receives weights and statistics may be able to learn "
             "something about single records from them. That also holds for this model's file."
         )
+        if report.subject.embedded:
+            remarks.append(
+                "No image, text or file name was sent, but weights can reveal the embedding of a "
+                "record, and words of a text."
+            )
     if any(site.is_private for site in report.sites):
         remarks.append(
             "Differential privacy adds noise in training, which limits what anybody can learn "

@@ -364,7 +364,7 @@ def _gap(grouping: Grouping, focus: str) -> str:
 def _importance(report: Report) -> Element | None:
     importance = report.overall.importance
     largest = max(importance.values(), default=0.0)
-    if largest <= 0:
+    if largest <= 0 or len(report.subject.columns) == 1:
         return None
     shown = [name for name, one in importance.items() if one >= 0.005 * largest][:_COLUMNS_SHOWN]
     rows: list[list[Content]] = [

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from p2pfl.report.content import Report
+from p2pfl.media import HASHED
+from p2pfl.report.content import Embedded, Report, Subject
 from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
 from p2pfl.report.pooling import Comparison, comparison
 from p2pfl.report.sites import Site
@@ -123,11 +124,30 @@ def _purpose(report: Report) -> str:
         what = f"Whether a record's {quoted(subject.label)} is {first} or {second}"
     elif subject.kind == "quantity":
         what = f"The value of {quoted(subject.label)} in a record"
-    text = f"{what}, from {count_text(len(subject.columns), 'other column')}."
+    sources = [_source(one) for one in subject.embedded]
+    if others := len(subject.columns) - len(sources):
+        sources.append(count_text(others, "other column"))
+    text = f"{what}, from {names(sources)}."
+    if pretrained := _pretrained(subject):
+        text += (
+            f" A pretrained model that was not changed ({names(pretrained)}) turns each into "
+            "numbers, its embedding; the sites trained the step from there to the answer."
+        )
     if subject.negative:
         values = names([*map(quoted, subject.negative)])
         text += f" “negative” stands for {values}, and “positive” for all other values."
     return text
+
+
+def _source(embedded: Embedded) -> str:
+    is_plain = embedded.column == embedded.kind
+    return (
+        f"its {embedded.kind}" if is_plain else f"the {embedded.kind} in {quoted(embedded.column)}"
+    )
+
+
+def _pretrained(subject: Subject) -> list[str]:
+    return sorted({one.backbone for one in subject.embedded if one.digest != HASHED.digest})
 
 
 def _origin(report: Report) -> str:
@@ -305,6 +325,17 @@ def limits(report: Report) -> Iterator[str]:
             "Some records belong together, as those of one person do. They were set aside "
             "together, but the ranges count each by itself, and are therefore too narrow."
         )
+    if any(one.kind == "image" for one in report.subject.embedded):
+        yield (
+            "The model sees each image whole and at a low resolution, so it can miss small "
+            "details. It may also have learnt a site's camera or markings in place of what the "
+            "image shows. A good score is no medical or other approval."
+        )
+    if pretrained := _pretrained(report.subject):
+        yield (
+            f"The model needs {names(pretrained)}, which is not in its file and is pinned by a "
+            "hash. What that was trained on, and its biases, were not examined here."
+        )
     if 0 < report.overall.test_rows < _FEW_TEST_ROWS:
         yield f"With only {report.overall.test_rows} test records, all figures are rough."
     if report.subject.kind == "task" and report.overall.scores:
@@ -348,8 +379,9 @@ def protection(site: Site) -> str:
     return f"Differential privacy, with epsilon at most {site.facts['epsilon']} and delta {delta}."
 
 
-def disclosure(site: Site, *, is_table: bool) -> str:
+def disclosure(site: Site, subject: Subject) -> str:
     """What has left a site."""
+    is_table = subject.kind != "task"
     left = ["the model's weights, with noise" if site.is_private else "the model's weights"]
     if is_table and site.is_private:
         left.append("the agreed description of the columns, which the guarantee does not cover")
@@ -358,6 +390,8 @@ def disclosure(site: Site, *, is_table: bool) -> str:
     elif is_table and site.shares_statistics:
         left.append("the names of columns and classes")
         left.append(f"counts, averages and scores of groups of {CELL_ROWS} records or more")
+        if subject.embedded:
+            left.append("the average embedding, and the numbers of broken and repeated files")
     elif is_table:
         left.append("the names of columns and classes")
     if site.has_public_test:

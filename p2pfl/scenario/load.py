@@ -10,22 +10,23 @@ import difflib
 import importlib.util
 import logging
 import sys
-from collections.abc import Iterable
-from os.path import isfile
+from collections.abc import Callable, Iterable
+from os.path import exists, isfile
 from pathlib import Path
 from typing import Any
 
 from p2pfl.config import NodeConfig, configuring
 from p2pfl.config.configuring import from_mapping
+from p2pfl.config.device import MEDIA_KEYS
 from p2pfl.core.topology import Rule, edges
 from p2pfl.errors import ConfigError
 from p2pfl.lan.topology_files import load_rule
 from p2pfl.learning.task import check_code, find_task, task_file
 from p2pfl.learning.user_code import user_errors
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.spec.setting import names_table
 from p2pfl.support.files import read_bounded
 from p2pfl.support.toml import files_by_name, parse_toml
-from p2pfl.tables.reading.reading import is_table
 
 log = logging.getLogger(__name__)
 
@@ -191,13 +192,14 @@ def _resolve_paths(values: dict[str, Any], folder: Path) -> None:
 
 
 def _resolve_tables(task: dict[str, Any], folder: Path) -> None:
-    if isinstance(name := task.get("name"), str) and is_table(name):
-        task["name"] = _beside(folder, name)
+    if isinstance(name := task.get("name"), str) and names_table(name, folder):
+        task["name"] = _beside(folder, name, exists)
     if isinstance(task.get("tables"), list):
-        task["tables"] = [_beside(folder, name) for name in task["tables"]]
-    if isinstance(table := task.get("table"), dict) and "spec" in table:
-        table["spec"] = _beside(folder, table["spec"])
+        task["tables"] = [_beside(folder, name, exists) for name in task["tables"]]
+    if isinstance(table := task.get("table"), dict):
+        for key in table.keys() & {"spec", *MEDIA_KEYS}:
+            table[key] = _beside(folder, table[key], exists)
 
 
-def _beside(folder: Path, name: Any) -> Any:
-    return str(folder / name) if isinstance(name, str) and isfile(folder / name) else name
+def _beside(folder: Path, name: Any, is_there: Callable[[Path], bool] = isfile) -> Any:
+    return str(folder / name) if isinstance(name, str) and is_there(folder / name) else name

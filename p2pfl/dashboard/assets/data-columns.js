@@ -84,6 +84,12 @@ function levelCells(column) {
   return [["shares", (figures) => shares(column, figures), "chart text"], ...column.levels.slice(0, 3).map(count)];
 }
 
+// Images and texts have only counts.
+function tallyCells(column) {
+  const tally = (reason) => [named(reason), ({ left_out }) => write.count(left_out[reason])];
+  return [[`${column.kind}s`, ({ values }) => write.count(values)], ...Object.keys(column.overall.left_out).map(tally)];
+}
+
 function legend(column) {
   const entry = (level, colour) => el("li", {}, el("i", { class: `level-${colour}` }), named(shortened(level, 30)));
   const entries = column.levels.slice(0, COLOURED_LEVELS).map(entry);
@@ -108,7 +114,7 @@ export function siteTable(title, cells, rows) {
 export function columnCard(column, warned, role = column.kind) {
   const is_category = column.kind === "category";
   const missing = ["missing", (one) => percent(one.missing / Math.max(one.values + one.missing, 1))];
-  const [chart, ...figures] = is_category ? levelCells(column) : numberCells(column);
+  const [chart, ...figures] = (is_category ? levelCells : column.backbone ? tallyCells : numberCells)(column);
   const cells = [chart, ...(role === "label" ? [] : [missing]), ...figures];
   const rows = Object.entries(column.sites).map(([site, one]) => [site, one, warned.includes(site) ? "warned" : ""]);
   const is_open = opened.get(column.name) ?? (role === "label" || warned.length > 0 || !PHONE.matches);
@@ -118,6 +124,7 @@ export function columnCard(column, warned, role = column.kind) {
     el("summary", {}, el("h3", {}, named(shortened(column.name, 80)), el("span", { class: "soft" }, role))),
     siteTable(column.name, cells, [...rows, ["all sites", column.overall, "overall"]]),
     is_category ? legend(column) : "",
+    column.backbone ? el("p", { class: "soft" }, "Embedded by ", named(column.backbone)) : "",
   );
   card.firstChild.addEventListener("click", () => opened.set(column.name, !card.open));
   return card;

@@ -1,12 +1,14 @@
 """The table of each node of a scenario: its own file, a part of one file, or a sample clinic.
 
 Parts are written as files with the source's own cells, so a node reads them as a real site would.
+Those of a folder are folders of links to its images.
 """
 
 from __future__ import annotations
 
 import csv
 import logging
+import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,8 +20,9 @@ from p2pfl.config import TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import parse_partition, shards
 from p2pfl.scenario.spec import CLINICS, Scenario
-from p2pfl.tables.columns.table import Categories, Cells, Column, Scalars, name_key
+from p2pfl.tables.columns.table import Categories, Cells, Column, Scalars, Table, name_key
 from p2pfl.tables.model.site import Site, read_options
+from p2pfl.tables.reading.folder import is_folder
 from p2pfl.tables.reading.reading import read_for_prediction
 from p2pfl.tables.spec.agreement import conflict
 from p2pfl.tables.spec.fitting import fit_spec
@@ -73,7 +76,8 @@ def node_tables(scenario: Scenario, folder: Path) -> NodeTables:
         ConfigError: a table cannot be read, or not be split among these nodes.
     """
     task = scenario.task
-    config = task.table
+    cache = task.table.embedding_cache or str(folder / "embeddings")
+    config = task.table.model_copy(update={"embedding_cache": cache})
     indices = [index for index in range(scenario.nodes) if index not in scenario.without_data]
     if task.tables:
         paths = [Path(file).expanduser() for file in task.tables]
@@ -85,14 +89,26 @@ def node_tables(scenario: Scenario, folder: Path) -> NodeTables:
         texts = samples.sample_files()
         for path in paths:
             path.write_text(texts[path.name], encoding="utf-8")
+    elif is_folder(task.name):
+        parts, table = _split(scenario, config, len(indices))
+        titles = list(parts)
+        paths = [folder / "parts" / scenario.names[index] for index in indices]
+        for rows, path in zip(parts.values(), paths, strict=True):
+            _link_images(table.take(rows), Path(task.name).expanduser(), path)
     else:
-        parts, cells = _split(scenario, len(indices))
-        config = config.model_copy(
-            update={"decimal": cells.decimal, "encoding": None, "sheet": None}
-        )
+        parts, table = _split(scenario, config, len(indices))
+        source = Path(task.name).expanduser()
+        known = next(iter(table.features.values()))
+        pins = read_spec(Path(config.spec)).backbones if config.spec else {}
+        options = replace(read_options(config), ignore=(), pins=pins)
+        every_row, cells = read_for_prediction(source, {known.name: known.kind}, options)
+        places = np.searchsorted(every_row.row_numbers, table.row_numbers)
+        forms = {"decimal": cells.decimal, "encoding": None, "sheet": None}
+        images = config.image_folder or str(source.absolute().parent)
+        config = config.model_copy(update=forms | {"image_folder": images})
         titles = list(parts)
         paths = [folder / f"{scenario.names[index]}.csv" for index in indices]
-        _write_parts(cells, list(parts.values()), paths)
+        _write_parts(cells, [places[rows] for rows in parts.values()], paths)
     if len(paths) != len(indices):
         nodes = len(paths) + len(scenario.without_data)
         raise ConfigError(f"the task has {len(paths)} tables, one per node; set nodes = {nodes}")
@@ -101,17 +117,17 @@ def node_tables(scenario: Scenario, folder: Path) -> NodeTables:
     )
 
 
-def _split(scenario: Scenario, count: int) -> tuple[dict[str, Rows], Cells]:
-    """The rows of each part by its title, and the cells of the whole file."""
+def _split(scenario: Scenario, config: TableConfig, count: int) -> tuple[dict[str, Rows], Table]:
+    """The rows of each part by its title, and the whole table."""
     task = scenario.task
     source = Path(task.name).expanduser()
     pinned = read_spec(Path(task.table.spec)) if task.table.spec else None
-    table = Site(
-        source, task.table.model_copy(update={"ignore": (), "group": ""}), pinned=pinned
-    ).table
+    # `split_by` may name an ignored column
+    names = (name for text in config.ignore for name in (text, *text.split(",")))
+    is_needed = name_key(task.split_by or "") in map(name_key, names)
+    whole = config.model_copy(update={"ignore": () if is_needed else config.ignore, "group": ""})
+    table = Site(source, whole, pinned=pinned).table
     assert table.label is not None
-    known = next(iter(table.features.values()))
-    options = replace(read_options(task.table), ignore=())
     column: Column | None
     if task.split_by is None or name_key(task.split_by) == name_key(table.label.name):
         column = table.label
@@ -119,8 +135,6 @@ def _split(scenario: Scenario, count: int) -> tuple[dict[str, Rows], Cells]:
         column = table.features.get(name_key(task.split_by))
     if not isinstance(column, Scalars):
         raise ConfigError(f"task.split_by: {source.name} has no column '{task.split_by}' to go by")
-    every_row, cells = read_for_prediction(source, {known.name: known.kind}, options)
-    places = np.searchsorted(every_row.row_numbers, table.row_numbers)
     if task.split_by is None:
         partition = replace(parse_partition(task.partition), minimum=task.minimum)
         y = column.codes if isinstance(column, Categories) else column.values
@@ -128,7 +142,19 @@ def _split(scenario: Scenario, count: int) -> tuple[dict[str, Rows], Cells]:
         parts = {f"part {at + 1}": rows for at, rows in enumerate(found)}
     else:
         parts = _by_value(column, count, len(scenario.without_data))
-    return {title: places[rows] for title, rows in parts.items()}, cells
+    return parts, table
+
+
+def _link_images(table: Table, source: Path, part: Path) -> None:
+    """Give a part the images of these rows, at the same places as in their source."""
+    (column,) = table.features.values()
+    for image in column.cells():
+        link = part / image.relative_to(source)
+        link.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            link.symlink_to(image.absolute())
+        except OSError:  # Windows allows links only to some users
+            shutil.copyfile(image, link)
 
 
 def _by_value(column: Scalars, count: int, without_data: int) -> dict[str, Rows]:

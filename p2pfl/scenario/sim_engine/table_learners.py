@@ -6,16 +6,19 @@ made of all sites' held-out rows.
 
 from __future__ import annotations
 
+import shutil
+import weakref
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
-from tempfile import TemporaryDirectory
+from tempfile import mkdtemp
 from typing import Any
 
 import numpy as np
 
 from p2pfl.config import TableConfig
+from p2pfl.config.device import MEDIA_KEYS
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
 from p2pfl.learning.private.private import Mechanism
@@ -24,7 +27,6 @@ from p2pfl.scenario.engine.table_files import node_tables
 from p2pfl.scenario.spec import Scenario
 from p2pfl.tables.analytics.alone import STEPS_MIN, Alone
 from p2pfl.tables.analytics.comparison import scores_text
-from p2pfl.tables.columns.table import Categories, Column, Dates, Numbers
 from p2pfl.tables.model import scores
 from p2pfl.tables.model.learner import TableLearner
 from p2pfl.tables.model.network import Network
@@ -54,14 +56,19 @@ class TableLearners:
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
         is_private = scenario.node.privacy.is_on
-        with TemporaryDirectory() as folder:
-            tables = node_tables(scenario, Path(folder))
-            spec = tables.spec()
-            self._spec = spec.for_privacy() if is_private else spec
-            self._sites = {
-                index: Site(file, tables.config, pinned=self._spec, is_private=is_private)
-                for index, file in tables.files.items()
-            }
+        folder = mkdtemp()  # `pooled` needs its images and embeddings
+        weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
+        tables = node_tables(scenario, Path(folder))
+        spec = tables.spec()
+        self._spec = spec.for_privacy() if is_private else spec
+        self._sites = {
+            index: Site(file, tables.config, pinned=self._spec, is_private=is_private)
+            for index, file in tables.files.items()
+        }
+        if not spec.backbones:
+            shutil.rmtree(folder, ignore_errors=True)
+        media = tables.config.model_dump(include=set(MEDIA_KEYS) - {"image_folder"})
+        self._pooled_config = TableConfig(holdout=0, **media)
         self.steps = Counter[int]()
         self._titles = tables.titles
         self._network = Network(self._spec)
@@ -85,8 +92,8 @@ class TableLearners:
             table = examples.table.take(examples.train)
             found = [table.label, *map(table.features.get, spec.features)]
             for cells, column in zip(columns.values(), found, strict=True):
-                cells += [None] * table.rows if column is None else _cells(column)
-        site = Site(columns, TableConfig(holdout=0), pinned=spec)
+                cells += [None] * table.rows if column is None else column.cells()
+        site = Site(columns, self._pooled_config, pinned=spec)
         return _SimulatedLearner(self, _POOLED, site, spec, seed, None)
 
     def evaluate(self, weights: Vector) -> Evaluation:
@@ -160,13 +167,3 @@ class _SimulatedLearner(TableLearner):
 
     def evaluate(self, weights: Vector) -> Evaluation:
         return self._learners.evaluate(weights)
-
-
-def _cells(column: Column) -> list[Any]:
-    """The values of a column as a caller would give them."""
-    if isinstance(column, Categories):
-        return [None if code < 0 else column.levels[code] for code in column.codes.tolist()]
-    assert isinstance(column, Numbers | Dates)
-    if isinstance(column, Dates):
-        return list((column.values * 86_400).astype("datetime64[s]").tolist())
-    return list(column.values.tolist())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Literal
 
 from pydantic import (
@@ -10,11 +11,13 @@ from pydantic import (
 )
 
 from p2pfl.config import Count, NonNegative, Positive, TableConfig
+from p2pfl.learning.task.built_in_tasks import BUILT_IN
 from p2pfl.scenario.spec.base import Probability, Table
 from p2pfl.scenario.spec.selectors import (
     Names,
     Who,
 )
+from p2pfl.tables.reading.folder import is_folder
 from p2pfl.tables.reading.reading import is_table
 
 MODELLED = ("averaging", "quadratic")
@@ -23,14 +26,19 @@ CLINICS = "clinics"
 """The task with the three tables of `p2pfl samples`."""
 
 
+def names_table(name: str, folder: Path = Path()) -> bool:
+    """Whether a task's name, seen from a folder, is a table; that of a built-in task never is."""
+    return name not in (*BUILT_IN, *MODELLED, CLINICS) and is_table(folder / name)
+
+
 class TaskSpec(Table):
     """The learning task and the split of its data."""
 
     name: str = Field(
         "digits",
         min_length=1,
-        description="built-in task, path of a task file or a table, clinics (three sample "
-        "tables), or without data: averaging, quadratic",
+        description="built-in task, path of a task file, a table or a folder of images, clinics "
+        "(three sample tables), or without data: averaging, quadratic",
     )
     partition: str = Field(
         "dirichlet:0.1",
@@ -58,7 +66,7 @@ class TaskSpec(Table):
     @property
     def has_tables(self) -> bool:
         """Whether the nodes learn from tables."""
-        return bool(self.tables) or self.name == CLINICS or is_table(self.name)
+        return bool(self.tables) or self.name == CLINICS or names_table(self.name)
 
     @model_validator(mode="after")
     def _check_tables(self) -> TaskSpec:
@@ -66,13 +74,16 @@ class TaskSpec(Table):
             raise ValueError("give either name or tables")
         for file in self.tables:
             if not is_table(file):
-                raise ValueError(f"tables has '{file}', which is no csv, tsv, xlsx or parquet file")
-        if self.split_by is not None and not is_table(self.name):
+                raise ValueError(
+                    f"tables has '{file}', which is no csv, tsv, xlsx or parquet file, "
+                    "and no folder of images"
+                )
+        if self.split_by is not None and not names_table(self.name):
             raise ValueError("split_by needs a table (csv, tsv, xlsx, parquet) as name")
         if not self.has_tables and self.table != TableConfig():
             raise ValueError(f"[task.table] is for tables, not for {self.name}")
         has_label = self.table.label or self.table.spec or self.name == CLINICS
-        if self.has_tables and not has_label:
+        if self.has_tables and not (has_label or all(map(is_folder, self.tables or [self.name]))):
             raise ValueError("name the column to predict as task.table.label")
         return self
 

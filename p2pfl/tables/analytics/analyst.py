@@ -15,6 +15,7 @@ from pathlib import Path
 from threading import Lock
 
 from p2pfl.config import DeviceConfig
+from p2pfl.config.device import MEDIA_KEYS
 from p2pfl.core.replication.documents import Document
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.lan.storage.budget_file import BudgetFile
@@ -191,7 +192,7 @@ class Analyst:
         self._examined = site.summary
         examples = learner.examples
         reading = site.config.model_dump_json(
-            exclude={"share_stats", "holdout", "group", "not_missing", "subgroup"}
+            exclude={"share_stats", "holdout", "group", "not_missing", "subgroup", *MEDIA_KEYS}
         )
         reading += "".join(site.config.not_missing)
         reading += learner.spec.label.model_dump_json(include={"kind", "negative"})

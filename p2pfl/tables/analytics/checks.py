@@ -121,7 +121,7 @@ def _label_codings(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
             )
         elif smaller < larger:
             fix = "If the other classes just do not occur, all is well; else write them alike."
-        elif len(own & usual) > 2:
+        elif len(own & usual) > 2 or (len(own) != 2 and own.isdisjoint(usual)):
             here = f"has the classes {_levels(own - usual)} here"
             there = _levels(usual - own)
             fix = "If these are different classes, all is well; else write them alike."

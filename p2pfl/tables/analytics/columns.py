@@ -6,7 +6,8 @@ has only the mean and size of each group of neighbouring values.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,6 +38,7 @@ class Figures(Record):
         quantiles: by percentile, as in "p50".
         counts: rows in each bin or level; None for a level with too few rows to be published.
         others: rows of rare levels, and of those that are not listed.
+        left_out: rows that the site does not use, by the reason, as in "broken".
     """
 
     values: int
@@ -46,6 +48,7 @@ class Figures(Record):
     quantiles: dict[str, float] = {}  # noqa: RUF012 (pydantic copies it)
     counts: tuple[int | None, ...] = ()
     others: int = 0
+    left_out: dict[str, int] = {}  # noqa: RUF012
 
     @property
     def missing_share(self) -> float:
@@ -60,6 +63,7 @@ class ColumnReport(Record):
         edges: of the bins; the outer bins also hold what lies beyond them.
         levels: in place of `edges`, for a category or a number with few values.
         sites: by name; without those that lack the column, or have another kind in it.
+        backbone: the name of the model that embeds it; such a column has only counts.
     """
 
     name: str
@@ -68,6 +72,7 @@ class ColumnReport(Record):
     levels: tuple[str, ...] = ()
     overall: Figures
     sites: dict[str, Figures]
+    backbone: str | None = None
 
 
 def usual_kind(columns: Mapping[str, ColumnSummary]) -> str:
@@ -89,11 +94,22 @@ def column_report(columns: Mapping[str, ColumnSummary]) -> ColumnReport:
 
 
 def _counts_only(columns: Mapping[str, ColumnSummary]) -> ColumnReport:
-    sites = {site: Figures(values=one.rows, missing=one.missing) for site, one in columns.items()}
-    values = sum(one.values for one in sites.values())
-    overall = Figures(values=values, missing=sum(one.missing for one in sites.values()))
     first = next(iter(columns.values()))
-    return ColumnReport(name=first.name, kind=first.kind, overall=overall, sites=sites)
+    return ColumnReport(
+        name=first.name,
+        kind=first.kind,
+        overall=_counts(columns.values()),
+        sites={site: _counts([one]) for site, one in columns.items()},
+        backbone=first.backbone.name if first.backbone else None,
+    )
+
+
+def _counts(columns: Collection[ColumnSummary]) -> Figures:
+    left_out = Counter[str]()
+    for column in columns:
+        left_out.update(column.tallies)
+    values = sum(column.rows for column in columns)
+    return Figures(values=values, missing=sum(one.missing for one in columns), left_out=left_out)
 
 
 def _categories(columns: Mapping[str, CategorySummary]) -> ColumnReport:

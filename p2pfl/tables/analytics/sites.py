@@ -98,7 +98,7 @@ def _with_conflicts(sites: Sequence[KnownSite]) -> list[KnownSite]:
     if not summaries:
         return list(sites)
     # sites with equal columns and kind of label stand for each other
-    forms = {(one.label.kind, one.label.name, *sorted(one.features)): one for one in summaries}
+    forms = {_form(one): one for one in summaries}
     usual = max(
         forms.values(),
         key=lambda one: (sum(not conflict(one, other) for other in summaries), one.rows),
@@ -107,6 +107,11 @@ def _with_conflicts(sites: Sequence[KnownSite]) -> list[KnownSite]:
         replace(site, apart=conflict(usual, site.summary)) if site.summary else site
         for site in sites
     ]
+
+
+def _form(summary: Summary) -> object:
+    columns = frozenset((key, one.backbone) for key, one in summary.features.items())
+    return summary.label.kind, summary.label.name, columns
 
 
 def _with_shared_negative(sites: Sequence[KnownSite]) -> list[KnownSite]:

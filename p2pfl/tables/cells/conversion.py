@@ -29,6 +29,7 @@ from p2pfl.tables.cells.dates import (
     readings,
 )
 from p2pfl.tables.cells.durations import is_certain, parse_hours
+from p2pfl.tables.cells.files import Locator, inline
 from p2pfl.tables.cells.identifiers import name_words
 from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.cells.options import ReadOptions
@@ -158,6 +159,8 @@ class Converter:
         marks: the decimal marks that the source's columns prove.
         orders: the orders that the source's columns of dates prove.
         notes: receives sentences on the spellings that were met.
+        locate: finds the image of a cell.
+        unreadable: receives `Table.unreadable`.
     """
 
     options: ReadOptions
@@ -165,6 +168,8 @@ class Converter:
     marks: set[Mark]
     orders: set[Order]
     notes: list[str] = field(default_factory=list)
+    locate: Locator = inline
+    unreadable: dict[int, str] = field(default_factory=dict)
 
     @classmethod
     def of(cls, fields: Iterable[Field], options: ReadOptions, separator: str | None) -> Converter:

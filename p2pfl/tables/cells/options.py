@@ -6,6 +6,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
+from p2pfl.config import TableConfig
+from p2pfl.media import Backbone
+from p2pfl.tables.cells.embedders import Embedders
+
 EDITION = 2
 """Of the rules that guess kinds and hold rows out; 1 is that of release 0.3."""
 
@@ -38,16 +42,20 @@ class ReadOptions:
         group: the column that says which rows belong together; it is no feature.
         missing: more spellings of "no value": `-9` in every column, `chol=0` in one.
         not_missing: usual spellings of it that are values: `NA` everywhere, or `region=NA`.
-        kind: `zip=category` sets a column's kind: number, category or date; the label's too.
+        kind: `zip=category` sets a column's kind; the label's too.
         decimal: the decimal mark, for numbers such as 1.234 that can be read in two ways.
         dates: the order of day, month and year, for dates such as 01/02/2024.
         encoding: of a text file that is neither Unicode nor Windows-1252.
         sheet: of a workbook, by name; None takes the one that has the expected columns.
+        image_folder: has the files that a table names; None is the table's own folder.
         is_private: of --epsilon: a cell means the same whatever the other rows hold, so a spelling
             that only they would show must be given.
         edition: a resumed run keeps the one with which it began.
         earlier_group: the column by which a resumed run holds rows out, if it is still there.
         trained: of the model for which the rows are read.
+        embedders: of `--image-model` and the like.
+        pins: by key, the backbones that a spec prescribes.
+        is_request: the rows come from a stranger, and may name no file.
     """
 
     label: str | None = None
@@ -62,7 +70,11 @@ class ReadOptions:
     dates: Literal["dmy", "mdy", "ymd"] | None = None
     encoding: str | None = None
     sheet: str | None = None
+    image_folder: str | None = None
     is_private: bool = False
     edition: int = EDITION
     earlier_group: str | None = None
     trained: Trained = Trained()
+    embedders: Embedders = field(default_factory=lambda: Embedders(TableConfig()), compare=False)
+    pins: Mapping[str, Backbone] = field(default_factory=dict)
+    is_request: bool = False

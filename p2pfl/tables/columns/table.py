@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import ClassVar, Protocol, TypeAlias
+from typing import Any, ClassVar, Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +23,12 @@ Kind: TypeAlias = str
 
 MISSING = -1
 """The code of a missing value in `Categories.codes`."""
+
+UNASSIGNED, TRAINED, HELD_OUT = range(3)
+"""The values of `Table.sides`."""
+
+SUBJECT = "subject"
+"""The name of the `Groups` that images bring along: their folders, or the patients in them."""
 
 
 def text_hash(text: str) -> int:
@@ -51,6 +57,10 @@ class Column(Protocol):
 
     def bits(self) -> NDArray[np.uint64]:
         """(rows,) a new array that is equal where the values are, in any table."""
+        ...
+
+    def cells(self) -> list[Any]:
+        """The values as a program would give them."""
         ...
 
     def describe(self) -> str:
@@ -84,6 +94,10 @@ class Numbers:
         """See `Column`."""
         return (self.values + 0.0).view(np.uint64)  # the sum turns -0.0 into 0.0
 
+    def cells(self) -> list[Any]:
+        """See `Column`."""
+        return list(self.values.tolist())
+
     def describe(self) -> str:
         """Its name."""
         return self.name
@@ -114,6 +128,10 @@ class Dates:
     def bits(self) -> NDArray[np.uint64]:
         """See `Column`."""
         return Numbers(self.name, self.values).bits()
+
+    def cells(self) -> list[Any]:
+        """See `Column`."""
+        return list((self.values * 86_400).astype("datetime64[s]").tolist())
 
     def describe(self) -> str:
         """Its name, and its first and last day."""
@@ -169,6 +187,10 @@ class Categories:
     def bits(self) -> NDArray[np.uint64]:
         """See `Column`."""
         return np.array([*map(text_hash, self.keys), 0], np.uint64)[self.codes]
+
+    def cells(self) -> list[Any]:
+        """See `Column`."""
+        return [None if code < 0 else self.levels[code] for code in self.codes.tolist()]
 
     def describe(self) -> str:
         """Its name, and the number of its levels."""
@@ -231,6 +253,8 @@ class Table:
         notes: sentences on how the source was read.
         warnings: sentences on what the user should look at.
         groups: the column of `--group`, or else the identifiers that repeat, the likeliest first.
+        sides: (rows,) whether the source has each row for training or held out, as in `val/`.
+        unreadable: why some rows to predict can get no prediction, by their number.
     """
 
     source: str
@@ -241,6 +265,8 @@ class Table:
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     groups: tuple[Groups, ...] = ()
+    sides: NDArray[np.int8] | None = None
+    unreadable: Mapping[int, str] = field(default_factory=dict)
 
     @property
     def rows(self) -> int:
@@ -249,15 +275,13 @@ class Table:
 
     def take(self, rows: NDArray[np.intp]) -> Table:
         """The table of these rows only."""
-        return Table(
-            self.source,
-            self.row_numbers[rows],
-            {key: column.take(rows) for key, column in self.features.items()},
-            None if self.label is None else self.label.take(rows),
-            self.left_out,
-            self.notes,
-            self.warnings,
-            tuple(one.take(rows) for one in self.groups),
+        return replace(
+            self,
+            row_numbers=self.row_numbers[rows],
+            features={key: column.take(rows) for key, column in self.features.items()},
+            label=None if self.label is None else self.label.take(rows),
+            groups=tuple(one.take(rows) for one in self.groups),
+            sides=None if self.sides is None else self.sides[rows],
         )
 
 

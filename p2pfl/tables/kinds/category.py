@@ -203,6 +203,15 @@ class CategorySpec(ColumnSpec, Extended):
             return True
         return (old._unknown(summary) - self._unknown(summary)) / summary.rows > _NEW_LEVELS_SHARE
 
+    @property
+    def known_levels(self) -> tuple[str, ...]:
+        """See `ColumnSpec`."""
+        return self.levels
+
+    def has_level(self, text: str) -> bool:
+        """See `ColumnSpec`."""
+        return bool(self.places([text])[0] < len(self.levels))
+
     def caution(self, column: Categories, row_numbers: NDArray[np.int64]) -> str:
         """Of levels that it lacks; with buckets, it cannot tell which ones the model knows."""
         column = column.spelled

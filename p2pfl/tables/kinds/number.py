@@ -214,6 +214,12 @@ class NumberSpec(ColumnSpec):
         """Whether its knots reach many more of the values."""
         return (old._beyond(summary) - self._beyond(summary)) / summary.rows > _BEYOND_KNOTS_SHARE
 
+    @property
+    def typical_size(self) -> float:
+        """Of its knots."""
+        sizes = [abs(knot) for knot in self.knots if knot]
+        return float(np.median(sizes)) if sizes else abs(self.mean)
+
     def caution(self, column: Numbers | Dates, row_numbers: NDArray[np.int64]) -> str:
         """Of values far from the mean."""
         far = np.flatnonzero(np.abs(column.values - self.mean) > _FAR * self.deviation)

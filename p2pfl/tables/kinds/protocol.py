@@ -5,6 +5,9 @@
 Inputs are dense, and feed the whole network. A column with too many values for that may also sort
 its rows into *buckets*, each of which has a weight of its own in the output.
 
+A column with a *backbone* is embedded by a pretrained model. It needs no hidden layers, and a site
+embeds only what its own options or its own pinned spec ask for, whatever its peers offer.
+
 Summaries and specs come from peers, so their fields carry their own bounds. A spec is part of the
 layout's digest: the JSON of a released one never changes, and neither do its inputs.
 """
@@ -14,7 +17,7 @@ from __future__ import annotations
 import operator
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Protocol, Self, TypeAlias
@@ -25,12 +28,15 @@ from pydantic import Field as Bounds
 from pydantic import GetPydanticSchema
 
 from p2pfl.learning.numpy_learner import Floats
+from p2pfl.media import Backbone
 from p2pfl.tables.cells.conversion import Converter, Field
 from p2pfl.tables.columns.schema import Count, Record, StrictRecord, Text
-from p2pfl.tables.columns.table import Column
+from p2pfl.tables.columns.table import Column, Table
 
 BUCKETS_MAX = 16_384
 Buckets: TypeAlias = Annotated[int, Bounds(ge=0, le=BUCKETS_MAX)]
+Sift: TypeAlias = Callable[[Table, str, Field], Table]
+"""(a table with a label, the key of one column, its cells) -> the rows that stay."""
 
 _RIDGE = 1e-3
 
@@ -43,12 +49,19 @@ class ColumnKind:
         plural: what a description calls such columns.
         convert: reads cells as this kind; raises `ConfigError` for one that is not.
         summary, spec: its records; their `kind` is its name.
+        claims: whether it could read a column that the guess has left out, for this reason. It
+            does if the table has no other features.
+        sift: leaves out the rows from which nothing should be learnt.
+        takes_any_cell: no text in it shows that a row holds units or a footnote.
     """
 
     plural: str
     convert: Callable[[Field, Converter], Column]
     summary: type[ColumnSummary]
     spec: type[ColumnSpec]
+    claims: Callable[[Field, str], bool] = lambda column, reason: False
+    sift: Sift | None = None
+    takes_any_cell: bool = False
 
 
 class Change(NamedTuple):
@@ -61,7 +74,7 @@ class Change(NamedTuple):
 
 
 class ColumnSummary(Record):
-    """What a site publishes about a column; with only a name, it is that of a withheld one.
+    """What a site publishes about a column.
 
     Attributes:
         missing: rows without a value.
@@ -80,6 +93,20 @@ class ColumnSummary(Record):
     @abstractmethod
     def rows(self) -> int:
         """The number of values."""
+
+    @property
+    def backbone(self) -> Backbone | None:
+        """The model that embeds its cells; sites that differ in it cannot train together."""
+        return None
+
+    @property
+    def tallies(self) -> Mapping[str, int]:
+        """The rows that were left out because of this column, by a word for the reason."""
+        return {}
+
+    def withheld(self) -> Self:
+        """The same without any figure."""
+        return type(self)(kind=self.kind, name=self.name)
 
     def commonest(self) -> tuple[str, int]:
         """The most frequent value that is known, and its rows."""
@@ -134,6 +161,20 @@ class ColumnSpec(StrictRecord):
     @abstractmethod
     def size(self) -> int:
         """The values that it lists; a `Spec` bounds their sum, and with it the model."""
+
+    @property
+    def patterns(self) -> int:
+        """Roughly how many values it tells apart."""
+        return max(self.size, 1)
+
+    @property
+    def backbone(self) -> Backbone | None:
+        """The model that embeds its cells."""
+        return None
+
+    def is_like(self, other: ColumnSpec | ColumnSummary) -> bool:
+        """Whether both read their cells in the same way."""
+        return self.kind == other.kind and self.backbone == other.backbone
 
     def for_privacy(self) -> Self:
         """With few inputs, since each weight gets its share of the noise."""
@@ -202,6 +243,20 @@ class ColumnSpec(StrictRecord):
     @abstractmethod
     def serves_better(self, old: Self, summary: Any) -> bool:
         """Whether a site with this summary gains enough for all to give up an earlier spec."""
+
+    @property
+    def known_levels(self) -> tuple[str, ...] | None:
+        """The values that it lists by name; None for a kind that has no such."""
+        return None
+
+    def has_level(self, text: str) -> bool:
+        """Whether a text is one of them, in any spelling."""
+        return False
+
+    @property
+    def typical_size(self) -> float:
+        """The usual absolute value, by which an ambiguous number is read; 0 if there is none."""
+        return 0.0
 
     def caution(self, column: Any, row_numbers: NDArray[np.int64]) -> str:
         """A sentence on what in rows to predict the model has hardly seen; empty if nothing."""

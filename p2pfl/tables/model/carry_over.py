@@ -26,10 +26,17 @@ def carry_over(old: Network, weights: Vector, new: Network, initial: Vector) -> 
         initial: of the new model; they stay where the old one has nothing to say.
 
     Returns:
-        (d,) float32; None if the two have other hidden layers or nothing in common to predict.
+        (d,) float32; None if the two have other hidden layers, or no column or nothing to
+        predict in common.
     """
     outputs = _output_map(old.spec, new.spec)
-    if outputs is None or old.spec.hidden != new.spec.hidden:
+    columns = old.spec.features
+    shared = {
+        key
+        for key, one in new.spec.features.items()
+        if key in columns and one.is_like(columns[key])
+    }
+    if outputs is None or old.spec.hidden != new.spec.hidden or not shared:
         return None
     arrays = {name: view.astype(float) for name, view in old.layout.views(weights).items()}
     matrix, shift = outputs
@@ -40,9 +47,8 @@ def carry_over(old: Network, weights: Vector, new: Network, initial: Vector) -> 
     fresh = new.layout.views(initial)
     carried = {name: np.zeros(fresh[name].shape) for name in old.input_weights}
     places = dict(zip(old.spec.features, blocks(old.spec), strict=True))
-    columns = old.spec.features
     for (key, column), block in zip(new.spec.features.items(), blocks(new.spec), strict=True):
-        if key not in columns or columns[key].kind != column.kind:
+        if key not in shared:
             continue
         inputs = column.input_map(columns[key])
         for name in old.input_weights:

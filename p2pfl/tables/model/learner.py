@@ -20,6 +20,8 @@ from numpy.typing import NDArray
 
 from p2pfl.config import TableConfig
 from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.core.privacy.budget import Budget
+from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import Batches, swarm_seed
 from p2pfl.learning.numpy_learner import Floats, Views
 from p2pfl.learning.private.private import Mechanism, Sum
@@ -57,6 +59,9 @@ _CLIP_NORM = 5.0
 _DECAY_MAX = 0.2
 _TINY = 1e-8
 """Decayed weights stop here; subnormal numbers would make every product slow."""
+_PRIVATE_ROWS_PER_RATE = 4000
+"""Of embeddings: a site's rows times its epsilon."""
+_PRIVATE_RATE_MAX = 2.0
 _RELOAD_S = 1.0
 _ROWS_AT_ONCE = 1024
 
@@ -104,9 +109,9 @@ class TableLearner(Learner):
         self._noise = 0.5
         self.mechanism = mechanism
         self._rng = np.random.default_rng(seed)
-        self._rate = learning_rate or (_private_rate(spec.rows) if mechanism else RATE)
         self._batch_rows = batch_size or BATCH_ROWS
         self._use(site.examples(spec))
+        self._rate = learning_rate or (_private_rate(spec, mechanism.budget) if mechanism else RATE)
         self.examiner: TableExaminer = TableExaminer(site, self.network, lambda: self.examples)
 
     def initial(self) -> Vector:
@@ -147,9 +152,15 @@ class TableLearner(Learner):
         Raises:
             TaskError: they cannot be used; the previous ones stay.
         """
-        change = self.site.refresh()
-        if change:
-            self._use(self.site.examples(self.spec))
+        try:
+            change = self.site.refresh()
+            if change:
+                self._use(self.site.examples(self.spec))
+        except TaskError as error:
+            if not self.spec.backbones:
+                raise
+            log.warning("%s", error)  # it may quote a text or a file's name, and faults are public
+            raise TaskError("the changed data cannot be used; this node's log says why") from None
         return change
 
     def _use(self, examples: Examples) -> None:
@@ -242,9 +253,16 @@ def _warn_of_bounds(spec: Spec, table: Table) -> None:
         )
 
 
-def _private_rate(rows: int) -> float:
-    """The fewer the rows, the more of a private gradient is noise, and the shorter the steps."""
-    return min(max(0.004 * math.sqrt(rows), 0.1), 0.5)
+def _private_rate(spec: Spec, budget: Budget) -> float:
+    """The fewer the rows, the more of a private gradient is noise, and the shorter the steps.
+
+    The rate shows in every update, so it depends on the spec or on the noisy count alone.
+    """
+    if not spec.backbones:
+        return min(max(0.004 * math.sqrt(spec.rows), 0.1), 0.5)
+    assert budget.config.epsilon is not None
+    rows = max(budget.size, budget.fewest_records)
+    return min(rows * budget.config.epsilon / _PRIVATE_ROWS_PER_RATE, _PRIVATE_RATE_MAX)
 
 
 def _batches(

@@ -31,7 +31,8 @@ def predictions_csv(
     """The source's rows, then `prediction`, then `probability_CLASS` for each class.
 
     Args:
-        outputs: (rows, classes) probabilities, or (rows,) numbers if there are no classes.
+        outputs: (rows, classes) probabilities, or (rows,) numbers if there are no classes; a row
+            with NaN gets empty cells.
         chosen: (rows,) the class of each; by default the likeliest.
 
     Returns:
@@ -40,7 +41,9 @@ def predictions_csv(
     added: dict[str, Iterable[str]]
     if classes:
         chosen = outputs.argmax(axis=1) if chosen is None else chosen
-        added = {"prediction": (as_text(classes[at]) for at in chosen)}
+        added = {
+            "prediction": (as_text(name) for name in predicted_names(classes, outputs, chosen))
+        }
         for name, chances in zip(classes, outputs.T, strict=True):
             added[f"probability_{name}"] = _numbers(chances, ".6f", cells.decimal)
     else:
@@ -54,13 +57,22 @@ def predictions_csv(
     return data if data.isascii() else codecs.BOM_UTF8 + data
 
 
+def predicted_names(
+    classes: Sequence[str], outputs: NDArray[np.float64], chosen: NDArray[np.intp]
+) -> Iterable[str]:
+    """The name of each row's chosen class; empty where its probabilities are NaN."""
+    pairs = zip(chosen.tolist(), np.isnan(outputs[:, 0]).tolist(), strict=True)
+    return ("" if is_unknown else classes[at] for at, is_unknown in pairs)
+
+
 def as_text(cell: str) -> str:
     """The cell in a form that a spreadsheet does not run."""
     return f"'{cell}" if _FORMULA.match(cell) and not _NUMBER.fullmatch(cell) else cell
 
 
 def _numbers(values: NDArray[np.float64], form: str, decimal: str) -> Iterable[str]:
-    return (format(value, form).replace(".", decimal) for value in values.tolist())
+    texts = (format(value, form).replace(".", decimal) for value in values.tolist())
+    return ("" if text == "nan" else text for text in texts)
 
 
 def _renamed(header: Sequence[str], added: Sequence[str]) -> list[str]:

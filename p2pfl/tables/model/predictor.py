@@ -15,14 +15,14 @@ from numpy.typing import NDArray
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
 from p2pfl.core.parameters import Vector, is_finite
-from p2pfl.errors import ConfigError, StateError
+from p2pfl.errors import ConfigError, StateError, TaskError
+from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.model_file import SavedModel, read_model
 from p2pfl.ports import unpack_json
+from p2pfl.support.text import printable
+from p2pfl.tables.cells.embedders import Embedders
 from p2pfl.tables.cells.options import ReadOptions, Trained
 from p2pfl.tables.columns.table import Cells, Table, level_key, name_key
-from p2pfl.tables.kinds.category import CategorySpec
-from p2pfl.tables.kinds.number import NumberSpec
-from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.model.encoding import Encoder
 from p2pfl.tables.model.learner import READING
 from p2pfl.tables.model.network import Network
@@ -34,12 +34,14 @@ from p2pfl.tables.spec.spec_file import spec_of_model
 
 log = logging.getLogger(__name__)
 
+_BACKBONE_OPTIONS = ("image_model", "text_model", "backbones")
+
 
 class Predictor:
     """A trained model of a table, with all its preprocessing.
 
-    Rows are given as a pandas DataFrame, a list of dicts, or the path of a table. Columns are found
-    by name, in any order and letter case; further ones are ignored.
+    Rows are given as a pandas DataFrame, a list of dicts, or the path of a table or of a folder of
+    images. Columns are found by name, in any order and letter case; further ones are ignored.
 
     Attributes:
         label: the name of the column that it predicts.
@@ -111,9 +113,23 @@ class Predictor:
         return read_for_prediction(rows, kinds, options)
 
     def outputs(self, table: Table) -> NDArray[np.float64]:
-        """For a table from `read`: (n, classes) probabilities, or (n,) numbers."""
+        """For a table from `read`: (n, classes) probabilities, or (n,) numbers.
+
+        They are NaN in the rows of `Table.unreadable`.
+        """
         encoder = Encoder(self.spec, table)
-        return self._network.predict(self._weights, encoder, np.arange(table.rows))
+        outputs = self._network.predict(self._weights, encoder, np.arange(table.rows))
+        outputs[np.isin(table.row_numbers, list(table.unreadable))] = np.nan
+        return outputs
+
+    def load_backbones(self) -> None:
+        """Fetch and load them now, and not for the first rows.
+
+        Raises:
+            ConfigError: one cannot be had.
+        """
+        for backbone in self.spec.backbones.values():
+            self._options.embedders.pinned(backbone).load()
 
     def cautions(self, table: Table) -> list[str]:
         """Sentences on what in a table from `read` the model has hardly seen."""
@@ -129,6 +145,7 @@ class Predictor:
     def _outputs_of(self, rows: Any) -> NDArray[np.float64]:
         """An array does not show which rows of a file it lacks, so that is logged."""
         table, _ = self.read(rows)
+        require_readable(table)
         skipped = [f"{table.source}: {note}" for note in table.notes if " skipped" in note]
         for sentence in (*table.warnings, *skipped):
             log.warning("%s", sentence)
@@ -136,24 +153,40 @@ class Predictor:
 
     def _combined(self, given: ReadOptions) -> ReadOptions:
         saved = self._options
-        sizes = {key: size for key, one in self.spec.features.items() if (size := _size(one))}
+        sizes = {key: size for key, one in self.spec.features.items() if (size := one.typical_size)}
         return replace(
             given,
             missing=(*saved.missing, *given.missing),
             not_missing=(*saved.not_missing, *given.not_missing),
             encoding=given.encoding or saved.encoding,
             sheet=given.sheet or saved.sheet,
+            embedders=saved.embedders,
+            pins=self.spec.backbones,
             trained=Trained(
                 decimal=saved.decimal, dates=saved.dates, sizes=sizes, has_level=self._has_level
             ),
         )
 
     def _has_level(self, key: str, text: str) -> bool:
-        column = self.spec.features[key]
-        return isinstance(column, CategorySpec) and column.places([text])[0] < len(column.levels)
+        return self.spec.features[key].has_level(text)
 
 
-def load(path: str | os.PathLike[str], model: str | None = None) -> Predictor:
+def require_readable(table: Table) -> None:
+    """Raises `TaskError` if a row to predict has an image that cannot be read."""
+    for why in table.unreadable.values():
+        more = len(table.unreadable) - 1
+        others = f", and {more:,} more cannot be read" if more else ""
+        raise TaskError(printable(f"{table.source}: {why}{others}"))
+
+
+def load(
+    path: str | os.PathLike[str],
+    model: str | None = None,
+    *,
+    image_model: str | None = None,
+    text_model: str | None = None,
+    backbones: str | os.PathLike[str] | None = None,
+) -> Predictor:
     """Load the model of a table, to predict with it.
 
         model = p2pfl.load("heart.safetensors")
@@ -162,16 +195,31 @@ def load(path: str | os.PathLike[str], model: str | None = None) -> Predictor:
     Args:
         path: a file from `p2pfl export`, or a node's state directory.
         model: one of those that `p2pfl models` lists there; by default the swarm's result.
+        image_model, text_model, backbones: where its backbone is, as for `p2pfl node`.
 
     Raises:
         ConfigError: there is no model, it is damaged, or it was not trained on a table.
     """
     path = Path(path).expanduser()
-    return predictor_of(read_model(path, model), path)
+    folder = None if backbones is None else os.fspath(backbones)
+    config = TableConfig(image_model=image_model, text_model=text_model, backbones=folder)
+    return predictor_of(read_model(path, model), path, embedders_for(path, config))
 
 
-def predictor_of(saved: SavedModel, path: Path) -> Predictor:
-    """The predictor of a model that was read from `path`; raises as `load`."""
+def embedders_for(path: Path, given: TableConfig) -> Embedders:
+    """The user's backbones; for a state directory, by default those that its node was given."""
+    earlier = state_files.read_task(path).get("table", {}) if path.is_dir() else {}
+    kept = {key: earlier[key] for key in _BACKBONE_OPTIONS if key in earlier}
+    values = kept | given.model_dump(exclude_defaults=True)
+    return Embedders(from_mapping(values, TableConfig, where=str(path / state_files.TASK)))
+
+
+def predictor_of(saved: SavedModel, path: Path, embedders: Embedders | None = None) -> Predictor:
+    """The predictor of a model that was read from `path`; raises as `load`.
+
+    Args:
+        embedders: the user's; what a model's file says never chooses a download.
+    """
     arrays = saved.arrays
     spec = spec_of_model(saved.about, path)
     if spec is None:
@@ -187,15 +235,9 @@ def predictor_of(saved: SavedModel, path: Path) -> Predictor:
         raise StateError(f"{path} is damaged: {error}") from None
     if not is_finite(weights):
         raise StateError(f"{path} is damaged: it has weights that are not finite")
-    return Predictor(spec, weights, options)
-
-
-def _size(column: ColumnSpec) -> float:
-    """The typical absolute value of a column of numbers; 0 for another kind."""
-    if not isinstance(column, NumberSpec):
-        return 0.0
-    sizes = [abs(knot) for knot in column.knots if knot]
-    return float(np.median(sizes)) if sizes else abs(column.mean)
+    return Predictor(
+        spec, weights, replace(options, embedders=embedders or Embedders(TableConfig()))
+    )
 
 
 def _typed(classes: tuple[str, ...]) -> NDArray[Any]:

@@ -19,12 +19,14 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.numpy_learner import Floats
 from p2pfl.support.atomic_write import FileWatch
 from p2pfl.support.text import printable
+from p2pfl.tables.cells.embedders import Embedders
 from p2pfl.tables.cells.options import EDITION, ReadOptions
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Numbers, Table, level_key, name_key
 from p2pfl.tables.model import holdout, split
 from p2pfl.tables.model.encoding import Encoder
 from p2pfl.tables.model.network import Targets
+from p2pfl.tables.reading.folder import CLASS, FolderWatch, is_folder
 from p2pfl.tables.reading.reading import read_table
 from p2pfl.tables.spec.spec import ClassLabel, NumberLabel, Spec
 from p2pfl.tables.spec.summary import Summary, summarize
@@ -74,14 +76,15 @@ class Examples:
 
 def read_options(config: TableConfig) -> ReadOptions:
     """The keys of a configuration that say how to read a file."""
-    return ReadOptions(**config.model_dump(include={field.name for field in fields(ReadOptions)}))
+    given = config.model_dump(include={field.name for field in fields(ReadOptions)})
+    return ReadOptions(**given, embedders=Embedders(config))
 
 
 class Site:
     """Reads a site's table.
 
     Args:
-        source: a file, a DataFrame or a list of dicts.
+        source: a file, a folder of images, a DataFrame or a list of dicts.
         config: how to read it.
         name: of the site.
         pinned: the spec that says what the columns are; without one they are guessed.
@@ -119,7 +122,13 @@ class Site:
             edition=earlier.edition if earlier else EDITION,
             earlier_group=earlier.group if earlier else None,
         )
-        self._watch = FileWatch(Path(source)) if isinstance(source, str | os.PathLike) else None
+        self._watch: FileWatch | FolderWatch | None = None
+        if is_folder(source):
+            self._watch = FolderWatch(Path(source))
+            if config.label is None and pinned is None:
+                self._options = replace(self._options, label=CLASS)
+        elif isinstance(source, str | os.PathLike):
+            self._watch = FileWatch(Path(source))
         self._changes_unread = 0
         table, hashes = self._read()
         self.split = split.choose_split(
@@ -136,6 +145,11 @@ class Site:
     def table(self) -> Table:
         """The table as it was read last."""
         return self._latest[0]
+
+    @property
+    def embedders(self) -> Embedders:
+        """Those with which it reads."""
+        return self._options.embedders
 
     def refresh(self) -> str:
         """Read the file again if it changed, and has rested since the last call; say what is new.
@@ -157,12 +171,18 @@ class Site:
             self._summarized = labelled
         new = int(np.isin(hashes, self._latest[1], assume_unique=True, invert=True).sum())
         gone = self.table.rows + new - table.rows
+        warned = self.table.warnings
         self._latest = table, hashes, self.split.is_held_out(table, hashes, self.config.holdout)
         if not self._split_warnings:
             self._split_warnings = self._leaks(table, is_resumed=True)
             for warning in self._split_warnings:
                 log.warning("%s: %s", table.source, printable(warning))
-        return f"{table.source} was read again: {table.rows:,} rows, {new:,} new, {gone:,} gone"
+        counts = f"{table.rows:,} rows, {new:,} new, {gone:,} gone"
+        if not any(column.backbone for column in self.summary.columns):
+            return f"{table.source} was read again: {counts}"
+        for warning in (one for one in table.warnings if one not in warned):
+            log.warning("%s", warning)
+        return f"the data were read again: {counts}"  # this is public, and names no file
 
     def examples(self, spec: Spec) -> Examples:
         """The rows under a spec; the file is read again if the spec sees other kinds in it.
@@ -224,8 +244,11 @@ class Site:
             label=self._options.label or spec.label.name,
             task="classification" if spec.classes else "regression",
             negative=self._options.negative or _negative(spec),
+            pins=spec.backbones,
         )
         skipped = set(map(name_key, options.ignore))
+        if guessed is not None:  # the spec is a peer's
+            skipped |= spec.backbones.keys() - guessed.features.keys()
         if (
             guessed is not None
             and (group := name_key(self.split.group or "")) not in guessed.features

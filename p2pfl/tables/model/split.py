@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from p2pfl.tables.cells.options import EDITION
 from p2pfl.tables.columns.schema import Record
-from p2pfl.tables.columns.table import Groups, Table, name_key, text_hash
+from p2pfl.tables.columns.table import HELD_OUT, UNASSIGNED, Groups, Table, name_key, text_hash
 from p2pfl.tables.model import holdout
 from p2pfl.tables.readers.grid import quoted
 from p2pfl.tables.spec.spec import Spec
@@ -75,7 +75,17 @@ class Split(Record):
             units -= int(groups.sizes.sum()) - len(groups.sizes)
         if share is None:
             share = holdout.SHARE if self.is_private else holdout.usual_share(table.rows, units)
-        return holdout.is_held_out(hashes, share)
+        drawn = holdout.is_held_out(hashes, share)
+        if share == 0 or (sides := self.sides(table)) is None:
+            return drawn
+        return np.where(sides == UNASSIGNED, drawn, sides == HELD_OUT)
+
+    def sides(self, table: Table) -> NDArray[np.int8] | None:
+        """Those of the table, if they decide; a folder `train` by itself says nothing."""
+        if table.sides is None:
+            return None
+        is_split = table.sides.any() if self.is_private else HELD_OUT in table.sides
+        return table.sides if is_split else None
 
 
 def choose_split(
@@ -92,7 +102,7 @@ def choose_split(
     if earlier is not None and (earlier.is_private or earlier.edition == 1 or not is_private):
         split = earlier.model_copy(update={"is_private": is_private})
     elif private_spec is not None:
-        patterns = math.prod(max(column.size, 1) for column in private_spec.columns)
+        patterns = math.prod(column.patterns for column in private_spec.columns)
         split = Split(joins_equal_rows=patterns >= _PATTERNS_MIN)
     else:
         usable = (one.name for one in table.groups if _is_usable(one, table))
@@ -106,6 +116,10 @@ def choose_split(
 
 def note(split: Split, table: Table, *, is_given: bool) -> str:
     """A sentence on the groups that stay together; empty if there are none."""
+    if (sides := split.sides(table)) is not None:
+        return (
+            f"the folders for validation and test are held out: {np.sum(sides == HELD_OUT):,} rows"
+        )
     groups = split.groups(table)
     if groups is None:
         return ""
@@ -122,6 +136,9 @@ def leaks(split: Split, table: Table, *, is_given: bool, is_resumed: bool) -> It
         is_given: the user has said what belongs together.
         is_resumed: the run has trained with this split.
     """
+    if (sides := split.sides(table)) is not None:
+        yield from _groups_on_both_sides(table, sides == HELD_OUT)
+        return
     if split.groups(table) is not None:
         return
     if table.groups and not is_given:
@@ -154,6 +171,17 @@ def change(earlier: Split, split: Split, table: Table) -> str:
         f"{cause}, so rows that the model has trained on are now in the hold-out, and its score "
         "may be too high; a run in a new --state-dir has a true one"
     )
+
+
+def _groups_on_both_sides(table: Table, is_held_out: NDArray[np.bool_]) -> Iterator[str]:
+    for groups in table.groups[:1]:
+        both = np.intersect1d(groups.bits[is_held_out], groups.bits[~is_held_out])
+        if count := np.count_nonzero(both):
+            yield (
+                f"{count:,} of {len(groups.sizes):,} values of {quoted(groups.name)} lie both in "
+                "the folder for training and in a held-out one, so the score may be too high; "
+                "keep each on one side"
+            )
 
 
 def _is_usable(groups: Groups, table: Table) -> bool:

@@ -110,6 +110,8 @@ class Grid:
         may_have_units, doubtful_last_rows: what `Expected.keeps_doubtful_rows` has kept, as the
             first row and at the end.
         categories: the places of the columns that the source stores as categories.
+        of_groups: the places of the columns that only say which rows belong together.
+        sides: see `Table.sides`; by the number of a row, less one.
     """
 
     header: list[str]
@@ -122,6 +124,8 @@ class Grid:
     may_have_units: bool = False
     doubtful_last_rows: int = 0
     categories: frozenset[int] = frozenset()
+    of_groups: frozenset[int] = frozenset()
+    sides: NDArray[np.int8] | None = None
 
     def keep(self, is_kept: NDArray[np.bool_]) -> None:
         """Drop all rows but those of the (rows,) mask."""

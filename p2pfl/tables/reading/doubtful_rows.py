@@ -13,6 +13,7 @@ import numpy as np
 from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.cells.options import Trained
 from p2pfl.tables.columns.table import Kind, name_key
+from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.readers.columns import RawColumn
 from p2pfl.tables.readers.grid import Grid, footer_note, units_note
 from p2pfl.tables.readers.numbers import parse_number, parse_numbers
@@ -62,7 +63,7 @@ class _Rows:
 
     def has_units(self) -> bool:
         values = self._values(0)
-        if any(self._trained.has_level(key, text) for key, text in values.items()):
+        if self._is_data(values):
             return False
         if any(self._kinds[key] != "category" or text[0] in "([" for key, text in values.items()):
             return True
@@ -70,13 +71,19 @@ class _Rows:
 
     def is_footer(self, row: int, data_rows: int) -> bool:
         values = self._values(row)
-        if any(self._trained.has_level(key, text) for key, text in values.items()):
+        if self._is_data(values):
             return False
         words = [key for key, text in values.items() if parse_number(text) is None]
         if len(words) == len(values) or any(self._kinds[key] != "category" for key in words):
             return True
         return data_rows > 1 and any(
             _is_total(column, row, data_rows) for column in self._grid.columns
+        )
+
+    def _is_data(self, values: Mapping[str, str]) -> bool:
+        return any(
+            KINDS[self._kinds[key]].takes_any_cell or self._trained.has_level(key, text)
+            for key, text in values.items()
         )
 
     def _cells(self, row: int) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Reads a table from a file, a DataFrame or a list of dicts, and types its columns.
+"""Reads a table from a file, a folder, a DataFrame or a list of dicts, and types its columns.
 
 Every error is one sentence that begins with the source's name, and with row and column if it is
 about a cell.
@@ -18,21 +18,24 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl import media
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.support.text import printable
-from p2pfl.tables.cells import identifiers
+from p2pfl.tables.cells import files, identifiers
 from p2pfl.tables.cells.conversion import PRIVATE_HINT, CellError, Converter, Field
 from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import Categories, Cells, Column, Groups, Kind, Numbers, Table
 from p2pfl.tables.kinds import KINDS
+from p2pfl.tables.kinds.protocol import Sift
 from p2pfl.tables.readers.delimited import read_csv
 from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
 from p2pfl.tables.reading import features
 from p2pfl.tables.reading.description import describe as describe
 from p2pfl.tables.reading.description import listed, merged_spellings
 from p2pfl.tables.reading.doubtful_rows import skip_rows_without_data
+from p2pfl.tables.reading.folder import FILE, is_folder, read_folder
 from p2pfl.tables.reading.frames import read_objects
 from p2pfl.tables.reading.groups import likeliest_first, read_groups, repeating_identifier
 from p2pfl.tables.reading.header import Header
@@ -41,11 +44,14 @@ from p2pfl.tables.reading.leaks import leak_warnings
 from p2pfl.tables.reading.sources import ENDINGS, read_file
 
 _KIND_OF_TASK: dict[str | None, Kind] = {"classification": "category", "regression": "number"}
+_CLAIMS_NOTED = 3
 
 
 def is_table(path: str | os.PathLike[str]) -> bool:
-    """Whether a file's name says that it is a table."""
-    return os.fspath(path).lower().endswith(ENDINGS)
+    """Whether a file's name says that it is a table, or it is a folder with images."""
+    if os.fspath(path).lower().endswith(ENDINGS):
+        return True
+    return is_folder(path) and media.has_images(Path(path).expanduser())
 
 
 def read_table(source: Any, options: ReadOptions, kinds: Mapping[str, Kind] | None = None) -> Table:
@@ -55,7 +61,7 @@ def read_table(source: Any, options: ReadOptions, kinds: Mapping[str, Kind] | No
         source: a path, a DataFrame, a list of dicts or a dict of columns.
         options: the label, and what else the user says.
         kinds: by name, exactly the features to read. None takes all columns and guesses their
-            kinds; identifiers and free text are then left out.
+            kinds; identifiers are then left out, and so are texts and images beside others.
 
     Raises:
         TaskError: it is unreadable, ragged, ambiguous or beyond a limit, or lacks a column.
@@ -63,13 +69,14 @@ def read_table(source: Any, options: ReadOptions, kinds: Mapping[str, Kind] | No
     name = _name_of(source)
     with _errors_of(name):
         names = [*([options.label] if options.label else []), *(kinds or ())]
-        reading = _Reading(_read_grid(source, limits.expecting(names), options), options, kinds)
-        table = reading.table(name)
+        grid, options = _read_source(source, limits.expecting(names), options, kinds)
+        table = _Reading(grid, options, kinds, _locator(source, options)).table(name)
         if not table.features and kinds is None:
             left_out = [f"{column} is {reason}" for column, reason in table.left_out.items()]
-            raise ConfigError(
-                f"it has no column to learn from: {listed(left_out) or 'there is only the label'}"
-            )
+            why = listed(left_out) or "there is only the label"
+            if identifiers.IDENTIFIER in table.left_out.values():
+                why += "; --kind COLUMN=text learns from short texts"
+            raise ConfigError(f"it has no column to learn from: {why}")
         if kinds is None:
             table = replace(table, notes=(*table.notes, *merged_spellings(table)))
         leaks = (f"{name}: {warning}" for warning in leak_warnings(table))
@@ -96,19 +103,40 @@ def read_for_prediction(
     options = replace(options or ReadOptions(), label=None, group=None)
     with _errors_of(name):
         expected = replace(limits.expecting(kinds), keeps_doubtful_rows=True)
-        grid = _read_grid(source, expected, options)
+        grid, options = _read_source(source, expected, options, kinds)
         missing = Header(grid.header, is_strict=False).missing(options.missing, options.not_missing)
         skip_rows_without_data(grid, kinds, missing, options.trained)
         shown = [at for at in range(len(grid.header)) if not _is_padding(grid, at)]
         header = tuple(grid.header[at] for at in shown)
         columns = tuple(grid.columns[at] for at in shown)
-        reading = _Reading(grid, options, kinds)
+        if _is_images(source):
+            header = (FILE, *header[1:])
+        reading = _Reading(grid, options, kinds, _locator(source, options))
         table = reading.table(name)
     return table, Cells(header, columns, grid.separator or ",", reading.decimal)
 
 
 def _name_of(source: Any) -> str:
-    return Path(source).name if isinstance(source, str | os.PathLike) else "the table"
+    return Path(source).absolute().name if isinstance(source, str | os.PathLike) else "the table"
+
+
+def _is_images(source: Any) -> bool:
+    """Whether a source is a folder, or the file of one image."""
+    if not isinstance(source, str | os.PathLike):
+        return False
+    return os.path.isdir(source) or media.is_image_name(os.fspath(source))
+
+
+def _locator(source: Any, options: ReadOptions) -> files.Locator:
+    if options.is_request:
+        return files.inline
+    if _is_images(source):
+        return (Path(source) if os.path.isdir(source) else Path(source).parent).joinpath
+    if options.image_folder is not None:
+        return files.within(Path(options.image_folder).expanduser())
+    if isinstance(source, str | os.PathLike):
+        return files.within(Path(source).parent)
+    return files.anywhere
 
 
 @contextmanager
@@ -119,6 +147,15 @@ def _errors_of(name: str) -> Iterator[None]:
         raise TaskError(printable(f"{name}, {error}")) from None
     except ConfigError as error:
         raise TaskError(printable(f"{name}: {error}")) from None
+
+
+def _read_source(
+    source: Any, expected: Expected, options: ReadOptions, kinds: Mapping[str, Kind] | None
+) -> tuple[Grid, ReadOptions]:
+    """The cells, and the options with what the source itself says."""
+    if _is_images(source):
+        return read_folder(Path(source), expected, options, kinds)
+    return _read_grid(source, expected, options), options
 
 
 def _read_grid(source: Any, expected: Expected, options: ReadOptions) -> Grid:
@@ -144,7 +181,13 @@ def _is_padding(grid: Grid, index: int) -> bool:
 class _Reading:
     """Turns a grid into a table, and empties the grid on the way to save memory."""
 
-    def __init__(self, grid: Grid, options: ReadOptions, kinds: Mapping[str, Kind] | None) -> None:
+    def __init__(
+        self,
+        grid: Grid,
+        options: ReadOptions,
+        kinds: Mapping[str, Kind] | None,
+        locate: files.Locator,
+    ) -> None:
         self._grid = grid
         self._options = options
         self._header = Header(grid.header, is_strict=kinds is None)
@@ -154,6 +197,7 @@ class _Reading:
         self._missing = self._header.missing(options.missing, options.not_missing)
         self._kinds = self._header.kinds(options.kind)
         self._left_out: dict[str, str] = {}
+        self._sifts: list[tuple[str, Sift, Field]] = []
         self._warnings = list(grid.warnings)
         self._group_at = None
         if options.group:
@@ -165,6 +209,7 @@ class _Reading:
         if self._label_at is not None:
             fields.append(self._field(self._label_at))
         self._converter = Converter.of(fields, options, grid.separator)
+        self._converter.locate = locate
 
     @property
     def decimal(self) -> str:
@@ -177,20 +222,7 @@ class _Reading:
     def table(self, source: str) -> Table:
         label = None if self._label_at is None else self._label(self._label_at)
         self._grid.columns.clear()
-        found: dict[str, Column] = {}
-        for at in list(self._fields):
-            field = self._fields.pop(at)
-            key = self._header.keys[at]
-            if key in self._kinds:
-                column: Column | str = KINDS[self._kinds[key]].convert(field, self._converter)
-            else:
-                column = features.guess(field, self._converter)
-            if isinstance(column, str):
-                self._left_out[field.name] = column
-            else:
-                found[key] = column
-            if column == identifiers.IDENTIFIER and self._options.group is None:
-                self._identifiers.setdefault(at, field)
+        found = self._features()
         notes = [*self._grid.notes, *self._converter.notes]
         if not (encoding := self._grid.encoding or "utf").startswith("utf"):
             notes.insert(0, f"the text was read as {encoding}; --encoding names another encoding")
@@ -199,7 +231,49 @@ class _Reading:
         warnings = tuple(f"{source}: {warning}" for warning in self._warnings)
         numbers = self._grid.row_numbers
         groups = self._groups()
-        return Table(source, numbers, found, label, self._left_out, tuple(notes), warnings, groups)
+        table = Table(source, numbers, found, label, self._left_out, tuple(notes), warnings, groups)
+        if label is None:
+            return replace(table, unreadable=self._converter.unreadable)
+        if self._grid.sides is not None:
+            table = replace(table, sides=self._grid.sides[numbers - 1])
+        for key, sift, field in self._sifts:
+            table = sift(table, key, field)
+        return table
+
+    def _features(self) -> dict[str, Column]:
+        found: dict[str, Column] = {}
+        claimed: dict[int, tuple[Kind, Field]] = {}
+        for at in list(self._fields):
+            field = self._fields.pop(at)
+            key = self._header.keys[at]
+            if key in self._kinds:
+                column: Column | str = self._convert(key, self._kinds[key], field)
+            else:
+                column = features.guess(field, self._converter)
+            if not isinstance(column, str):
+                found[key] = column
+                continue
+            self._left_out[field.name] = column
+            if kind := next((name for name, one in KINDS.items() if one.claims(field, column)), ""):
+                claimed[at] = kind, field
+            if column == identifiers.IDENTIFIER and self._options.group is None:
+                self._identifiers.setdefault(at, field)
+        if found:
+            self._converter.notes += [
+                f"{field.option('--kind', kind)} learns from its {KINDS[kind].plural} too"
+                for kind, field in list(claimed.values())[:_CLAIMS_NOTED]
+            ]
+            return found
+        for at, (kind, field) in claimed.items():
+            del self._left_out[field.name]
+            self._identifiers.pop(at, None)
+            found[self._header.keys[at]] = self._convert(self._header.keys[at], kind, field)
+        return found
+
+    def _convert(self, key: str, kind: Kind, field: Field) -> Column:
+        if (sift := KINDS[kind].sift) is not None:
+            self._sifts.append((key, sift, field))
+        return KINDS[kind].convert(field, self._converter)
 
     def _named_identifiers(self) -> list[int]:
         """The places of the columns that may say, by their name, which rows belong together."""
@@ -251,6 +325,8 @@ class _Reading:
                 chosen.append(at)
             elif not header.keys[at]:
                 self._left_out[f"column {at + 1}"] = "without a name"
+            elif at in self._grid.of_groups:
+                continue
             elif header.keys[at] in ignored:
                 self._left_out[name] = "ignored"
             elif kinds is not None:

@@ -1,28 +1,32 @@
 """Turns the body of a request into rows, and their predictions into the body of an answer.
 
-Rows are read by `Predictor.read`, as in `p2pfl predict`, and never written to the disk.
+Rows are read by `Predictor.read`, as in `p2pfl predict`, and never written to the disk. A request
+holds its images, in base64 or as the whole body; it can never name a file.
 """
 
 from __future__ import annotations
 
+import base64
 import io
 import json
 import re
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl import media
 from p2pfl.errors import TaskError
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns.table import Cells, Table
-from p2pfl.tables.kinds.category import CategorySpec
 from p2pfl.tables.model.predictions_file import predictions_csv
-from p2pfl.tables.model.predictor import Predictor
+from p2pfl.tables.model.predictor import Predictor, require_readable
 from p2pfl.tables.serving.served_model import ServedModel
 
 JSON = "application/json"
 CSV = "text/csv"
+IMAGE = "image/*"
 
 ROWS_MAX = 100_000
 """Of a request; an answer can be hundreds of times as large as short rows."""
@@ -32,25 +36,37 @@ _JSON_SHAPE = 'expected one row as {"column": value, ...}, or a list of such row
 
 
 def format_of(body: bytes, content_type: str) -> str:
-    """`JSON` or `CSV`; the body decides if the type is neither, as with curl's default."""
+    """`JSON`, `CSV` or `IMAGE`; the body decides if the type is none, as with curl's default."""
     if content_type in (JSON, CSV):
         return content_type
+    if content_type.startswith("image/") or media.is_image(body):
+        return IMAGE
     return JSON if _BEGINS_AS_JSON.match(body) else CSV
 
 
 def read_rows(
     predictor: Predictor, body: bytes, form: str, options: ReadOptions
 ) -> tuple[Table, Cells]:
-    """Read a body in one of the two formats.
+    """Read a body in one of the formats.
 
     Raises:
         TaskError: it is malformed, too long, lacks a column, or has a cell that cannot be read.
     """
     if not body.strip():
         raise TaskError("the request has no body; send rows as JSON or CSV")
-    table, cells = predictor.read(_json_rows(body) if form == JSON else io.BytesIO(body), options)
+    rows: object = io.BytesIO(body)
+    if form != CSV:
+        rows = _json_rows(body) if form == JSON else _image_row(predictor, body)
+    table, cells = predictor.read(rows, replace(options, is_request=True))
     _check_count(table.rows)
+    require_readable(table)
     return table, cells
+
+
+def _image_row(predictor: Predictor, body: bytes) -> list[dict[str, Any]]:
+    if [*predictor.spec.kinds.values()] != ["image"]:
+        raise TaskError("the body is an image, and the model reads rows; send them as JSON or CSV")
+    return [{predictor.columns[0]: base64.b64encode(body).decode()}]
 
 
 def _json_rows(body: bytes) -> list[dict[str, Any]]:
@@ -103,7 +119,8 @@ def description(model: ServedModel) -> dict[str, Any]:
     spec = model.predictor.spec
     columns = [
         {"name": column.name, "kind": column.kind, "optional": column.optional}
-        | ({"levels": column.levels} if isinstance(column, CategorySpec) else {})
+        | ({} if column.known_levels is None else {"levels": column.known_levels})
+        | ({} if column.backbone is None else {"backbone": column.backbone.name})
         for column in spec.columns
     ]
     return {

@@ -14,11 +14,13 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
 
+from p2pfl.config import TableConfig
 from p2pfl.errors import P2pflError
 from p2pfl.lan.storage.checkpoint_file import MODELS
 from p2pfl.lan.storage.identity import JOURNAL
 from p2pfl.lan.storage.model_file import SavedModel, read_model
 from p2pfl.lan.storage.provenance_text import MODEL_ID
+from p2pfl.tables.cells.embedders import Embedders
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.predictor import Predictor, predictor_of
 
@@ -46,6 +48,7 @@ class ModelSource:
 
     Args:
         path, choice: as in `read_model`.
+        embedders: for its backbones, which all its models share.
 
     Attributes:
         model: the one in service.
@@ -54,12 +57,15 @@ class ModelSource:
         ConfigError: there is no model, it is damaged, or it was not trained on a table.
     """
 
-    def __init__(self, path: Path, choice: str | None = None) -> None:
+    def __init__(
+        self, path: Path, choice: str | None = None, embedders: Embedders | None = None
+    ) -> None:
+        self._embedders = embedders or Embedders(TableConfig())
         self._path = path
         self._choice = choice
         self._stamps = _stamps(path)
         self._failure = ""
-        self.model = _served(read_model(path, choice), path)
+        self.model = _served(read_model(path, choice), path, self._embedders)
 
     def refresh(self) -> bool:
         """Read the source again if its files have changed; return whether the model has. Blocks."""
@@ -68,7 +74,8 @@ class ModelSource:
             return False
         self._stamps = stamps
         try:
-            model = _served(read_model(self._path, self._choice, saves_first=False), self._path)
+            saved = read_model(self._path, self._choice, saves_first=False)
+            model = _served(saved, self._path, self._embedders)
         except (P2pflError, OSError) as error:
             if str(error) != self._failure:
                 log.warning("model %s stays in service: %s", self.model.id, error)
@@ -87,8 +94,9 @@ class ModelSource:
                 on_change(self.model)
 
 
-def _served(saved: SavedModel, path: Path) -> ServedModel:
-    predictor = predictor_of(saved, path)
+def _served(saved: SavedModel, path: Path, embedders: Embedders) -> ServedModel:
+    predictor = predictor_of(saved, path, embedders)
+    predictor.load_backbones()
     layout = Network(predictor.spec).layout
     content = layout.digest.encode() + layout.flatten(saved.arrays).tobytes()
     digest = blake2b(content, digest_size=_ID_BYTES).hexdigest()

@@ -147,8 +147,10 @@ class PredictionServer:
 
 
 def _answer_format(accept: str, given: str) -> str:
-    """The format of the request, unless only the other one is asked for."""
+    """The format of the request, unless only the other one is asked for; JSON for an image."""
     named = [form for form in (formats.JSON, formats.CSV) if form in accept.lower()]
+    if given == formats.IMAGE:
+        return formats.JSON
     return named[0] if len(named) == 1 else given
 
 

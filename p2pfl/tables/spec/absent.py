@@ -10,7 +10,7 @@ from p2pfl.errors import TaskError
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.spec.fitting import fit_spec
-from p2pfl.tables.spec.spec import ClassLabel, LabelSpec, Spec, lowest_version
+from p2pfl.tables.spec.spec import ClassLabel, LabelSpec, Spec, lowest_version, usual_hidden
 from p2pfl.tables.spec.summary import Summary
 
 
@@ -33,6 +33,7 @@ def fit_beside_absent(sites: Collection[Summary], earlier: Sequence[Spec]) -> Sp
         return Spec(
             version=lowest_version(fitted.label, ordered),
             rows=max(spec.rows for spec in (fitted, *earlier)),
+            hidden=usual_hidden(ordered),
             label=fitted.label,
             columns=ordered,
         )
@@ -55,7 +56,7 @@ def _columns(earlier: Sequence[Spec]) -> dict[str, ColumnSpec]:
     for spec in earlier:
         for key, other in spec.features.items():
             first = columns.setdefault(key, other)
-            if first != other and first.kind == other.kind:
+            if first != other and first.is_like(other):
                 merged = first.keeping(other)
                 columns[key] = _optional(merged) if other.optional else merged
     return columns
@@ -63,10 +64,10 @@ def _columns(earlier: Sequence[Spec]) -> dict[str, ColumnSpec]:
 
 def _column(old: ColumnSpec, new: ColumnSpec, sites: Collection[Summary]) -> ColumnSpec:
     """The earlier encoding stays, unless a site at hand gains from the new one."""
-    if old.kind != new.kind:
+    if not old.is_like(new):
         return new
     found = (site.features.get(name_key(new.name)) for site in sites)
-    summaries = [one for one in found if one is not None and one.kind == new.kind and one.rows]
+    summaries = [one for one in found if one is not None and new.is_like(one) and one.rows]
     is_better = any(new.serves_better(old, one) for one in summaries)
     column = new.keeping(old) if is_better or new.bucket_count > old.bucket_count else old
     return _optional(column) if old.optional or new.optional else column

@@ -13,6 +13,7 @@ absence loses nothing, however long it lasts.
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated, Literal, TypeAlias
 
@@ -21,8 +22,10 @@ from pydantic import Field
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.schema import Count, Record
 from p2pfl.tables.columns.table import level_key, name_key
+from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import number_of
 from p2pfl.tables.kinds.number import NumberSummary
+from p2pfl.tables.kinds.protocol import ColumnSpec, ColumnSummary
 from p2pfl.tables.spec.absent import fit_beside_absent
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import VERSION, ClassLabel, NumberLabel, Spec
@@ -128,6 +131,8 @@ def conflict(own: Summary, other: Summary, known: Iterable[Summary] = ()) -> str
     is_numeric = _is_numeric(own.label) and _is_numeric(other.label)
     if has_quantity and not is_numeric and not (own.negative or other.negative):
         return f"'{own.label.name}' is a quantity at one site and text at the other; code it alike"
+    if why := _other_backbone(own, other.features):
+        return why
     why = _other_columns(own, [column.name for column in other.columns], other.left_out)
     if not why:
         return ""
@@ -147,7 +152,11 @@ def misfit(own: Summary, spec: Spec) -> str:
         return f"it takes '{label.name}' for a quantity, and here that is text"
     if spec.classes and own.label.kind == "number" and not has_negative:
         return f"it takes '{label.name}' for classes, and here that is a quantity"
-    return _other_columns(own, spec.kinds, ())
+    return (
+        _other_backbone(own, spec.features)
+        or _other_columns(own, spec.kinds, ())
+        or _unasked(own, spec)
+    )
 
 
 def _completed(offer: Offer, sites: Mapping[str, Summary]) -> Offer:
@@ -176,6 +185,29 @@ def _rank(offer: Offer) -> tuple[bool, int, int, str, tuple[str, ...]]:
 
 def _other_label(name: str, own: Summary) -> str:
     return f"its label is '{name}', not '{own.label.name}'; give both the same --label"
+
+
+def _other_backbone(own: Summary, columns: Mapping[str, ColumnSummary | ColumnSpec]) -> str:
+    for key, ours in own.features.items():
+        theirs = columns.get(key)
+        if theirs is None or theirs.backbone == ours.backbone:
+            continue
+        if not (ours.backbone and theirs.backbone and ours.kind == theirs.kind):
+            kinds = f"{KINDS[theirs.kind].plural}, not {KINDS[ours.kind].plural}"
+            return f"it takes '{ours.name}' for {kinds}; give both the same --kind"
+        there, here = theirs.backbone.name, ours.backbone.name
+        seen = f"another version of {here}" if there == here else f"'{there}', not '{here}'"
+        return f"it embeds '{ours.name}' with {seen}; give both the same --{ours.kind}-model"
+    return ""
+
+
+def _unasked(own: Summary, spec: Spec) -> str:
+    """A peer's spec makes no site embed a column, nor fetch a backbone for it."""
+    for key, column in spec.features.items():
+        if column.backbone and not column.optional and key not in own.features:
+            option = shlex.quote(f"{column.name[:100]}={column.kind}")
+            return f"it learns from the {KINDS[column.kind].plural} too; give --kind {option}"
+    return ""
 
 
 def _is_numeric(label: LabelSummary) -> bool:
@@ -238,5 +270,5 @@ def _differs(spec: Spec, fitted: Spec, sites: Iterable[Summary]) -> bool:
         new[key].serves_better(old[key], column)
         for site in sites
         for key, column in site.features.items()
-        if key in old and column.kind == old[key].kind and column.rows
+        if key in old and old[key].is_like(column) and column.rows
     )

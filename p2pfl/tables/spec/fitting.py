@@ -10,6 +10,8 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+from pydantic import ValidationError
+
 from p2pfl.errors import TaskError
 from p2pfl.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
 from p2pfl.tables.columns.schema import NUMBER_MAX
@@ -25,6 +27,7 @@ from p2pfl.tables.spec.spec import (
     Spec,
     lowest_version,
     output_count,
+    usual_hidden,
 )
 from p2pfl.tables.spec.summary import Summary
 
@@ -64,7 +67,14 @@ def fit_spec(summaries: Iterable[Summary], previous: LabelSpec | None = None) ->
         buckets = 2 ** int(math.log2(each)) if each >= _BUCKETS_MIN else 0
         fitted = _columns(used, len(sites), label, buckets)
     version = lowest_version(label, fitted)
-    return Spec(version=version, rows=min(rows, 2**40), label=label, columns=fitted)
+    hidden = usual_hidden(fitted)
+    try:
+        return Spec(
+            version=version, rows=min(rows, 2**40), hidden=hidden, label=label, columns=fitted
+        )
+    except ValidationError as error:
+        why = error.errors()[0]["msg"].removeprefix("Value error, ")
+        raise TaskError(f"the spec is too large: it {why}; --ignore some columns") from None
 
 
 def _columns(

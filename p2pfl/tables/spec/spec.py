@@ -3,8 +3,8 @@
 It names the label and the columns, and says how each is encoded. It is a fact of the layout, so
 only nodes with equal specs mix, and every checkpoint and export holds it.
 
-Version 2 adds buckets, the bounds of a quantity, and levels that differ only in their spelling.
-A spec that needs none of them has version 1, which release 0.3 reads.
+Version 2 adds images, texts, buckets, the bounds of a quantity, and levels that differ only in
+their spelling. A spec that needs none of them has version 1, which release 0.3 reads.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
 from pydantic import Field, model_validator
 
+from p2pfl.media import Backbone
 from p2pfl.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
 from p2pfl.tables.columns.schema import (
     Count,
@@ -37,6 +38,8 @@ KNOTS_AND_LEVELS_MAX = 20_000
 """Of all columns together; it bounds the model that a peer's spec can ask for."""
 BUCKET_WEIGHTS_MAX = 1 << 20
 """Likewise: the buckets of all columns, times the outputs."""
+
+HIDDEN = (64, 64)
 
 VERSION = 2
 """The newest that this release reads."""
@@ -120,10 +123,7 @@ class Spec(StrictRecord):
 
     version: Literal[1, 2] = 1
     rows: Annotated[Count, Field(ge=1)] = 1000
-    hidden: Annotated[tuple[Annotated[int, Field(ge=1, le=256)], ...], Field(max_length=4)] = (
-        64,
-        64,
-    )
+    hidden: Annotated[tuple[Annotated[int, Field(ge=1, le=256)], ...], Field(max_length=4)] = HIDDEN
     label: LabelSpec
     columns: Annotated[tuple[_AnySpec, ...], Field(min_length=1, max_length=COLUMNS_MAX)]
 
@@ -138,6 +138,11 @@ class Spec(StrictRecord):
         return {column.name: column.kind for column in self.columns}
 
     @property
+    def backbones(self) -> dict[str, Backbone]:
+        """Those of the columns that have one, by `name_key`."""
+        return {key: one.backbone for key, one in self.features.items() if one.backbone}
+
+    @property
     def classes(self) -> tuple[str, ...]:
         """The label's classes; none for regression."""
         return self.label.classes if isinstance(self.label, ClassLabel) else ()
@@ -149,10 +154,12 @@ class Spec(StrictRecord):
 
     def facts(self) -> dict[str, str]:
         """The spec as facts of a `Layout`; the short ones make a difference easy to tell."""
-        return {
+        no_layers = "no layers, as with --epsilon" if usual_hidden(self.columns) else "no layers"
+        models = ", ".join(sorted({one.name for one in self.backbones.values()}))
+        return ({"backbones": models} if models else {}) | {
             "classes": ", ".join(self.classes) or "a number",
             "columns": ", ".join(self.kinds),
-            "hidden": ", ".join(map(str, self.hidden)) or "no layers, as with --epsilon",
+            "hidden": ", ".join(map(str, self.hidden)) or no_layers,
             "label": self.label.name,
             FACT: self.model_dump_json(),
         }
@@ -183,7 +190,8 @@ class Spec(StrictRecord):
             )
         if self.version < lowest_version(self.label, self.columns):
             raise ValueError(
-                "buckets, low, high, and two spellings of one level need version = 2 at the top"
+                "images, texts, buckets, low, high, and two spellings of one level need "
+                "version = 2 at the top"
             )
         return self
 
@@ -191,6 +199,11 @@ class Spec(StrictRecord):
 def output_count(label: LabelSpec) -> int:
     """See `Spec.outputs`."""
     return len(label.classes) if isinstance(label, ClassLabel) and len(label.classes) > 2 else 1
+
+
+def usual_hidden(columns: Iterable[ColumnSpec]) -> tuple[int, ...]:
+    """The hidden layers for these columns; on embeddings alone they gain nothing."""
+    return () if all(column.backbone for column in columns) else HIDDEN
 
 
 def lowest_version(label: LabelSpec, columns: Iterable[ColumnSpec]) -> Literal[1, 2]:

@@ -15,7 +15,7 @@ from p2pfl.errors import ConfigError, StateError
 from p2pfl.support.files import read_user_file
 from p2pfl.support.toml import parse_toml
 from p2pfl.tables.kinds import KINDS
-from p2pfl.tables.spec.spec import FACT, Spec
+from p2pfl.tables.spec.spec import FACT, Spec, usual_hidden
 
 _WIDTH = 100
 _INTRODUCTION = """\
@@ -26,6 +26,7 @@ _INTRODUCTION = """\
 # range = [low, high] can replace mean, deviation and knots, which are figures of the data.
 # buckets: weights for the levels that are not listed, or for single days; 0 gives none.
 # low, high: no prediction of a quantity lies beyond them.
+# model, digest: the backbone of images or texts. mean and scale may be deleted.
 # optional = true: a table may lack the column.
 # rows: of all sites together, roughly; fewer rows give a smoother model.
 # hidden: the units of each hidden layer; [] gives an additive model.
@@ -53,9 +54,14 @@ def read_spec(path: Path) -> Spec:
     except ConfigError as error:
         raise ConfigError(f"--spec {path}: {error}; `p2pfl spec TABLE` writes one") from None
     try:
-        return Spec.model_validate(values)
+        spec = Spec.model_validate(values)
     except ValidationError as error:
         raise ConfigError(f"--spec {path}: {_first_mistake(error, values)}") from None
+    return (
+        spec
+        if "hidden" in values
+        else spec.model_copy(update={"hidden": usual_hidden(spec.columns)})
+    )
 
 
 def spec_of_model(about: Mapping[str, str], where: Path) -> Spec | None:
@@ -74,7 +80,7 @@ def spec_of_model(about: Mapping[str, str], where: Path) -> Spec | None:
 
 def _edited(values: dict[str, Any]) -> dict[str, Any]:
     """The name first, and without what says nothing."""
-    ordered = {"name": values["name"]} | values
+    ordered = {"name": values["name"], "kind": values["kind"]} | values
     return {key: value for key, value in ordered.items() if value is not False and value != ()}
 
 
@@ -87,7 +93,7 @@ def _assignments(values: Mapping[str, Any]) -> Iterator[str]:
         line = f"{key} = [{', '.join(items)}]"
         if len(line) <= _WIDTH:
             yield line
-        elif key == "knots":
+        elif key in ("knots", "mean"):
             rows = textwrap.wrap(", ".join(items), _WIDTH - 4, break_on_hyphens=False)
             yield from (f"{key} = [", *(f"    {row}" for row in rows), "]")
         else:

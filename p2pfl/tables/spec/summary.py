@@ -55,10 +55,10 @@ class Summary(Extended):
 
     def withheld(self) -> Summary:
         """The same with only the row count and the names of columns and classes."""
-        label = _name_only(self.label)
+        label: ColumnSummary = self.label.withheld()
         if isinstance(self.label, CategorySummary):
             label = CategorySummary(name=label.name, levels=dict.fromkeys(self.label.levels, 0))
-        columns = tuple(map(_name_only, self.columns))
+        columns = tuple(column.withheld() for column in self.columns)
         return self.without_added().model_copy(
             update={"label": label, "columns": columns, "is_withheld": True}
         )
@@ -119,7 +119,3 @@ def _bounds(values: NDArray[np.float64]) -> tuple[float | None, float | None]:
         low = least if (values == least).sum() >= CELL_ROWS else low
         high = most if (values == most).sum() >= CELL_ROWS else high
     return low, high
-
-
-def _name_only(column: ColumnSummary) -> ColumnSummary:
-    return type(column)(kind=column.kind, name=column.name)

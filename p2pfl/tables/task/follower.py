@@ -212,7 +212,12 @@ class SpecFollower:
         older = self._older.names()
         if not older or (self.spec if self._is_pinned else fit_spec(fellows)).version == 1:
             return
-        if self._is_pinned:
+        if any(column.backbone for site in fellows for column in site.columns):
+            self._warn(
+                f"node {older[0][:8]} runs p2pfl 0.3, and cannot share a model that learns from "
+                "images or texts; upgrade it"
+            )
+        elif self._is_pinned:
             self._warn(
                 f"node {older[0][:8]} runs p2pfl 0.3 and cannot read the pinned spec; upgrade it, "
                 "or write the spec with `p2pfl spec --spec-version 1`"

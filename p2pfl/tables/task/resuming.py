@@ -17,15 +17,19 @@ from pydantic import ValidationError
 
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
+from p2pfl.config.device import MEDIA_KEYS
+from p2pfl.errors import StateError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.ports import StoredModel
 from p2pfl.tables.columns.table import name_key
+from p2pfl.tables.model.site import Site
 from p2pfl.tables.model.split import Split
+from p2pfl.tables.reading.folder import is_folder
 from p2pfl.tables.spec.agreement import misfit
 from p2pfl.tables.spec.spec import Spec
-from p2pfl.tables.spec.spec_file import spec_of_model
+from p2pfl.tables.spec.spec_file import read_spec, spec_of_model
 from p2pfl.tables.spec.summary import Summary
 
 log = logging.getLogger(__name__)
@@ -38,12 +42,18 @@ _REMEMBERED = (
     "missing",
     "not_missing",
     "kind",
+    *MEDIA_KEYS,
     "spec",
     "holdout",
     "subgroup",
     "share_stats",
 )
 """Not those that describe the form of one file, such as its encoding."""
+_FORMS = ("decimal", "dates", "encoding", "sheet")
+_PATHS = ("spec", "image_folder", "backbones", "embedding_cache")
+
+EMBEDDINGS = "embeddings"
+"""The folder of a state directory in which they are kept."""
 
 
 def last_checkpoint(state_dir: Path) -> CheckpointFile | None:
@@ -58,12 +68,45 @@ def last_checkpoint(state_dir: Path) -> CheckpointFile | None:
     return None
 
 
-def recipe(config: TableConfig, split: Split) -> str:
-    """The options and the split as JSON, for `state_files.save_task`."""
+def recipe(config: TableConfig, site: Site, source: str) -> str:
+    """The options, the split and the path of the data as JSON, for `state_files.save_task`."""
     options = config.model_dump(include=set(_REMEMBERED), exclude_defaults=True)
-    if config.spec is not None:
-        options["spec"] = str(Path(config.spec).expanduser().absolute())
-    return json.dumps({"table": options, "split": split.model_dump()})
+    for key, value in options.items():
+        if key in _PATHS or (key.endswith("_model") and is_folder(value)):
+            options[key] = _absolute(value)
+    if site.pinned is None and any(one.kind == "text" for one in site.summary.columns):
+        # this default depends on what is installed
+        options.setdefault("text_model", site.embedders.named("text").backbone.name)
+    forms = config.model_dump(include=set(_FORMS), exclude_defaults=True)
+    source_facts = {"path": _absolute(source), **forms}
+    return json.dumps({"table": options, "split": site.split.model_dump(), "source": source_facts})
+
+
+def with_cache(config: TableConfig, state_dir: Path) -> TableConfig:
+    """The options with a place for embeddings."""
+    cache = config.embedding_cache or str(state_dir / EMBEDDINGS)
+    return config.model_copy(update={"embedding_cache": cache})
+
+
+def last_site(state_dir: Path) -> Site:
+    """Read the data of a node again as its last start did.
+
+    Raises:
+        StateError: they are not known.
+        ConfigError: they cannot be read.
+    """
+    saved = state_files.read_task(state_dir)
+    forms = dict(saved.get("source", {}))
+    if "path" not in forms:
+        raise StateError(f"{state_dir} does not say where its data are; start its node once more")
+    path = Path(forms.pop("path"))
+    values = saved.get("table", {}) | forms
+    config = from_mapping(values, TableConfig, where=str(state_dir / state_files.TASK))
+    pinned = None if config.spec is None else read_spec(Path(config.spec))
+    split = _split_of(saved)
+    is_private = split is not None and split.is_private
+    config = with_cache(config, state_dir)
+    return Site(path, config, pinned=pinned, is_private=is_private, earlier=split)
 
 
 def with_earlier_options(given: TableConfig, state_dir: Path) -> TableConfig:
@@ -86,7 +129,10 @@ def with_earlier_options(given: TableConfig, state_dir: Path) -> TableConfig:
 
 def earlier_split(state_dir: Path) -> Split | None:
     """How the last start held out rows; None if there was none, or that cannot be read."""
-    saved = _last_recipe(state_dir)
+    return _split_of(_last_recipe(state_dir))
+
+
+def _split_of(saved: dict[str, Any]) -> Split | None:
     if "table" not in saved:
         return None
     with suppress(ValidationError):
@@ -112,6 +158,10 @@ def _last_recipe(state_dir: Path) -> dict[str, Any]:
         if not is_in_use(state_dir):
             return state_files.read_task(state_dir)
     return {}
+
+
+def _absolute(path: str) -> str:
+    return str(Path(path).expanduser().absolute())
 
 
 def _spelled(key: str, value: object) -> str:

@@ -23,6 +23,7 @@ from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.model.split import Split
 from p2pfl.tables.reading.description import describe, outline
+from p2pfl.tables.reading.folder import is_folder
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.spec_file import read_spec, spec_of_model
@@ -31,6 +32,9 @@ from p2pfl.tables.task.follower import SpecFollower
 from p2pfl.tables.task.resuming import earlier_spec
 
 log = logging.getLogger(__name__)
+
+_PRIVATE_GAIN_FROM = 3000
+"""A site's images or texts times its epsilon; see `benchmarks/media.py private`."""
 
 
 class TableTask:
@@ -97,7 +101,10 @@ class TableTask:
         Raises:
             TaskError: the table does not fit the spec.
         """
-        return self.learner(self.follower.spec, mechanism)
+        learner = self.learner(self.follower.spec, mechanism)
+        if mechanism is not None and self.latest.spec.backbones:
+            _warn_of_few_rows(self.latest.samples, mechanism.budget.config.epsilon or 0)
+        return learner
 
     def learner(self, spec: Spec, mechanism: Mechanism | None = None) -> Learner:
         """The learner for a spec.
@@ -129,8 +136,8 @@ class TableTask:
         if weights is not None:
             return replace(found.saved, weights=weights, learner=learner.state())
         log.warning(
-            "the new spec has other classes or layers, so training starts anew; `p2pfl models %s` "
-            "lists the previous model",
+            "the new spec has other classes, columns or layers, so training starts anew; "
+            "`p2pfl models %s` lists the previous model",
             found.path.parent,
         )
         return Checkpoint(initial, None, None, 0, 0, 0, learner=learner.state())
@@ -144,13 +151,25 @@ class TableTask:
     def banner_lines(self, readers: str, *, verbose: bool = False) -> dict[str, str]:
         """What was read and what is published, by the name of its line in the node's banner."""
         table = self.site.table
+        lines = self._exposure(readers)
         if verbose:
-            return {"table: ": "\n".join(describe(table)), "shares:": self._shared(readers)}
-        lines = {"table: ": "\n".join(outline(table)), "model: ": _purpose(self.latest.spec)}
+            return lines | {"table: ": "\n".join(describe(table)), "shares:": self._shared(readers)}
+        lines |= {"table: ": "\n".join(outline(table)), "model: ": _purpose(self.latest.spec)}
         if self.config.privacy.is_on:
             return lines | {"shares:": self._shared(readers)}
         what = "statistics of columns" if self._shares else "names of columns, the number of rows"
+        if self._shares and any(one.backbone for one in self.summary.columns):
+            what = f"the mean embedding, {what}"
         return lines | {"shares:": f"{what} and scores, without noise; --verbose lists all"}
+
+    def _exposure(self, readers: str) -> dict[str, str]:
+        """What others can learn of images and texts; with privacy the guarantee stands there."""
+        if self.config.privacy.is_on or not any(one.backbone for one in self.summary.columns):
+            return {}
+        return {
+            "data:  ": "no file, text or file name is sent, but the weights can reveal embeddings "
+            f"and words to {readers}; --epsilon 3 protects"
+        }
 
     def _shared(self, readers: str) -> str:
         if self.config.privacy.is_on:
@@ -162,9 +181,11 @@ class TableTask:
                 "once; --no-share-stats refuses"
             )
         if self._shares:
+            is_embedded = any(one.backbone for one in self.summary.columns)
+            more = "the mean embedding, counts of broken files and copies, " if is_embedded else ""
             return (
-                f"with {readers}: the names of columns and classes, the number of rows, counts "
-                f"and means of groups of {CELL_ROWS} rows or more, the label's bounds, each "
+                f"with {readers}: the names of columns and classes, the number of rows, {more}"
+                f"counts and means of groups of {CELL_ROWS} rows or more, the label's bounds, each "
                 "column's correlation with the label, drift, scores alone and in the swarm, and "
                 "the figures of `p2pfl report`. That is no privacy guarantee; --no-share-stats "
                 "refuses"
@@ -203,7 +224,7 @@ def _check_options(config: DeviceConfig, pinned: Spec | None) -> None:
     if config.shard is not None:
         raise ConfigError("--shard does not split a table; give each node a file of its own")
     if pinned is None:
-        if table.label is None:
+        if table.label is None and not is_folder(config.task):
             raise ConfigError(f"{config.task}: name the column to predict with --label COLUMN")
         return
     label = pinned.label
@@ -215,8 +236,20 @@ def _check_options(config: DeviceConfig, pinned: Spec | None) -> None:
 
 def _purpose(spec: Spec) -> str:
     classes = ", ".join(spec.classes) if len(spec.classes) <= 8 else f"{len(spec.classes)} classes"
-    columns = count_text(len(spec.columns), "column")
-    return f"predicts {spec.label.name} ({classes or 'a number'}) from {columns}"
+    sources = [f"{one.name} (by {one.backbone.name})" for one in spec.columns if one.backbone]
+    if others := len(spec.columns) - len(sources):
+        sources.append(count_text(others, "other column" if sources else "column"))
+    return f"predicts {spec.label.name} ({classes or 'a number'}) from {', '.join(sources)}"
+
+
+def _warn_of_few_rows(rows: int, epsilon: float) -> None:
+    """For the terminal only, since it tells the count."""
+    if rows * epsilon < _PRIVATE_GAIN_FROM:
+        log.warning(
+            "privacy: %s rows are too few to gain anything at epsilon %g: expect a model no better "
+            "than this site's alone without noise; a gain takes about %s rows at each site",
+            *(f"{rows:,}", epsilon, f"{round(_PRIVATE_GAIN_FROM / epsilon, -1):,.0f}"),
+        )
 
 
 def _describe_model(learner: TableLearner) -> str:

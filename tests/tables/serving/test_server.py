@@ -10,7 +10,10 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.config import TableConfig
 from p2pfl.lan.storage import state_files
+from p2pfl.tables.cells.embedders import Embedders
+from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.predictor import Predictor
 from p2pfl.tables.serving import formats
@@ -140,7 +143,7 @@ def test_an_export_has_the_id_of_its_source_and_a_sealed_model_its_own(models, t
     assert model.id == ModelSource(models[0]).model.id
     for given, expected in (("3fa91c0b22de", "3fa91c0b22de"), ("a\r\nb: c", model.id)):
         model.saved.about["model_id"] = given
-        assert _served(model.saved, tmp_path).id == expected
+        assert _served(model.saved, tmp_path, Embedders(TableConfig())).id == expected
 
 
 def test_csv_may_lack_an_optional_column(models):
@@ -150,4 +153,7 @@ def test_csv_may_lack_an_optional_column(models):
         update={"columns": (age, pulse.model_copy(update={"optional": True}), ward)}
     )
     predictor = Predictor(spec, np.zeros(Network(spec).layout.size, np.float32))
-    assert formats.read_rows(predictor, b"age,ward\n70,west\n", formats.CSV, None)[0].rows == 1
+    assert (
+        formats.read_rows(predictor, b"age,ward\n70,west\n", formats.CSV, ReadOptions())[0].rows
+        == 1
+    )
