@@ -129,8 +129,8 @@ def leak_notices(files: Sequence[ImageFile], vectors: NDArray[np.float32]) -> It
     if pairs := list(_near_copies(files[:_COMPARED_MAX], vectors[:_COMPARED_MAX])):
         yield (
             f"scores may be too high: found {count_text(len(pairs), 'pair')} of nearly equal "
-            f"images, such as {pairs[0]}; put those of one patient or object into one folder "
-            "below the class"
+            f"images, such as {pairs[0]}; keep those of one patient or object together, by a "
+            "folder below the class or by --group"
         )
 
 
@@ -140,5 +140,5 @@ def _near_copies(files: Sequence[ImageFile], vectors: NDArray[np.float32]) -> It
     for at in range(0, len(files), _BLOCK):
         cosines = np.tril(vectors[at : at + _BLOCK] @ vectors.T, at - 1)
         cosines[groups[at : at + _BLOCK, None] == groups] = 0
-        for row in np.flatnonzero(cosines.max(axis=1) > _NEAR_COSINE):
+        for row in np.flatnonzero(cosines.max(axis=1) > _NEAR_COSINE).tolist():
             yield f"{files[cosines[row].argmax()].name} and {files[at + row].name}"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import struct
 import zlib
+from importlib.util import find_spec
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -133,6 +135,18 @@ def test_a_window_that_shows_nothing_is_ignored():
 
 def test_of_several_frames_the_middle_one_is_taken():
     assert error(dicom(np.stack([COLOUR * 0, COLOUR, COLOUR * 0]), "RGB"), COLOUR) == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [("JPGExtended", "is a JPEG of 12 bits"), ("MR_small_jpeg_ls_lossless", "install python-gdcm")],
+)
+def test_a_compression_that_pillow_lacks_is_not_called_damage(name, reason):
+    data = (Path(pydicom.__file__).parent / f"data/test_files/{name}.dcm").read_bytes()
+    if any(map(find_spec, ("gdcm", "pylibjpeg", "jpeg_ls"))):
+        pytest.skip("needs an installation without further decoders")
+    with pytest.raises(BrokenImageError, match=reason):
+        decode_image(data, 64)
 
 
 def png_that_claims(side):

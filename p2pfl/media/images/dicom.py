@@ -17,11 +17,14 @@ import pydicom
 from numpy.typing import NDArray
 from pydicom.filereader import read_dataset, read_preamble
 from pydicom.multival import MultiValue
-from pydicom.pixels import apply_color_lut, apply_modality_lut, apply_voi, get_decoder, pixel_array
+from pydicom.pixels.decoders.base import get_decoder
+from pydicom.pixels.processing import apply_color_lut, apply_modality_lut, apply_voi
+from pydicom.pixels.utils import pixel_array
 from pydicom.uid import (
     DeflatedExplicitVRLittleEndian,
     ExplicitVRLittleEndian,
     ImplicitVRLittleEndian,
+    JPEGExtended12Bit,
 )
 
 from p2pfl.media.images.content import FILE_BYTES_MAX, BrokenImageError, check_pixels
@@ -76,7 +79,12 @@ def _middle_frame(dataset: pydicom.FileDataset) -> NDArray[Any]:
         raise BrokenImageError(f"is stored as {syntax.name:.80}, which cannot be read") from None
     if not is_decodable:
         raise BrokenImageError("is compressed in a way that needs: pip install python-gdcm")
-    return pixel_array(dataset, index=int(dataset.get("NumberOfFrames") or 1) // 2)
+    try:
+        return pixel_array(dataset, index=int(dataset.get("NumberOfFrames") or 1) // 2)
+    except RuntimeError:
+        if syntax == JPEGExtended12Bit and dataset.BitsStored > 8:
+            raise BrokenImageError("is a JPEG of 12 bits; export it uncompressed") from None
+        raise
 
 
 def _shown(values: NDArray[Any], dataset: pydicom.Dataset) -> NDArray[np.uint8]:
@@ -98,7 +106,8 @@ def _grey(values: NDArray[Any], dataset: pydicom.Dataset) -> NDArray[np.uint8]:
             return grey
     if dataset.get("VOILUTSequence"):
         return stretched(apply_voi(np.rint(values).astype(np.int32), dataset))
-    return values if values.dtype == np.uint8 else stretched(values)
+    is_8_bits = values.dtype == np.uint8 and dataset.BitsStored == 8
+    return values if is_8_bits else stretched(values)
 
 
 def _first(value: Any) -> float | None:
