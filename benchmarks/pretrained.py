@@ -1,6 +1,8 @@
-"""Pretrained models under `Trainer`: alone, in a swarm of two, and with the data pooled.
+"""Pretrained models under `Trainer`: alone, in a swarm, and with the data pooled.
 
 python benchmarks/pretrained.py                          minilm; downloads the model
+python benchmarks/pretrained.py --lockstep --runs swarm late early killed returns
+python benchmarks/pretrained.py --lockstep --members 4 --dirichlet 0.3 --steps 300
 python benchmarks/pretrained.py gpt2 resnet --json
 python benchmarks/pretrained.py minilm --runs alone swarm before --before ../p2pfl-0.2
 
@@ -9,10 +11,13 @@ gpt2     distilgpt2 with LoRA continues those docstrings; a node knows two packa
 resnet   a head on a frozen resnet-50 reads digits; a node knows five
 
 alone    two processes with the plain `Trainer`, each on a node's data: the reference for CPU time
-pooled   the plain `Trainer` on all data, with the steps of both nodes
-swarm    two processes with `SwarmCallback`
-late     the same, but the second begins when the first has taken a third of its steps
+pooled   the plain `Trainer` on all data, with the steps of all nodes
+swarm    two processes with `SwarmCallback`; they gossip, unless --lockstep gives them `members=`
+late     the same, but the second begins when the first has taken a third of its steps, or has
+         waited for a quarter of a minute
 early    as swarm, but the second takes only two thirds of the steps
+killed   in lockstep, the second is killed after two thirds; the first waits half a minute for it
+returns  as killed, but it is started again, and resumes from its trainer's checkpoint
 before   as swarm, with the source tree that --before names
 
 CPU time is that of `Trainer.train`, all threads, with joining and leaving. `cpu / trainer` divides
@@ -24,15 +29,17 @@ from __future__ import annotations
 
 import argparse
 import ast
+import hashlib
 import multiprocessing
+import os
 import re
+import signal
 import sys
 import sysconfig
 import tempfile
 import time
 import uuid
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -63,15 +70,16 @@ RESNET = "microsoft/resnet-50"
 PACKAGES = ("email", "asyncio", "tkinter", "unittest")
 TOKENS = 20
 TEST_EVERY = 4
-RUNS = ("alone", "pooled", "swarm", "late", "early", "before")
+RUNS = ("alone", "pooled", "swarm", "late", "early", "killed", "returns", "before")
 WAIT_S = 600.0
+LATE_S = 15.0
 
 Samples = list[dict[str, Any]]
 
 
 @dataclass(frozen=True)
 class Case:
-    """A model, its samples by class, and the recipe; each node has half of the classes."""
+    """A model, its samples by class, and the recipe; nodes have different classes."""
 
     model: Callable[[], Any]
     classes: Callable[[], list[Samples]]
@@ -163,6 +171,18 @@ class Start(TrainerCallback):
             wait_until(lambda: bool(self._joined.swarm.status()["members"]))
 
 
+class Kill(TrainerCallback):
+    """Kills its process after a step, of which the trainer has a checkpoint."""
+
+    def __init__(self, step: int) -> None:
+        self._step = step
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        control.should_save = state.global_step == self._step
+        if state.global_step > self._step:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
 class Stopwatch:
     """Adds up the CPU time that the trainer's thread spends in a callback."""
 
@@ -202,21 +222,42 @@ def evaluate(model: Any, samples: Samples) -> dict[str, float]:
     return {"accuracy": accuracy, "loss": loss}
 
 
+def shards(classes: list[Samples], options: argparse.Namespace) -> list[Samples]:
+    """The training samples of each node: whole classes, or shares of each drawn by Dirichlet."""
+    count = options.members
+    rng = np.random.default_rng(options.seed)
+    found: list[Samples] = [[] for _ in range(count)]
+    for label, samples in enumerate(classes):
+        rows = [row for at, row in enumerate(samples) if at % TEST_EVERY]
+        shares = np.eye(count)[label * count // len(classes)]
+        if options.dirichlet:
+            shares = rng.dirichlet([options.dirichlet] * count)
+        ends = np.round(np.cumsum([0, *shares]) * len(rows)).astype(int)
+        for node, own in enumerate(found):
+            own += rows[ends[node] : ends[node + 1]]
+    return found
+
+
+def digest(model: Any) -> str:
+    """Equal for models whose trained weights are equal bit for bit."""
+    values = (one.detach().float().numpy() for one in model.parameters() if one.requires_grad)
+    return hashlib.sha256(b"".join(array.tobytes() for array in values)).hexdigest()[:8]
+
+
 def train(name: str, run: str, node: int, folder: Path, options: argparse.Namespace) -> Any:
     """One process of a run; returns its figures."""
     case = CASES[name]
-    seed = 2 * options.seed + node
+    seed = options.members * options.seed + node
     torch.manual_seed(seed if options.own_seeds else options.seed)
     classes = case.classes()
-    half = len(classes) // 2
-    own = classes if run == "pooled" else classes[node * half : (node + 1) * half]
-    data = [row for rows in own for at, row in enumerate(rows) if at % TEST_EVERY]
+    parts = shards(classes, options)
+    data = [row for part in parts for row in part] if run == "pooled" else parts[node]
     steps = options.steps or case.steps
     if run == "early" and node:
         steps = 2 * steps // 3
     arguments = TrainingArguments(
         str(folder / f"out-{node}"),
-        max_steps=2 * steps if run == "pooled" else steps,
+        max_steps=options.members * steps if run == "pooled" else steps,
         learning_rate=case.learning_rate,
         per_device_train_batch_size=case.batch_size,
         seed=seed,
@@ -228,6 +269,7 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
     trainer = Trainer(case.model(), arguments, train_dataset=data)
     trainer.remove_callback(PrinterCallback)
     joined = None
+    checkpoint = next(Path(arguments.output_dir).glob("checkpoint-*"), None)
     stopwatch = Stopwatch()
     if run not in ("alone", "pooled"):
         if run == "before":
@@ -235,35 +277,60 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
         from p2pfl.integrations.transformers import SwarmCallback
 
         local = {"interfaces": ["lo"], "bind": "127.0.0.1", "quiet": True}
+        if options.lockstep:
+            local |= {"members": options.members, "wait_minutes": 0.5 if run == "killed" else 10}
         joined = SwarmCallback(folder.name, name=f"n{node}", state_dir=folder / f"n{node}", **local)
         is_first = run == "late" and node == 0
         stopwatch.watch(joined)
         trainer.add_callback(joined)
-        trainer.add_callback(Start(joined, steps // 3 if is_first else 0, folder / "begin"))
-        if node:
-            wait_until((folder / "begin").exists)
+        if not options.lockstep:
+            trainer.add_callback(Start(joined, steps // 3 if is_first else 0, folder / "begin"))
+            if node:
+                wait_until((folder / "begin").exists)
+        elif node == 1 and run == "late":
+            Event().wait(LATE_S)
+        elif node == 1 and run in ("killed", "returns") and checkpoint is None:
+            trainer.add_callback(Kill(2 * steps // 3))
     began = time.process_time()
     began_thread = time.thread_time()
-    trainer.train()
+    trainer.train(resume_from_checkpoint=checkpoint and str(checkpoint))
     cpu_s = time.process_time() - began
     trainer_s = time.thread_time() - began_thread - stopwatch.cpu_s
     sent = joined.swarm.status()["bytes_out"] if joined else 0
     scores = evaluate(trainer.model, [row for rows in classes for row in rows[::TEST_EVERY]])
     costs = {"MB": sent / 1e6, "cpu_s": cpu_s, "cpu / trainer": cpu_s / trainer_s}
-    return {"model": name, "run": run, "node": node, **scores, **costs}
+    return {
+        "model": name,
+        "run": run,
+        "node": node,
+        **scores,
+        **costs,
+        "digest": digest(trainer.model),
+    }
 
 
 def play(name: str, run: str, options: argparse.Namespace) -> list[dict[str, Any]]:
     progress(f"{name}, {run}")
-    count = 1 if run == "pooled" else 2
-    with (
-        tempfile.TemporaryDirectory() as scratch,
-        ProcessPoolExecutor(count, multiprocessing.get_context("fork")) as pool,
-    ):
+    context = multiprocessing.get_context("fork")
+    rows = context.SimpleQueue()
+
+    def start(node: int) -> Any:
+        process = context.Process(target=lambda: rows.put(train(name, run, node, folder, options)))
+        process.start()
+        return process
+
+    with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch, f"pretrained-{uuid.uuid4().hex[:8]}")
         folder.mkdir()
-        jobs = [pool.submit(train, name, run, node, folder, options) for node in range(count)]
-        return [job.result() for job in jobs]
+        processes = [start(node) for node in range(1 if run == "pooled" else options.members)]
+        if run in ("killed", "returns"):
+            processes.pop(1).join()
+            processes += [start(1)] if run == "returns" else []
+        for process in processes:
+            process.join()
+    if any(process.exitcode for process in processes):
+        sys.exit(f"a process of the run '{run}' has failed")
+    return sorted((rows.get() for _ in processes), key=lambda row: row["node"])
 
 
 def main() -> None:
@@ -276,12 +343,17 @@ def main() -> None:
     parser.add_argument("--steps", type=int, help="of each node")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--own-seeds", action="store_true", help="nodes draw different new layers")
+    parser.add_argument("--lockstep", action="store_true", help="in place of gossip")
+    parser.add_argument("--members", type=int, default=2, help="the number of nodes")
+    parser.add_argument("--dirichlet", type=float, metavar="ALPHA", help="for disjoint classes")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     options = parser.parse_args()
     if "before" in options.runs and not Path(options.before or "", "p2pfl", "loop.py").exists():
         parser.error("the run 'before' needs --before with a checkout of p2pfl 0.2 or later")
     if unknown := set(options.models) - CASES.keys():
         parser.error(f"there is no model '{min(unknown)}'; choose from {', '.join(CASES)}")
+    if not options.lockstep and {"killed", "returns"} & set(options.runs):
+        parser.error("the runs 'killed' and 'returns' need --lockstep")
     torch.set_num_threads(1)
     logging.set_verbosity_error()
     logging.disable_progress_bar()

@@ -8,6 +8,7 @@
     │       └── ProtectionError  the start would drop its key, certificate or epsilon
     ├── LearnerError           ours: training went wrong (non-finite loss or weights)
     ├── NetworkError           ours: no usable interface, port in use, multicast refused
+    ├── LockstepError          the members of a lockstep have not come, or this one's node failed
     ├── SumError               a question to the sites of a roster ends without a result
     └── PeerError              the peer's: recorded against the peer, never stops the node
         ├── PeerUnreachable    it could not be connected to: the request never left
@@ -78,6 +79,10 @@ class NetworkError(P2pflError):
 
 class SumError(P2pflError):
     """A question to the sites of a roster cannot be asked, or ends without a result."""
+
+
+class LockstepError(P2pflError):
+    """A loop that has joined with `members=` cannot go on."""
 
 
 class PeerError(P2pflError):

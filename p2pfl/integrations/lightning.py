@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,7 +16,8 @@ class SwarmCallback(Callback):
     """Trains in a swarm; validation, checkpoints and the final model have the mixed weights.
 
     A checkpoint that the trainer resumes from wins over the node's. The last checkpoint and the
-    final model are the swarm's result; see `Swarm.result`.
+    final model are the swarm's result; see `Swarm.result`. With `members=`, the trainers work in
+    lockstep, each for its own number of steps.
 
     Args:
         swarm, options: as for `p2pfl.join`.
@@ -34,7 +36,10 @@ class SwarmCallback(Callback):
         self._step = trainer.global_step
         is_resumed = self._step or trainer.ckpt_path
         resumed = {"resume": False, "age": self._step} if is_resumed else {}
-        self.swarm = join(self._name, module, trainer.optimizers, **self._options | resumed)
+        options = self._options | resumed
+        if options.get("members") and "steps" not in options:
+            options["steps"] = _steps_left(trainer, module)
+        self.swarm = join(self._name, module, trainer.optimizers, **options)
         save = trainer.save_checkpoint
 
         def mix_and_save(*arguments: Any, **options: Any) -> None:
@@ -51,6 +56,7 @@ class SwarmCallback(Callback):
             if loss is not None and module.automatic_optimization:
                 loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it
             self.swarm.step(loss)
+            trainer.should_stop |= self.swarm.is_over
 
     def on_validation_start(self, trainer: Any, *_: Any) -> None:
         self._mix(trainer)
@@ -75,6 +81,21 @@ class SwarmCallback(Callback):
             self.swarm.result()
         elif self.swarm:
             self.swarm.sync()
+
+
+def _steps_left(trainer: Any, module: Any) -> int:
+    """The batches after which the optimizer will step.
+
+    Raises:
+        ConfigError: Lightning does not know.
+    """
+    steps = trainer.estimated_stepping_batches if module.automatic_optimization else math.inf
+    if not trainer.global_step < steps < math.inf:
+        raise ConfigError(
+            "members= needs the number of steps, which Lightning cannot tell here; give the "
+            "trainer max_steps, or SwarmCallback steps=, the batches with an optimizer step"
+        )
+    return int(steps - trainer.global_step)
 
 
 def _is_finished(trainer: Any) -> bool:

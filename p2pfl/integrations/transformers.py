@@ -17,7 +17,8 @@ class SwarmCallback(TrainerCallback):
     """Trains in a swarm; evaluations, checkpoints and the final model have the mixed weights.
 
     A checkpoint that the trainer resumes from wins over the node's. The last checkpoint and the
-    final model are the swarm's result; see `Swarm.result`.
+    final model are the swarm's result; see `Swarm.result`. With `members=`, the trainers work in
+    lockstep, each for its own number of steps.
 
     Args:
         swarm, options: as for `p2pfl.join`.
@@ -35,12 +36,18 @@ class SwarmCallback(TrainerCallback):
         if args.world_size > 1:
             raise ConfigError(f"world size is {args.world_size}, expected 1: run a node per GPU")
         resumed = {"resume": False, "age": state.global_step} if state.global_step else {}
-        self.swarm = join(self._name, given["model"], given["optimizer"], **self._options | resumed)
+        options = self._options | resumed
+        if options.get("members"):
+            if state.global_step >= state.max_steps:
+                return  # resumed from the last checkpoint
+            options = {"steps": state.max_steps - state.global_step} | options
+        self.swarm = join(self._name, given["model"], given["optimizer"], **options)
         self._saved_apart.clear()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self.swarm:
             self.swarm.step(self._loss)
+            control.should_training_stop |= self.swarm.is_over
             self.on_epoch_end(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

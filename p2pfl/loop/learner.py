@@ -227,6 +227,16 @@ class LoopLearner(Learner):
         self._capture(is_thorough=True)
         return self._await_request(timeout_s)
 
+    def after_round(self) -> None:
+        """Note the private values, in a lockstep.
+
+        Raises:
+            LearnerError: one has become NaN.
+        """
+        self.weights.after_training()
+        if not self._capture():
+            raise LearnerError("the loop's weights are not finite")
+
     @property
     def has_steps(self) -> bool:
         """Whether the loop's model has steps that the node lacks."""

@@ -93,6 +93,22 @@ class LoopStart:
             )
         return start if saved is not None or start.age else None
 
+    def choose_for_lockstep(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint:
+        """As `choose`; but a lockstep counts its steps from 0, so it resumes only if asked to."""
+        if saved is not None and self._resume:
+            return saved
+        provenance = Provenance(models.now(), self._age)
+        own = self._learner.initial()
+        start = Checkpoint(own, None, None, self._age, 0, 0, provenance=provenance)
+        if saved is None:
+            return start
+        sealed = models.listing().sealed
+        is_kept = sealed is not None and sealed.provenance.age == saved.age
+        if saved.age and not is_kept:
+            at = saved.provenance.at
+            _keep(models, saved if at else replace(saved, provenance=Provenance(0.0, saved.age)))
+        return replace(start, own_steps=saved.own_steps, cycles=saved.cycles, peers=saved.peers)
+
     def _own_start(self, own: Vector, saved: Checkpoint | None, models: KeptModels) -> Checkpoint:
         """The model's weights as a checkpoint; it inherits the history that it continues."""
         provenance = Provenance(models.now(), self._age)

@@ -32,6 +32,7 @@ from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.private.private_data import revealing_values
 from p2pfl.learning.task import is_module
 from p2pfl.loop.learner import ArrayWeights, LoopLearner, as_list
+from p2pfl.loop.lockstep import LockstepLoop, Share, lockstep_config, share_of
 from p2pfl.loop.runtime import RUNTIME, Runtime
 from p2pfl.loop.start import LoopStart
 from p2pfl.loop.thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
@@ -66,6 +67,9 @@ def join(
     resume: bool | None = None,
     age: int = 0,
     result: str | None = None,
+    members: int | None = None,
+    steps: int | None = None,
+    round_steps: int | None = None,
     quiet: bool = False,
     **options: Any,
 ) -> Swarm:
@@ -81,6 +85,10 @@ def join(
     the program has loaded other weights of that training. The node saves and leaves when the
     program ends, or on `Swarm.close`. A second call with the same swarm and name replaces the first
     node.
+
+    With `members`, the loops train in *lockstep* instead of gossiping: `join` waits until all are
+    there, `Swarm.step` waits at the end of each round, and all end with the same, sealed model.
+    A lockstep starts from the weights in `model`, unless `resume` is True.
 
     Args:
         swarm: nodes of one swarm find each other and mix; "default" if None.
@@ -98,12 +106,16 @@ def join(
         age: the local steps that those weights count for. Nodes whose model has less than a tenth
             of that take it over.
         result: "latest", "shared" or "best", in place of the choice that `Swarm.result` makes.
+        members: how many loops train in lockstep; `wait_minutes` limits each wait for them.
+        steps: the optimizer steps that this loop will take in the lockstep, from now on.
+        round_steps: those of a round; by default 5, and 10 for two members from 200 steps on.
         quiet: do not print the node's address and what it shares.
 
     Raises:
         ConfigError: an option or the model cannot be used.
         StateError: the state directory is of another model, or another process runs in it.
         NetworkError: the port is taken.
+        LockstepError: the other members have not come.
     """
     if unused := [name for name in _FOR_TASKS if name in options]:
         raise ConfigError(f"join: {unused[0]} is for task files; a loop decides that itself")
@@ -124,6 +136,10 @@ def join(
                 f"join: optimizer is {kind}, expected that of a torch module, or None"
             )
     config = config_from_options({"swarm": swarm, **options}, _DEFAULTS, where="join")
+    members = config.stop.members if members is None else members
+    share = share_of(members, steps, round_steps, as_list(optimizer))
+    if share is not None:
+        config = lockstep_config(config, share, result)
     if config.throttle.needs_monitor:
         raise ConfigError("join: a node cannot pause your loop; of throttle, only the rate applies")
     schema = Schema(tuple(map(str, classes)))
@@ -150,11 +166,16 @@ def join(
     def make_learner(given: Any, mechanism: Mechanism | None) -> LoopLearner:
         if not is_module(given):
             return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples, timing)
+        from p2pfl.learning.pytorch.second_moments import shared_moments
         from p2pfl.learning.pytorch.weights import ModuleWeights
         from p2pfl.loop.private import PrivateLoop
 
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
         weights.compare_outputs()
+        if share is not None:  # the optimizer of a finite run is for its trainer to save
+            learner = LoopLearner(weights, None, samples, timing)
+            learner.moments = shared_moments(partial(as_list, optimizer), weights)
+            return learner
         if mechanism is None:
             return LoopLearner(weights, optimizer, samples, timing)
         train = as_data(data, tuple, schema, "join: data")
@@ -173,6 +194,7 @@ def join(
         start=partial(LoopStart, resume=resume, age=age),
         result=result,
         classes=len(schema.classes) or _label_count(model),
+        share=share,
     )
 
 
@@ -200,7 +222,10 @@ class Swarm:
         start: Callable[[LoopLearner], LoopStart] = LoopStart,
         result: str | None = None,
         classes: int = 0,
+        share: Share | None = None,
     ) -> None:
+        self._share = share
+        self._lockstep: LockstepLoop | None = None
         self._runtime = RUNTIME.get()
         self._make_start = start
         self._choice = result
@@ -229,17 +254,26 @@ class Swarm:
     @property
     def provenance(self) -> Provenance:
         """Who has trained the model in hand, and for how many steps it has gone on without them."""
+        if self._lockstep is not None:
+            return self._lockstep.provenance
         return self._keeper.latest() if self._shown is None else self._shown.provenance
 
     @property
     def has_shared_result(self) -> bool:
         """Whether `result` gives a model that the swarm has trained together."""
+        if self._lockstep is not None:
+            return bool(self._lockstep.provenance.contributors)
         return (self._choice or self._keeper.default()) != LATEST or self._keeper.latest().is_shared
+
+    @property
+    def is_over(self) -> bool:
+        """Whether a lockstep has had its last round; never without `members`."""
+        return self._lockstep is not None and self._lockstep.is_over
 
     def step(self, loss: Any = None) -> None:
         """Call after `optimizer.step()`: shares what was learnt, and takes in what others learnt.
 
-        It never waits for the network.
+        It never waits for the network, except at the end of a lockstep's round.
 
         Args:
             loss: a number or a scalar tensor, which the page then shows.
@@ -251,7 +285,11 @@ class Swarm:
             raise ConfigError(
                 "swarm.step() needs join(name, torch_module); arrays go to swarm.mix()"
             )
-        if self._thread.is_running:
+        if self._lockstep is not None and not self._is_closed:
+            self._runtime.on_steps(1)
+            with self._leaving_on_error():
+                self._lockstep.step(loss)
+        elif self._thread.is_running:
             self._put_back()
             self._advance(1, loss)
 
@@ -317,13 +355,18 @@ class Swarm:
     def sync(self) -> Any:
         """Wait for a few exchanges, and put the mixed weights into the model.
 
-        A loop's model leans towards its own data, so call this before evaluating or saving it.
+        A loop's model leans towards its own data, so call this before evaluating or saving it. In
+        a lockstep it gives the model of the last round, and does not wait.
 
         Returns:
             The torch module, which goes on from there; or the mixed arrays, to evaluate or save,
             while training goes on from what `mix` returned.
         """
         thread = self._started()
+        if self._lockstep is not None:
+            if not self._is_closed:
+                self._lockstep.show()
+            return self._model
         if thread.is_running:
             self._put_back()
         if thread.is_running and self._learner.flush(self._state, SYNC_TIMEOUT_S):
@@ -341,7 +384,8 @@ class Swarm:
         That is the latest model while the swarm trains together. Once members have stopped, the
         latest forgets what only they knew, and it is the last model that all have shared. A step
         after this call is dropped: training goes on from the latest. With a large model it first
-        waits for the peers' next updates, so that those who end together get the same.
+        waits for the peers' next updates, so that those who end together get the same. In a
+        lockstep it waits for the last round, and the loop takes no further steps.
 
         Args:
             model: "latest", "shared", "best" or an id of `p2pfl models`, to choose another.
@@ -349,11 +393,21 @@ class Swarm:
         Raises:
             ConfigError: there is no such model.
         """
-        self._await_last_updates()
+        if self._lockstep is None:
+            self._await_last_updates()
+        elif model is None and not (self._is_closed or self._lockstep.is_over):
+            with self._leaving_on_error():
+                self._lockstep.finish()
         return self._result(model)
 
     def _result(self, model: str | None) -> Any:
+        if self._lockstep is not None and model is not None:
+            raise ConfigError(
+                f"a lockstep has one model; `p2pfl export --model {model}` gives that"
+            )
         latest = self.sync()
+        if self._lockstep is not None:
+            return latest
         if model is not None and not self._started().is_running:
             raise ConfigError(
                 f"the node has stopped; `p2pfl export --model {model}` gives that one"
@@ -387,7 +441,10 @@ class Swarm:
         self._started()
         self._shown = None
         self._weights.restore(self._learner.state_without_moments())
-        self._learner.load(self._state)
+        if self._lockstep is None:
+            self._learner.load(self._state)
+        else:
+            self._lockstep.discard_changes()
 
     def report(self, accuracy: Any = None, loss: Any = math.nan, **metrics: Any) -> None:
         """Show the results of the loop's own evaluation on the page, and keep them in the journal.
@@ -401,6 +458,9 @@ class Swarm:
         figures = {name: float(value) for name, value in metrics.items() if math.isfinite(value)}
         thread, found = self._started(), Evaluation(float(loss), share, 0, figures)
         found = replace(found, chance=self._chance)
+        if self._lockstep is not None:
+            self._lockstep.report(found)
+            return
         weights = self._synced
         if weights is None and self._shown is None and self._keeper.is_best(found):
             weights = self._weights.read()
@@ -411,12 +471,20 @@ class Swarm:
         return self._started().status()
 
     def close(self, *, sync: bool = True) -> None:
-        """Save a checkpoint and leave the swarm; the model gets its `result`, unless not `sync`."""
+        """Save a checkpoint and leave the swarm; the model gets its `result`, unless not `sync`.
+
+        In a lockstep it first waits for the sealed model, unless an exception is being handled.
+        """
+        self._close(sync=sync, stays=sys.exception() is None)
+
+    def _close(self, *, sync: bool, stays: bool) -> None:
         was_closed, self._is_closed = self._is_closed, True
         if was_closed or self._thread is None or self._thread.pid != os.getpid():
             return  # a forked DataLoader worker has no node
         try:
-            if sync and self._thread.is_running:
+            if self._lockstep is not None:
+                self._lockstep.close(sync=sync, stays=stays and self._thread.is_running)
+            elif sync and self._thread.is_running:
                 self._put_back()
                 self._learner.flush(self._state, SYNC_TIMEOUT_S)
                 self._await_last_updates()
@@ -438,6 +506,15 @@ class Swarm:
     @property
     def _keeper(self) -> Keeper:
         return self._started().keeper
+
+    @contextmanager
+    def _leaving_on_error(self) -> Iterator[None]:
+        """A loop that is interrupted in a lockstep cannot take up its round again."""
+        try:
+            yield
+        except BaseException:
+            self._close(sync=False, stays=False)
+            raise
 
     def _await_last_updates(self) -> None:
         """Once after the latest step, and not while the program fails or is interrupted."""
@@ -486,28 +563,34 @@ class Swarm:
     def _start(self, model: Any) -> None:
         joined = self._runtime.joined
         if self._identity in joined:
-            joined[self._identity].close()
+            joined[self._identity]._close(sync=True, stays=False)
         ready = self._connect(model)
         self._learner = cast(LoopLearner, ready.learner)
         self._weights = self._learner.weights
         start = self._make_start(self._learner)
-        ready = replace(ready, choose_start=start.choose)
+        choose = start.choose if self._share is None else start.choose_for_lockstep
+        ready = replace(ready, choose_start=choose)
         thread = NodeThread(self._runtime, ready, self._learner, start.check)
         self._thread = thread
         self._state = thread.state
         joined[self._identity] = self
         self._runtime.at_exit(partial(_close_all, self._runtime))
-        self._learner.load(self._state)
+        if self._share is None:
+            self._learner.load(self._state)
         self._has_unseen_weights = self._state.age > 0
         if not self._quiet:
             sys.stderr.write(f"{thread.banner}\n")
+        if self._share is not None:
+            self._lockstep = LockstepLoop(self._share, thread, self._learner, quiet=self._quiet)
+            with self._leaving_on_error():
+                self._lockstep.begin()
 
 
 def _close_all(runtime: Runtime) -> None:
     for swarm in list(runtime.joined.values()):
-        if hasattr(sys, "last_value"):  # an exception has ended the program
+        if has_failed := hasattr(sys, "last_value"):  # an exception has ended the program
             swarm._may_wait = False
         try:
-            swarm.close()
+            swarm._close(sync=True, stays=swarm.is_over and not has_failed)
         except Exception:  # the loop may have died of a broken accelerator
             log.exception("the last steps could not be saved")

@@ -57,7 +57,8 @@ class NodeThread:
         self.is_finished = False
         self._learner = learner
         self._until = ready.config.stop
-        ready = replace(ready, config=ready.config.model_copy(update={"stop": StopConfig()}))
+        if not self._until.members:  # a lockstep has no other condition
+            ready = replace(ready, config=ready.config.model_copy(update={"stop": StopConfig()}))
         self._runner = runtime.start(ready, self._attend, learner.close)
         self.node = self._runner.node
         self.banner = self._runner.banner

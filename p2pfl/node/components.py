@@ -13,6 +13,7 @@ from p2pfl.core.update.rest import Rest
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.responder import Responder
+from p2pfl.node.lockstep.member import Member
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.shared_status import SharedStatus
@@ -51,3 +52,4 @@ class Components(Protocol):
     keeper: Keeper | None
     trainer: Trainer
     sealer: Sealer | None
+    lockstep: Member | None

@@ -37,6 +37,8 @@ from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.responder import Responder
+from p2pfl.node.lockstep.links import RoundLinks
+from p2pfl.node.lockstep.member import Member
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import OneWayLinks
@@ -111,6 +113,7 @@ class Node:
     peering: Peering
     keeper: Keeper | None
     sealer: Sealer | None
+    lockstep: Member | None
     puller: Puller
 
     def __init__(
@@ -143,8 +146,9 @@ class Node:
             raise ConfigError(
                 "privacy.epsilon needs a learner with a privacy budget, and vice versa"
             )
-        if config.stop.members and (models is None or learner.is_loop):
-            raise ConfigError("stop.members needs a task or a table, and a node that keeps models")
+        if config.stop.members and models is None:
+            raise ConfigError("stop.members needs a node that keeps models")
+        is_in_lockstep = bool(config.stop.members) and learner.is_loop
         check_throttle(config, learner.layout, monitor)
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
@@ -293,7 +297,7 @@ class Node:
             members=members,
             trust=trust,
             incompatible=incompatible,
-            catch_up=self.puller.catch_up,
+            catch_up=_keep_model if is_in_lockstep else self.puller.catch_up,
             one_way=self.one_way,
             peers=peers,
             rpc=rpc,
@@ -318,8 +322,15 @@ class Node:
         copies = Copies(
             layout=self.layout, peers=peers, rpc=rpc, throttle=throttle, spawn=self._spawn
         )
+        self.rounds = None
+        if is_in_lockstep or not learner.has_data:
+            self.rounds = RoundLinks(
+                me=node_id, peers=peers, rpc=rpc, clock=clock, spawn=self._spawn
+            )
         self.responder = Responder(
             copies=copies,
+            rounds=self.rounds,
+            is_in_lockstep=is_in_lockstep,
             documents=self.documents,
             me=node_id,
             config=config,
@@ -387,6 +398,23 @@ class Node:
             cycles=saved.cycles,
             keeper=self.keeper,
         )
+        self.lockstep = None
+        if is_in_lockstep and self.rounds is not None and self.keeper is not None:
+            self.lockstep = Member(
+                me=node_id,
+                config=config,
+                state=state,
+                learner=learner,
+                peers=peers,
+                links=self.rounds,
+                swap_moments=swaps.after_exchange,
+                trust=trust,
+                trainer=self.trainer,
+                keeper=self.keeper,
+                recorder=recorder,
+                clock=clock,
+            )
+            self.checkpointer.provenance = self.lockstep.provenance
         self.sealer = None
         can_seal = models is not None and models.is_enabled and not learner.is_loop
         if config.seal and can_seal and self.keeper is not None:
@@ -433,18 +461,22 @@ class Node:
             try:
                 async with asyncio.TaskGroup() as tasks:
                     self._tasks = tasks
-                    tasks.create_task(self._until_stop(self.trainer.train), name="train")
+                    gossips = self.lockstep is None
+                    train = self.trainer.train if self.lockstep is None else self.lockstep.run
+                    tasks.create_task(self._until_stop(train), name="train")
                     tasks.create_task(self._discover(), name="watch")
                     tasks.create_task(self._upkeep(), name="upkeep")
                     tasks.create_task(self.checkpointer.run(), name="checkpoints")
                     tasks.create_task(self._until_stop(self._deadline), name="deadline")
-                    if self.keeper is not None:
+                    if self.rounds is not None:
+                        tasks.create_task(self.rounds.run(), name="rounds")
+                    if self.keeper is not None and gossips:
                         tasks.create_task(self.keeper.run(), name="keeper")
                     if self.sealer is not None:
                         tasks.create_task(self.sealer.run(), name="sealer")
                     if self.documents.is_active:
                         tasks.create_task(self.documents.run(), name="documents")
-                    if self.status is not None:
+                    if self.status is not None and gossips:
                         tasks.create_task(self.status.sketch(), name="sketches")
                     if self._monitor is not None:
                         tasks.create_task(self._sample_device(self._monitor), name="device")
@@ -457,7 +489,8 @@ class Node:
 
     async def prepare_export(self) -> None:
         """Mix whole models if exchanges are compressed, and write a checkpoint."""
-        await self._guarded(self.initiator.mix_whole(), "export")
+        if self.lockstep is None:
+            await self._guarded(self.initiator.mix_whole(), "export")
         if not self.responder.is_leaving:
             await self._save()
 
@@ -609,3 +642,7 @@ class Node:
             for peer in peers:
                 self._start_task(tasks, self.peering.send_leave(peer), name=f"goodbye {peer[:8]}")
         self.recorder.record(events.Stopped(self.clock(), reason))
+
+
+async def _keep_model(peer: str, age: int) -> None:
+    """A member of a lockstep takes no model for its age."""

@@ -58,6 +58,12 @@ def format_metrics(found: Evaluated | Evaluation | None) -> str:
     return "  ".join(f"{name} {value:.3g}" for name, value in figures.items())
 
 
+def _progress(node: Components) -> dict[str, Any] | None:
+    if node.lockstep is not None:
+        return node.lockstep.describe()
+    return describe_run(node.sealer) if node.sealer else None
+
+
 def _privacy(node: Components) -> dict[str, Any]:
     if (spending := node.trainer.spending) is None:
         return {}
@@ -121,10 +127,10 @@ def describe(node: Components) -> dict[str, Any]:
         "since_cycle_s": round(now - node.trainer.last_cycle_at, 3),
         "metrics": dict(measured.metrics) if measured else {},
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
-        "update_rule": state.rule.names,
+        "update_rule": ["lockstep"] if node.lockstep else state.rule.names,
         "update_share": state.rule.factors.share,
         "privacy": _privacy(node) or None,
-        "progress": describe_run(node.sealer) if node.sealer else None,
+        "progress": _progress(node),
         "generation": generation_of(state.age),
         "topology": node.config.topology,
         "codec": node.config.gossip.codec,

@@ -48,7 +48,7 @@ def virtually(test):
 class Loops:
     """A world whose hosts are made when a program first runs on them, by their name."""
 
-    def __init__(self, seed=0, conditions=None, events=None):
+    def __init__(self, seed=0, conditions=None, events=None, signs=False):
         self.exits = ExitStack()
         self._runtimes = {}
         self.events = Events() if events is None else events
@@ -61,6 +61,7 @@ class Loops:
             jitter=0.1,
             conditions=conditions,
             recorder=self.events,
+            signs=signs,
         )
 
     def host(self, name, step_s=STEP_S):

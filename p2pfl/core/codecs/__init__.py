@@ -2,6 +2,7 @@
 
 from p2pfl.core.codecs.codecs import (
     AUTO,
+    BYTES,
     CODECS,
     INT8_BLOCK,
     MOMENTS,
@@ -23,6 +24,7 @@ from p2pfl.core.codecs.codecs import (
 
 __all__ = [
     "AUTO",
+    "BYTES",
     "CODECS",
     "INT8_BLOCK",
     "MOMENTS",

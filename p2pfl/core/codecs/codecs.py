@@ -190,10 +190,13 @@ MOMENTS = "moments"
 _MOMENTS = Codec(1, 1, _needs_model, _needs_model, lambda _: True)
 """The codes of `moments.py`, which are no weights."""
 
+BYTES = "bytes"
+"""A part of an update or a model of a lockstep, which is checked once it is whole."""
+
 
 def codec_of(name: str) -> Codec:
     """The codec of a payload."""
-    if name == MOMENTS:
+    if name in (MOMENTS, BYTES):
         return _MOMENTS
     return RELATIVE.get(name) or CODECS[name]
 

@@ -27,7 +27,10 @@ class Capability(IntFlag):
     """Runs under the byzantine fault model. Only such a node announces it."""
     SEALS = 1 << 5
     """Answers `CopyModel`; announced only by a node that takes part in sealing."""
+    LOCKSTEP = 1 << 10
+    """Answers `RoundSync`; announced by the members of a lockstep, and by those without data."""
 
 
-ALL = sum(Capability) - (Capability.NO_DATA | Capability.ROBUST | Capability.SEALS).value
+_OF_SOME = Capability.NO_DATA | Capability.ROBUST | Capability.SEALS | Capability.LOCKSTEP
+ALL = sum(Capability) - _OF_SOME.value
 """The capabilities of every node of this release."""

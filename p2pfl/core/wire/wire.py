@@ -27,10 +27,11 @@ from typing import Any, TypeAlias, get_args
 import msgpack
 import numpy as np
 
-from p2pfl.core.codecs import MOMENTS, NEAR, TERNARY, Bytes, Encoded, codec_of
+from p2pfl.core.codecs import BYTES, MOMENTS, NEAR, TERNARY, Bytes, Encoded, codec_of
 from p2pfl.core.wire.fields import brief_repr, checks_of, codec_name, count, many, parsed, record
 from p2pfl.core.wire.messages import (
     BITMAP,
+    BLOB_PART_BYTES_MAX,
     COPY_VALUES_MAX,
     SLICE_MAX,
     STATUS_BYTES_MAX,
@@ -45,13 +46,18 @@ from p2pfl.core.wire.messages import (
     ModelReply,
     Moments,
     NodeStatus,
+    NoteVersion,
+    Offset,
     Packet,
     Piece,
     Reply,
     Request,
     Revocation,
+    RoundSync,
+    RoundSynced,
     Rumour,
     SignedDigest,
+    SignedNote,
     SwapMoments,
     payload_of,
 )
@@ -102,13 +108,26 @@ _FIELDS = {
         NodeStatus,
         Holding,
         Piece,
+        NoteVersion,
+        SignedNote,
+        Offset,
         *_KINDS.values(),
     )
 }
 assert list(_PACKET)[-3:] == ["rumours", "digests", "revocations"]
 _NAMES = {kind: name for name, kind in _KINDS.items()}
 _WithPayload: TypeAlias = (
-    Exchange | Flow | ModelReply | CatchUp | Model | SwapMoments | Moments | CopyModel | Copied
+    Exchange
+    | Flow
+    | ModelReply
+    | CatchUp
+    | Model
+    | SwapMoments
+    | Moments
+    | CopyModel
+    | Copied
+    | RoundSync
+    | RoundSynced
 )
 _WITH_PAYLOAD = frozenset(get_args(_WithPayload))
 
@@ -283,7 +302,7 @@ def check_finite(head: Head, data: Bytes) -> None:
 
 def _payload(kind: str, shape: Any) -> Encoded | None:
     if shape is None:
-        if kind in ("model", "copymodel", "copied"):
+        if kind in ("model", "copymodel", "copied", "roundsync", "roundsynced"):
             return None
         raise WireError(f"{kind} has no payload")
     if not isinstance(shape, list) or len(shape) < 2:
@@ -299,6 +318,12 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
             expected = f"1 to {COPY_VALUES_MAX} float32"
             raise WireError(f"payload is {brief_repr(shape)}, expected {expected}")
         return Encoded("float32", size, np.empty(0, np.uint8))
+    if kind in ("roundsync", "roundsynced"):
+        size = count("size", shape[1])
+        if shape[0] != BYTES or not 0 < size <= BLOB_PART_BYTES_MAX:
+            expected = f"1 to {BLOB_PART_BYTES_MAX} {BYTES}"
+            raise WireError(f"payload is {brief_repr(shape)}, expected {expected}")
+        return Encoded(BYTES, size, np.empty(0, np.uint8))
     is_relative = (kind, shape[0]) in (("exchange", NEAR), ("flow", TERNARY))
     codec = shape[0] if is_relative else codec_name("codec", shape[0])
     size, part = count("size", shape[1]), BITMAP("part", shape[2]) if shape[2:] else b""

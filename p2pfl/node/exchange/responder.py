@@ -38,6 +38,7 @@ from p2pfl.core.wire.messages import (
     QueryOutcome,
     Reason,
     Refused,
+    RoundSync,
     SignedDigest,
     SwapMoments,
     Sync,
@@ -47,6 +48,7 @@ from p2pfl.core.wire.messages import (
 from p2pfl.node.exchange.fault_models import FaultModelWatch
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.uploads import Uploads
+from p2pfl.node.lockstep.links import RoundLinks
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import OneWayLinks
@@ -59,6 +61,7 @@ from p2pfl.ports import Clock, HandlerResult, Relay, Response
 
 _BUSY_RETRY_S = 0.5
 _CROSSED_RETRY_S, _DOWNLOADING_RETRY_S = 0.05, 3.0
+_LOCKSTEP_RETRY_S = 60.0
 _ARRIVING_SHARE = 0.5
 """Share of the reply cache that one peer's incoming payloads may reserve."""
 
@@ -68,6 +71,8 @@ class Responder:
     """The `Service` that a transport serves.
 
     Attributes:
+        rounds: None unless the node takes part in a lockstep, or may host one.
+        is_in_lockstep: only its rounds change the model.
         describe: returns the node's public status.
         is_leaving: the node is shutting down and accepts no new exchanges.
     """
@@ -87,6 +92,8 @@ class Responder:
     rpc: Rpc
     swaps: MomentSwaps
     copies: Copies
+    rounds: RoundLinks | None = None
+    is_in_lockstep: bool = False
     recorder: Recorder
     clock: Clock
     describe: Callable[[], dict[str, Any]]
@@ -174,6 +181,9 @@ class Responder:
             self.throttle.on_download()
             if not self.throttle.can_afford(codec_of(body.codec).nbytes(size)):
                 return Refused(Reason.METERED, "this node's data plan is used up")
+        if isinstance(body, RoundSync):
+            has_room = body.payload is None or self.state.reply_cache.has_room(body.payload.nbytes)
+            return None if self.rounds is not None and has_room else Busy(_BUSY_RETRY_S)
         if isinstance(body, SwapMoments):
             return self.swaps.refusal(body)
         if isinstance(body, CopyModel):
@@ -204,7 +214,9 @@ class Responder:
         trust, sender = self.trust, packet.sender
         if sender in trust.denied:
             return Refused(Reason.DENIED, "the sender is revoked or on the deny list")
-        is_about_models = isinstance(packet.body, Exchange | Pull | SwapMoments | CopyModel)
+        is_about_models = isinstance(
+            packet.body, Exchange | Pull | SwapMoments | CopyModel | RoundSync
+        )
         if trust.is_blocked(sender) if is_about_models else trust.is_banned(sender):
             return Refused(Reason.SUSPENDED, "the sender is suspended or banned for its faults")
         return None
@@ -232,7 +244,9 @@ class Responder:
             return None  # a duplicate gets the cached reply
         arriving = self._arriving[peer]
         callers = len(self.peers.reachability.outbound_only)
-        if self.state.max_reply_weight() == 0:
+        if self.is_in_lockstep:
+            pause_s = _LOCKSTEP_RETRY_S
+        elif self.state.max_reply_weight() == 0:
             pause_s = _DOWNLOADING_RETRY_S if self.state.is_downloading else _CROSSED_RETRY_S
         elif (
             self.is_leaving
@@ -313,6 +327,8 @@ class Responder:
                 mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
             case CopyModel():
                 reply, mixing = self.copies.on_request(body)
+            case RoundSync() if self.rounds is not None:
+                reply, mixing = self.rounds.on_request(sender, body)
             case Probe(target=None):
                 reply = Ack(state.age, state.own_steps)
             case Probe(target=str(target)) if (

@@ -46,6 +46,8 @@ from p2pfl.core.wire.messages import (
     QueryOutcome,
     Reason,
     Refused,
+    RoundSync,
+    RoundSynced,
     SwapMoments,
     Sync,
     Synced,
@@ -87,6 +89,7 @@ _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
     Sync: (Synced, Refused),
     SwapMoments: (Moments, Busy, Refused),
     CopyModel: (Copied, Busy, Refused),
+    RoundSync: (RoundSynced, Busy, Refused),
 }
 """Valid reply types per request type, in any mode; any other reply is the peer's fault."""
 
@@ -458,6 +461,8 @@ class Rpc:
         if isinstance(request, SwapMoments) and isinstance(reply, Moments):
             is_same = reply.start == request.start and payload.size == request.payload.size
             return None if is_same else Reason.SHAPE
+        if isinstance(request, RoundSync):
+            return None if payload.size <= request.count else Reason.SHAPE
         if isinstance(request, CopyModel):
             return None if payload.size == request.count else Reason.SHAPE
         size, part = self.layout.size, payload.part

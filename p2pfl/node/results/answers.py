@@ -69,7 +69,7 @@ class Answers:
             tally = examiner.tally(weights) if examiner and self._tells_figures else b""
             return replace(answer, tally=_bounded(tally)), _UNSCORED.evaluation
         found = self._examine(candidate, weights)
-        return replace(answer, receipt=self._receipt(candidate, found)), found.evaluation
+        return replace(answer, receipt=self.receipt(candidate, found)), found.evaluation
 
     def _examine(self, candidate: Candidate, weights: Vector) -> Examination:
         learner, config = self.learner, self.config
@@ -86,7 +86,8 @@ class Answers:
             log.warning("a model is signed without a score: %s", error)
         return _UNSCORED
 
-    def _receipt(self, candidate: Candidate, found: Examination) -> Receipt:
+    def receipt(self, candidate: Candidate, found: Examination) -> Receipt:
+        """Sign a candidate, with these findings."""
         evaluation = found.evaluation
         figures = {"accuracy": evaluation.accuracy, **evaluation.metrics}
         scores = [

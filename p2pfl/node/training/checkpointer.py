@@ -11,7 +11,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.core.results.provenance import UNKNOWN
+from p2pfl.core.results.provenance import UNKNOWN, Provenance
 from p2pfl.core.update.rest import Rest
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.training.keeper import Keeper
@@ -28,6 +28,7 @@ class Checkpointer:
         executor: writes off the event loop.
         cycles: returns the number of completed training cycles.
         peers: returns the addresses to try after a restart, by node id.
+        provenance: describes the model in place of the keeper.
     """
 
     config: NodeConfig
@@ -42,6 +43,7 @@ class Checkpointer:
     executor: Executor
     cycles: Callable[[], int]
     peers: Callable[[], Mapping[str, str]]
+    provenance: Callable[[], Provenance] | None = None
     _is_saving: bool = False
     _has_large_moments: bool = False
 
@@ -79,6 +81,7 @@ class Checkpointer:
         if self.store is None:
             return 0
         provenance = UNKNOWN if self.keeper is None else await self.keeper.before_checkpoint()
+        provenance = self.provenance() if self.provenance else provenance
         terms = self.state.rule.saved(has_room=self.pace.is_whole, is_last=is_last)
         state = self.state
         peers = self.peers()

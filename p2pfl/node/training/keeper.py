@@ -146,6 +146,10 @@ class Keeper:
             self.sealed = model
         return is_written
 
+    async def keep(self, weights: Vector, provenance: Provenance, reason: str) -> None:
+        """Write a model that was not made by gossip; a failure is recorded."""
+        await self._writer.write(self._model(weights, provenance), reason)
+
     # --- the shared model -------------------------------------------------------------------------
 
     async def before_update(self) -> None:

@@ -34,6 +34,8 @@ from p2pfl.core.wire.messages import (
     ModelReply,
     Moments,
     NodeStatus,
+    NoteVersion,
+    Offset,
     Packet,
     Piece,
     Probe,
@@ -42,8 +44,11 @@ from p2pfl.core.wire.messages import (
     Reason,
     Refused,
     Revocation,
+    RoundSync,
+    RoundSynced,
     Rumour,
     SignedDigest,
+    SignedNote,
     Status,
     SwapMoments,
     Sync,
@@ -89,6 +94,11 @@ VALUES = st.none() | payloads().filter(lambda payload: payload.codec == "float32
 CODES = st.binary(min_size=1, max_size=40).map(
     lambda data: Encoded("moments", len(data), np.frombuffer(data, np.uint8))
 )
+VERSIONS = st.lists(st.builds(NoteVersion, NODE, COUNT), max_size=3).map(tuple)
+NOTES = st.lists(st.builds(SignedNote, st.binary(), exactly(0, 96)), max_size=2).map(tuple)
+OFFSET = st.builds(Offset, exactly(32), COUNT)
+WANTS = st.lists(OFFSET, max_size=2).map(tuple)
+PART = st.none() | OFFSET, st.none() | CODES.map(lambda codes: replace(codes, codec="bytes"))
 BODIES: dict[type, st.SearchStrategy[Body]] = {
     Exchange: st.builds(
         Exchange,
@@ -122,6 +132,8 @@ BODIES: dict[type, st.SearchStrategy[Body]] = {
     Moments: st.builds(Moments, COUNT, CODES),
     CopyModel: st.builds(CopyModel, exactly(32), COUNT, st.integers(0, 2**20), VALUES),
     Copied: st.builds(Copied, COUNT, VALUES),
+    RoundSync: st.builds(RoundSync, VERSIONS, NOTES, WANTS, st.integers(0, 2**22), *PART),
+    RoundSynced: st.builds(RoundSynced, VERSIONS, NOTES, WANTS, *PART),
 }
 RUMOUR = st.builds(
     Rumour,

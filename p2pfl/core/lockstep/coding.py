@@ -1,0 +1,151 @@
+"""Updates in four bits a value, and their weighted sum.
+
+    update := a float32 scale for every block | 64 bytes for every block whose scale is not 0
+
+A block is 128 values of one array, filled up with zeros. Its scale is max|value| / 7, and a value
+is (code - 8) x scale; the first of two codes is the low half of their byte. Adding takes only
+single float32 products and sums, in a fixed order, so every device gets the same bits.
+
+Four bits need no error feedback: Douillard et al., "Streaming DiLoCo", arXiv:2501.18512.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.codecs import Bytes
+from p2pfl.core.parameters import CHUNK, Layout, Vector, chunks
+from p2pfl.errors import LearnerError, WireError
+
+BLOCK = 128
+_BLOCK_BYTES = BLOCK // 2
+_SCALE_MIN = 1e-30
+"""Keeps products clear of the subnormal numbers, which some processors round to 0."""
+_SCALE_MAX = 1e12
+"""No sum of such updates overflows."""
+
+
+class Weighted(NamedTuple):
+    """A valid update with its factors for trained values, and for running statistics."""
+
+    data: Bytes
+    trained: float
+    statistics: float
+
+
+def nbytes_max(layout: Layout) -> int:
+    """The size of an update that changes every block."""
+    return (4 + _BLOCK_BYTES) * _block_count(layout)
+
+
+def encode(layout: Layout, arrays: Iterable[Vector], start: Vector) -> Bytes:
+    """Encode the way from `start`, (d,), to `arrays`: one flat float32 for each of the layout.
+
+    Raises:
+        LearnerError: a value is not finite, or has moved absurdly far.
+    """
+    scales = []
+    codes = []
+    buffers = np.empty((2, CHUNK), np.float32)
+    for array, begin in zip(arrays, layout.views(start).values(), strict=True):
+        flat = begin.reshape(-1)
+        for at in chunks(array.size):
+            count = at.stop - at.start
+            delta, spare = buffers[:, : BLOCK * _blocks_of(count)]
+            with np.errstate(over="ignore", invalid="ignore"):
+                np.subtract(array[at], flat[at], out=delta[:count])
+            delta[count:] = 0
+            scale = _scales(delta, spare)
+            scales.append(scale.view(np.uint8))
+            codes.append(_codes(delta.reshape(-1, BLOCK), scale))
+    return np.concatenate([*scales, *codes])
+
+
+def check(layout: Layout, data: Bytes) -> None:
+    """Check a peer's update.
+
+    Raises:
+        WireError: it does not fit the layout, or is not finite.
+    """
+    scale_bytes = 4 * _block_count(layout)
+    if data.size < scale_bytes:
+        raise WireError(f"update has {data.size} bytes, expected at least {scale_bytes}")
+    scales = data[:scale_bytes].view("<f4")
+    if not ((scales >= 0) & (scales <= _SCALE_MAX)).all():
+        raise WireError(f"update has a scale that is not from 0 to {_SCALE_MAX:g}")
+    expected = scale_bytes + _BLOCK_BYTES * np.count_nonzero(scales)
+    if data.size != expected:
+        raise WireError(f"update has {data.size} bytes, expected {expected}")
+
+
+def add(layout: Layout, x: Vector, updates: Sequence[Weighted]) -> Iterator[Vector]:
+    """Add updates to x, (d,) float32, in place; yields each part of x in turn, once it is final."""
+    places = [4 * _block_count(layout)] * len(updates)
+    block = 0
+    done = 0
+    for array in layout.views(x).values():
+        flat = array.reshape(-1)
+        is_trained = done < layout.trained_size
+        done += flat.size
+        for at in chunks(flat.size):
+            part = flat[at]
+            end = block + _blocks_of(part.size)
+            for index, (data, trained, statistics) in enumerate(updates):
+                scale = data[4 * block : 4 * end].view("<f4")
+                first = places[index]
+                places[index] += _BLOCK_BYTES * int(np.count_nonzero(scale))
+                factor = trained if is_trained else statistics
+                if factor and places[index] > first:
+                    _add_part(part, scale, data[first : places[index]], factor)
+            block = end
+            yield part
+
+
+def _scales(delta: Vector, spare: Vector) -> Vector:
+    # magnitudes are ordered like their bits, NaN last, and integers are compared faster
+    bits = np.abs(delta, out=spare).view(np.int32).reshape(-1, BLOCK)
+    scale: Vector = bits.max(axis=1).view(np.float32) / np.float32(7)
+    if not (scale <= _SCALE_MAX).all():
+        raise LearnerError("the loop's weights are not finite")
+    scale[scale < _SCALE_MIN] = 0
+    return scale.astype("<f4", copy=False)
+
+
+def _codes(table: Vector, scale: Vector) -> Bytes:
+    if not scale.all():
+        rows = scale.nonzero()[0]
+        table = table[rows]
+        scale = scale[rows]
+    table *= (1 / scale)[:, None]
+    table += np.float32(8.5)
+    pairs = table.astype(np.uint8).reshape(-1).view("<u2")
+    codes: Bytes = (pairs | pairs >> 4).astype(np.uint8)
+    return codes
+
+
+def _add_part(part: Vector, scale: Vector, codes: Bytes, factor: float) -> None:
+    pairs = codes.astype("<u2")
+    pairs |= pairs << 4
+    pairs &= 0x0F0F
+    values = (pairs.view(np.int8) - np.int8(8)).astype(np.float32).reshape(-1, BLOCK)
+    rows = scale.nonzero()[0]
+    values *= (scale[rows] * np.float32(factor))[:, None]
+    if len(rows) == len(scale):
+        part += values.reshape(-1)[: part.size]
+        return
+    whole, rest = divmod(part.size, BLOCK)
+    if rest and scale[-1]:
+        part[-rest:] += values[-1, :rest]
+        rows = rows[:-1]
+    part[: whole * BLOCK].reshape(-1, BLOCK)[rows] += values[: len(rows)]
+
+
+def _blocks_of(count: int) -> int:
+    return -(-count // BLOCK)
+
+
+def _block_count(layout: Layout) -> int:
+    return sum(_blocks_of(entry.size) for entry in layout.entries)

@@ -1,0 +1,320 @@
+"""The loop's side of a lockstep: it counts steps, and at the end of a round waits for the others.
+
+The loop trains its own copy z of the common model x. It encodes z - x, waits while its node adds
+the updates of all members to x (`node/lockstep/member.py`), and goes on from z = x.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from numbers import Integral
+from typing import TYPE_CHECKING, Any, cast
+
+from p2pfl.config import DeviceConfig
+from p2pfl.core.lockstep import coding
+from p2pfl.core.lockstep.arithmetic import steps_of_round
+from p2pfl.core.lockstep.notes import MEMBERS_MAX, Note
+from p2pfl.core.parameters import SQRT, Vector
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.errors import ConfigError, LearnerError, LockstepError
+from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.thread import NodeThread
+from p2pfl.node.lockstep.member import Member
+from p2pfl.ports import Evaluation
+
+if TYPE_CHECKING:
+    from p2pfl.learning.pytorch.weights import ModuleWeights
+
+log = logging.getLogger(__name__)
+
+_STEPS_MAX = 2**31
+_POLL_S = 1.0
+_SILENT_S = 5.0
+"""A shorter wait is not worth a line, except at the start."""
+_REPEAT_S = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """What a loop brings to a lockstep; the attributes are arguments of `join`."""
+
+    members: int
+    steps: int
+    round_steps: int
+    optimizers: Sequence[Any]
+
+
+def share_of(members: Any, steps: Any, round_steps: Any, optimizers: Sequence[Any]) -> Share | None:
+    """Check these arguments of `join`; None if they ask for no lockstep.
+
+    Raises:
+        ConfigError: one is wrong or missing.
+    """
+    if members is None:
+        if steps is not None or round_steps is not None:
+            raise ConfigError("join: steps and round_steps are for a lockstep; give members= too")
+        return None
+    for name, value in {"members": members, "steps": steps, "round_steps": round_steps}.items():
+        is_count = isinstance(value, Integral) and 1 <= int(value) <= _STEPS_MAX
+        if value is not None and not is_count:
+            raise ConfigError(f"join: {name} is {value!r}, expected a count >= 1")
+    if members > MEMBERS_MAX:
+        raise ConfigError(
+            f"join: members is {members}, expected at most {MEMBERS_MAX}; leave it out to gossip"
+        )
+    if not optimizers:
+        raise ConfigError(
+            "join: members= needs a torch module and its optimizer; arrays can only gossip"
+        )
+    if steps is None:
+        raise ConfigError("join: members= needs steps=, the optimizer steps that this loop takes")
+    return Share(int(members), int(steps), int(round_steps or 0), optimizers)
+
+
+def lockstep_config(config: DeviceConfig, share: Share, result: str | None) -> DeviceConfig:
+    """Return the configuration of a member.
+
+    Raises:
+        ConfigError: a lockstep cannot work with it.
+    """
+    stop = config.stop
+    obstacles = {
+        "does not work with privacy; leave it out to gossip": config.privacy.is_on,
+        "trusts all, and has no robust mode; leave it out to gossip": config.fault_model != "crash",
+        "cannot keep to a data plan; leave it out to gossip": config.throttle.data_plan,
+        "ends after steps=; leave out minutes, cycles and target_accuracy": (
+            stop.minutes or stop.cycles or stop.target_accuracy
+        ),
+        "has one result, the sealed model; leave out result, seal and kept_models_bytes=0": (
+            result or not config.seal or config.kept_models_bytes == 0
+        ),
+    }
+    for text, holds in obstacles.items():
+        if holds:
+            raise ConfigError(f"join: members= {text}")
+    return config.model_copy(update={"stop": stop.model_copy(update={"members": share.members})})
+
+
+class LockstepLoop:
+    """Runs in the loop's thread; a wait ends with Ctrl-C, and says after a while for whom it is.
+
+    Attributes:
+        steps_left: of those that the loop was to take.
+    """
+
+    def __init__(
+        self, share: Share, thread: NodeThread, learner: LoopLearner, *, quiet: bool
+    ) -> None:
+        self.steps_left = share.steps
+        self._share = share
+        self._thread = thread
+        self._learner = learner
+        self._quiet = quiet
+        self._weights = cast("ModuleWeights", learner.weights)
+        self._member = cast(Member, thread.node.lockstep)
+        self._clock = thread.node.clock
+        self._optimizers = [getattr(one, "optimizer", one) for one in share.optimizers]
+        self._hooks = ExitStack()
+        self._start: Vector | None = None  # None while it is x
+        self._steps = self._steps_due = 0
+        self._rates = 0.0
+        self._began_at = 0.0
+        self._loss: Any = math.nan
+        self._told = ""
+        self._told_at = -math.inf
+        self._has_surplus = False
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has no further round."""
+        return self._member.rounds is not None and self._own.is_final
+
+    @property
+    def provenance(self) -> Provenance:
+        """That of the common model."""
+        sealed = self._member.keeper.sealed
+        return sealed.provenance if sealed and self._member.seal else self._member.provenance()
+
+    def begin(self) -> None:
+        """Wait for all members, and put their common model into the loop's.
+
+        Raises:
+            LockstepError: they have not come.
+        """
+        from p2pfl.learning.pytorch.optimizer import learning_rate
+
+        def count_rate(optimizer: Any, *_: Any) -> None:
+            self._rates += max(learning_rate(optimizer), 0.0)
+
+        for optimizer in self._optimizers:
+            # a scheduler may have moved on by the time of `step`
+            if hasattr(optimizer, "register_step_pre_hook"):
+                self._hooks.enter_context(optimizer.register_step_pre_hook(count_rate))
+        share = self._share
+        kinds = " + ".join(type(one).__name__ for one in self._optimizers)
+        self._thread.call(partial(self._member.begin, share.steps, share.round_steps, kinds))
+        self._wait(silent_s=_POLL_S)
+        if self._member.has_given_up:
+            raise LockstepError(
+                f"the lockstep has not begun: {self._member.waiting_text()}. Start all members "
+                "within that time, or raise wait_minutes"
+            )
+        self._weights.hold()
+        self._say(self._member.describe()["text"])
+        self._next_round()
+
+    def step(self, loss: Any) -> None:
+        """Count a step; the last of a round waits for the others' updates."""
+        if loss is not None:
+            self._loss = loss.detach() if hasattr(loss, "detach") else loss
+        if self.is_over or not self.steps_left:
+            if not self._has_surplus:
+                log.warning("the lockstep is over: further steps do not enter its result")
+            self._has_surplus = True
+            return
+        self.steps_left -= 1
+        self._steps += 1
+        if self._steps < self._steps_due:
+            return
+        seconds = self._clock() - self._began_at
+        update = self._encode(), self._steps, self._rates, float(self._loss), seconds
+        self._thread.call(partial(self._member.offer, *update))
+        self._wait()
+        self._next_round()
+
+    def show(self) -> None:
+        """Put the common model into the loop's; steps of an unfinished round stay in its update."""
+        moved = None
+        if self._steps:
+            moved = self._weights.read()
+            moved -= self._thread.state.x if self._start is None else self._start
+        self._load()
+        if moved is not None:
+            self._start = self._weights.read(self._start)
+            self._start -= moved
+
+    def discard_changes(self) -> None:
+        """Go on from the common model."""
+        self._load()
+
+    def report(self, found: Evaluation) -> None:
+        """Record an evaluation."""
+        self._thread.call(partial(self._member.report, found))
+
+    def finish(self) -> None:
+        """Take no more steps, and wait for the end of the run and its seal."""
+        if self._own.is_done:
+            return
+        if self.steps_left and not self.is_over:
+            log.warning(
+                "this loop ends %d steps early; its last update stands in for the rest",
+                self.steps_left,
+            )
+        self.steps_left = self._steps = 0
+        self._thread.call(self._member.finish)
+        self._wait()
+        text = self._member.describe()["text"]
+        if self._own.position.steps_apart:
+            log.warning(
+                "%s. After a long absence the last model of all members may be better: "
+                "`p2pfl export --model shared`",
+                text,
+            )
+        else:
+            self._say(text)
+
+    def close(self, *, sync: bool, stays: bool) -> None:
+        """Call before the node stops.
+
+        Args:
+            sync: put the final model into the loop's.
+            stays: for the end. A member that does not, and has steps left, is expected back.
+        """
+        self._hooks.close()
+        try:
+            if stays:
+                self.finish()
+            if sync and (stays or self.is_over):
+                self._load()
+        finally:
+            rounds = self._member.rounds
+            if rounds and rounds.own.plan and not (self.steps_left or rounds.own.is_sealed):
+                self._thread.call(self._member.leave)
+
+    @property
+    def _own(self) -> Note:
+        assert self._member.rounds is not None
+        return self._member.rounds.own
+
+    def _next_round(self) -> None:
+        self._load()
+        self._steps = 0
+        self._rates = 0.0
+        self._began_at = self._clock()
+        own = self._own
+        assert own.plan is not None
+        if not own.is_final and self.steps_left:
+            self._steps_due = steps_of_round(self.steps_left, own.plan.rounds - own.position.round)
+            if self._learner.moments is not None:
+                self._learner.moments.merge()
+        elif self.steps_left or not own.is_final:  # it has come back too late, or with few steps
+            self.finish()
+            self._load()
+
+    def _load(self) -> None:
+        self._weights.write(self._thread.state.x)
+        is_rounded = not self._weights.exact_size
+        self._start = self._weights.read(self._start) if is_rounded else None
+
+    def _encode(self) -> Any:
+        start = self._thread.state.x if self._start is None else self._start
+        try:
+            data = coding.encode(self._weights.layout, self._arrays(), start)
+            self._learner.after_round()
+        except LearnerError as error:
+            from p2pfl.loop.optimizers import LoopOptimizers
+
+            log.warning("%s; its steps of this round are dropped", error)
+            self._weights.restore(self._learner.state_without_moments())
+            LoopOptimizers(self._optimizers).clear_non_finite()
+            return None
+        return data
+
+    def _arrays(self) -> Iterator[Vector]:
+        """The shared tensors, flat; those of float32 on the CPU are not copied."""
+        for entry in self._weights.layout.entries:
+            tensor = self._weights[entry.name.removesuffix(SQRT)].detach().cpu().float()
+            yield (tensor.sqrt() if entry.name.endswith(SQRT) else tensor).reshape(-1).numpy()
+
+    def _wait(self, silent_s: float = _SILENT_S) -> None:
+        """Wait until the member lets the loop go on.
+
+        Raises:
+            LockstepError: the node has failed.
+        """
+        member, began = self._member, self._clock()
+
+        async def poll() -> tuple[bool, str]:
+            return await member.wait(_POLL_S), member.waiting_text()
+
+        while True:
+            is_released, text = self._thread.call(poll) or (False, "")
+            if is_released:
+                return
+            if not self._thread.is_running:
+                raise LockstepError("the node has failed, so the lockstep cannot go on")
+            now = self._clock()
+            is_news = text != self._told or now - self._told_at >= _REPEAT_S
+            if text and is_news and now - max(began, self._told_at) >= silent_s:
+                self._told, self._told_at = text, now
+                log.warning("%s", text)
+
+    def _say(self, text: str) -> None:
+        if not self._quiet:
+            sys.stderr.write(f"{text}\n")

@@ -1,0 +1,375 @@
+"""Takes part in a lockstep (`core/lockstep/rounds.py`): adds, repairs, signs and stores.
+
+It stands in for the node's trainer. The node's model is the common one, and changes only while the
+training loop waits here, so the loop may read it at any other time. Once the loop is done, the
+member follows the remaining rounds by itself.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from p2pfl.config import NodeConfig
+from p2pfl.core import events
+from p2pfl.core.codecs import BYTES, Bytes, Encoded
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.generations import steps_of
+from p2pfl.core.lockstep import coding
+from p2pfl.core.lockstep.arithmetic import factors
+from p2pfl.core.lockstep.ending import Ending
+from p2pfl.core.lockstep.notes import SETTINGS_BYTES_MAX, Note, Position, Term, Update
+from p2pfl.core.lockstep.rounds import Add, Rounds, Take
+from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.parameters import Vector, is_finite
+from p2pfl.core.results.provenance import SHARED, Provenance
+from p2pfl.core.results.seal import Seal
+from p2pfl.core.wire.messages import Reason
+from p2pfl.errors import WireError
+from p2pfl.node.lockstep import wording
+from p2pfl.node.lockstep.links import TICK_S, RoundLinks
+from p2pfl.node.peers.trust import Trust
+from p2pfl.node.recorder import Recorder
+from p2pfl.node.results.answers import Answers
+from p2pfl.node.training.keeper import Keeper
+from p2pfl.node.training.trainer import Trainer
+from p2pfl.node.work import drive
+from p2pfl.ports import Clock, Evaluation, Examination, Learner
+from p2pfl.support.text import printable
+
+log = logging.getLogger(__name__)
+
+_LINGER_S = 60.0
+"""For a member that is there, lacks the seal, and makes no progress."""
+_PARTING_S = 2.0
+"""For this member's last note to spread."""
+_UNSCORED = Evaluation(math.nan, None, 0)
+
+
+@dataclass(kw_only=True)
+class Member:
+    """A loop calls `begin`, `offer` for each round and `finish`, and after each of them `wait`.
+
+    Attributes:
+        swap_moments: is told of an update that a peer gets.
+        rounds: the decisions; None before `begin`.
+        seal: that of the final model, once it is stored.
+        has_given_up: the other members have not come in time.
+    """
+
+    me: str
+    config: NodeConfig
+    state: GossipState
+    learner: Learner
+    peers: PeerTable
+    links: RoundLinks
+    swap_moments: Callable[[str, Encoded], None]
+    trust: Trust
+    trainer: Trainer
+    keeper: Keeper
+    recorder: Recorder
+    clock: Clock
+    rounds: Rounds | None = None
+    seal: Seal | None = None
+    has_given_up: bool = False
+    _is_loop_waiting: bool = False
+    _checked: set[bytes] = field(default_factory=set)
+    _evaluation: Evaluation = _UNSCORED
+    _parts_at: float = math.inf
+
+    # --- called for the loop ---------------------------------------------------------------------
+
+    async def begin(self, steps: int, round_steps: int, optimizer: str) -> None:
+        """Look for the other members; the arguments are fields of `Note`."""
+        config, stored = self.config, self.keeper.sealed
+        settings = self.learner.settings.encoded
+        model = self.links.blobs.hold(self.state.x.view(np.uint8))
+        own = Note(
+            node=self.me,
+            name=printable(config.name),
+            incarnation=self.links.rpc.incarnation,
+            serial=0,
+            members=config.stop.members or 1,
+            steps=steps,
+            round_steps=round_steps,
+            rows=self._answers().rows,
+            optimizer=printable(optimizer)[:64],
+            settings=settings if len(settings) <= SETTINGS_BYTES_MAX else b"",
+            run=max(config.stop.run_number, stored.provenance.run + 1 if stored else 1),
+            position=Position(0, steps_of(self.state.age), model),
+        )
+        wait_s = 60 * config.stop.wait_minutes
+        self.rounds = Rounds(own, self.links.blobs, model_bytes=self.state.x.nbytes, wait_s=wait_s)
+        self.links.on_news = self._observe
+        self._let_wait()
+
+    async def offer(
+        self, data: Bytes | None, steps: int, rates: float, loss: float, seconds: float
+    ) -> None:
+        """Give the loop's update of this round, encoded by `coding.encode`; None if it has none."""
+        rounds, trainer, now = self._rounds, self.trainer, self.clock()
+        update = Update(bytes(32), 0, 0, 0.0, sets_pace=False)
+        if data is not None:
+            digest = self.links.blobs.hold(data)
+            self._checked.add(digest)
+            update = Update(digest, data.size, steps, rates, not rounds.has_skipped)
+        rounds.state(offer=update)
+        self.state.own_steps += steps
+        self.state.cycle_steps = steps
+        self.state.cycle_s = now - trainer.last_cycle_at
+        trainer.cycles += 1
+        trainer.last_cycle_at = now
+        trainer.loss = loss if math.isfinite(loss) else None
+        age, own_steps = steps_of(self.state.age), self.state.own_steps
+        self.recorder.record(
+            events.Cycle(now, trainer.cycles, steps, age, own_steps, loss, seconds)
+        )
+        self._let_wait()
+        if data is not None:
+            self._share_moments(data)
+
+    async def finish(self) -> None:
+        """The loop takes no more steps."""
+        self._rounds.state(is_done=True)
+        self._let_wait()
+
+    async def wait(self, timeout_s: float) -> bool:
+        """Whether the loop may go on: the round is added, or after `finish` the run is over."""
+        deadline = self.clock() + timeout_s
+        while self._is_loop_waiting and self.clock() < deadline:
+            await self.links.changed.wait(TICK_S)
+        return not self._is_loop_waiting
+
+    async def leave(self) -> None:
+        """Tell the others not to wait: this member has no more to give, and cannot stay."""
+        self._rounds.state(has_left=True)
+        self._observe()
+        deadline = self.clock() + _PARTING_S
+        while self.clock() < deadline and not (self.links.is_delivered() and self._are_level()):
+            await self.links.changed.wait(TICK_S / 5)
+
+    async def report(self, found: Evaluation) -> None:
+        """Record the loop's evaluation; that of the final model goes into its seal."""
+        self.trainer.record_evaluation(found, self.state.age)
+        if self._rounds.own.is_final:
+            self._evaluation = found
+
+    # --- what is known ---------------------------------------------------------------------------
+
+    def provenance(self) -> Provenance:
+        """Describe the common model."""
+        now = self.keeper.today()
+        own = self.rounds.own if self.rounds else None
+        if own is None or own.plan is None or not own.position.round:
+            return Provenance(now, self.state.age)
+        names = {seat.node: seat.name for seat in own.plan.seats}
+        position = own.position
+        return Provenance(now, position.age, names, position.steps_apart, run=own.plan.run)
+
+    def waiting_text(self) -> str:
+        """Say for whom the loop waits; empty if it does not."""
+        if self.rounds is None or not (self._is_loop_waiting or self.has_given_up):
+            return ""
+        return wording.waiting(self.rounds, self._awaited(), self.peers)
+
+    def describe(self) -> dict[str, Any]:
+        """Return the entry `progress` of the status."""
+        waiting = self.waiting_text()
+        state = "ended" if self.seal else "waiting" if waiting else "training"
+        text = waiting or wording.progress(self.rounds, self.seal)
+        return {"state": state, "text": text, "members": self.config.stop.members, "result": None}
+
+    # --- the work --------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        while True:
+            if self.rounds is None or not await self._advance():
+                await self.links.changed.wait(TICK_S)
+
+    @property
+    def _rounds(self) -> Rounds:
+        assert self.rounds is not None
+        return self.rounds
+
+    def _let_wait(self) -> None:
+        self._is_loop_waiting = True
+        self._observe()
+        self.links.announce()
+
+    def _observe(self) -> None:
+        """Read the notes, publish this member's, and say which blobs it needs."""
+        rounds, links = self._rounds, self.links
+        rounds.observe(links.board.notes, links.present(), self.clock())
+        own = rounds.own
+        needs = rounds.needs()
+        updates = [term.update for term in own.position.terms] + [own.offer] * bool(own.offer)
+        kept = {own.position.model, *(update.digest for update in updates if update)}
+        links.want(needs, kept)
+        self._checked &= kept | needs.keys()
+        if links.board.notes.get(self.me) is not own:
+            links.board.publish(own)
+            links.announce()
+
+    async def _advance(self) -> bool:
+        """Take the next step, if there is one."""
+        rounds = self._rounds
+        self._observe()
+        if not self._is_loop_waiting:
+            return False
+        before = rounds.own
+        self._check_blobs()
+        action = rounds.next_action()
+        if isinstance(action, Add):
+            await self._add(action.terms)
+        elif isinstance(action, Take):
+            self._take(action.note)
+        elif rounds.own.is_final and rounds.own.is_done and rounds.leader() is None:
+            await self._seal()
+        if action is not None or rounds.own is not before:
+            return True
+        if self._may_go_on():
+            self._is_loop_waiting = False
+            self.links.announce()
+            return False
+        return self._give_up_if_due()
+
+    def _may_go_on(self) -> bool:
+        rounds, now = self._rounds, self.clock()
+        own = rounds.own
+        if not own.is_done:
+            return own.plan is not None and own.offer is None and rounds.leader() is None
+        if not own.is_sealed:
+            return False
+        if self._awaited() and rounds.waited_s(now) < min(_LINGER_S, rounds.wait_s):
+            return False
+        self._parts_at = min(self._parts_at, now + _PARTING_S)
+        return self.links.is_delivered() or now >= self._parts_at
+
+    def _awaited(self) -> list[int]:
+        rounds = self._rounds
+        is_ending = rounds.own.is_final and rounds.leader() is None
+        return self._ending().awaited() if is_ending else rounds.awaited()
+
+    def _give_up_if_due(self) -> bool:
+        rounds, now = self._rounds, self.clock()
+        if rounds.waited_s(now) < rounds.wait_s or rounds.own.is_sealed:
+            return False
+        if rounds.own.plan is None:
+            self.has_given_up = True
+            self._is_loop_waiting = False
+            return False
+        seats = self._awaited()
+        if seats:
+            self._warn(wording.going_on(rounds, seats))
+            rounds.excuse(seats, now)
+        return bool(seats)
+
+    def _are_level(self) -> bool:
+        rounds = self._rounds
+        here = (note for note in rounds.holders() if note and rounds.is_here(note))
+        return all(map(rounds.is_level, here))
+
+    # --- the model -------------------------------------------------------------------------------
+
+    def _check_blobs(self) -> None:
+        """Check each update and model of a peer once, before it is used."""
+        rounds = self._rounds
+        leader = rounds.leader()
+        for digest, need in rounds.needs().items():
+            data = self.links.blobs.get(digest)
+            if data is None or digest in self._checked:
+                continue
+            try:
+                if leader is None or digest != leader.position.model:
+                    coding.check(self.learner.layout, data)
+                    self._checked.add(digest)
+                elif data.size != self.state.x.nbytes or not is_finite(_weights(data)):
+                    raise WireError("model has another size, or a value that is not finite")
+            except WireError as error:
+                rounds.invalid.add(digest)
+                self.trust.record_fault(need.source, Reason.MALFORMED)
+                self._warn(f"what {self.peers.peer(need.source).name} sent is left out: {error}")
+
+    async def _add(self, terms: tuple[Term, ...]) -> None:
+        rounds, blobs, x = self._rounds, self.links.blobs, self.state.x
+        own = rounds.own
+        assert own.plan is not None
+        updates = []
+        for term, (trained, statistics) in zip(terms, factors(own.plan, terms), strict=True):
+            data = blobs.get(term.update.digest)
+            assert data is not None
+            updates.append(coding.Weighted(data, trained, statistics))
+        is_complete = sum(not term.is_stand_in for term in terms) == len(own.plan.seats)
+        if not is_complete and self.provenance().is_shared:
+            await self.keeper.keep(x, self.provenance(), SHARED)
+        hasher = blobs.hasher()
+
+        def add_and_hash() -> Iterator[None]:
+            for part in coding.add(self.learner.layout, x, updates):
+                hasher.update(part.view(np.uint8).data)
+                yield
+
+        blobs.drop(own.position.model)
+        await drive(add_and_hash())
+        rounds.on_added(terms, blobs.hold(x.view(np.uint8), hasher.digest()))
+        for term, update in zip(terms, updates, strict=True):
+            blobs.hold(update.data, term.update.digest)  # a note may have changed meanwhile
+        self.state.age = rounds.own.position.age
+
+    def _take(self, note: Note) -> None:
+        rounds, position = self._rounds, note.position
+        before = rounds.own
+        if position.model != before.position.model:
+            data = self.links.blobs.get(position.model)
+            assert data is not None
+            self.state.take_over(_weights(data), position.age)
+            self._warn(wording.repaired(before, note))
+        rounds.on_taken(note)
+        self.state.age = position.age
+
+    def _share_moments(self, sent: Bytes) -> None:
+        """With each member in turn; see `core/update/moments.py`."""
+        rounds = self._rounds
+        peers = [note.node for note in rounds.holders() if note and self.links.can_call(note.node)]
+        own = rounds.own
+        if peers and own.plan and own.position.round + 1 < own.plan.rounds:
+            peer = peers[own.position.round % len(peers)]
+            self.swap_moments(peer, Encoded(BYTES, sent.size, sent))
+
+    # --- the seal --------------------------------------------------------------------------------
+
+    def _ending(self) -> Ending:
+        signer = self.trust.signer
+        is_signed = signer.is_signed if signer else None
+        return Ending(self._rounds, self.config.swarm, self.learner.layout.digest, is_signed)
+
+    def _answers(self) -> Answers:
+        signer = self.trust.signer
+        return Answers(me=self.me, config=self.config, learner=self.learner, signer=signer)
+
+    async def _seal(self) -> None:
+        rounds, ending = self._rounds, self._ending()
+        seal = None if rounds.own.is_sealed else ending.seal()
+        if seal is not None:
+            found = None if self._evaluation is _UNSCORED else self._evaluation
+            await self.keeper.keep_sealed(self.state.x, seal, found)
+            self.seal = seal
+            rounds.state(is_sealed=True)
+        elif (candidate := ending.to_sign(self.keeper.today())) is not None:
+            told = self._evaluation if self.config.shares_stats else _UNSCORED
+            receipt = self._answers().receipt(candidate, Examination(told))
+            rounds.state(candidate=candidate, receipt=receipt)
+
+    def _warn(self, text: str) -> None:
+        log.warning("%s", text)
+        self.recorder.notice("lockstep", text)
+
+
+def _weights(data: Bytes) -> Vector:
+    return data.view("<f4")

@@ -1,0 +1,109 @@
+"""What a member of a lockstep tells its user."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from p2pfl.core.lockstep.notes import Note
+from p2pfl.core.lockstep.rounds import Rounds
+from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.results.seal import Seal
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.support.text import printable
+from p2pfl.support.units import count_text, list_text
+
+
+def progress(rounds: Rounds | None, seal: Seal | None) -> str:
+    """Where the run stands."""
+    if seal is not None:
+        sites = list_text(sorted(site.name for site in seal.candidate.sites))
+        return f"the run has ended with model {seal.model_id} of {sites}: {seal.candidate.ending}"
+    if rounds is None or (plan := rounds.own.plan) is None:
+        return "starting"
+    names = list_text(sorted(seat.name for seat in plan.seats))
+    return f"lockstep of {names}: {rounds.own.position.round} of {plan.rounds} rounds are done"
+
+
+def waiting(rounds: Rounds, seats: Sequence[int], peers: PeerTable) -> str:
+    """For whom a member waits, and for how long at most; empty if for nobody."""
+    own = rounds.own
+    limit = f"{rounds.wait_s / 60:g} min at most"
+    if (leader := rounds.leader()) is not None:
+        return f"waiting for the model of {leader.name}, round {leader.position.round}"
+    if own.plan is None:
+        return _gathering(rounds, peers, limit)
+    holders = rounds.holders()
+    names = [own.plan.seats[at].name + _remark(rounds, holders[at]) for at in seats]
+    if not names:
+        return ""
+    if own.is_sealed:
+        return f"waiting for {list_text(names)} to get the seal"
+    if own.is_final:
+        return f"waiting for {list_text(names)} to sign the final model, {limit}"
+    return f"waiting for {list_text(names)} in {_round(own)}, {limit}"
+
+
+def going_on(rounds: Rounds, seats: Sequence[int]) -> str:
+    """The warning that a member no longer waits for these seats."""
+    own = rounds.own
+    assert own.plan is not None
+    names = list_text([own.plan.seats[at].name for at in seats])
+    waited = f"after {rounds.wait_s / 60:g} min (wait_minutes)"
+    if own.is_final:
+        return f"the model is sealed without {names} {waited}"
+    then = "; its last update stands in until it is back" if own.position.round else ""
+    return f"{_round(own)} goes on without {names} {waited}{then}"
+
+
+def repaired(before: Note, leader: Note) -> str:
+    """The warning that a member has taken the model of another."""
+    number = leader.position.round
+    if not number:
+        return f"the members began with different weights; all start from those of {leader.name}"
+    if before.plan is None:
+        return (
+            f"the run is under way; going on from the model of {leader.name} after round {number}"
+        )
+    return f"this member's model differed; going on from that of {leader.name} after round {number}"
+
+
+def _round(own: Note) -> str:
+    return f"round {own.position.round + 1} of {own.plan.rounds if own.plan else 0}"
+
+
+def _remark(rounds: Rounds, note: Note | None) -> str:
+    if note is None or not rounds.is_here(note):
+        return " (away)"
+    if note.plan not in (None, rounds.own.plan):
+        return " (in another run)"
+    return " (fetching the model)" if note.wants else ""
+
+
+def _gathering(rounds: Rounds, peers: PeerTable, limit: str) -> str:
+    gathered = rounds.gathered()
+    short = rounds.own.members - len(gathered)
+    if short <= 0:
+        return f"waiting for {gathered[0].name} to begin, {limit}"
+    here = list_text(sorted(note.name for note in gathered))
+    text = f"waiting for {count_text(short, 'more member')}, {limit}; here: {here}"
+    others = [
+        f"{peers.peer(node).name} ({why})"
+        for node in peers.trainers()
+        if (why := _why_not(rounds, peers, node))
+    ]
+    return printable(f"{text}. Not counted: {list_text(sorted(others))}" if others else text)
+
+
+def _why_not(rounds: Rounds, peers: PeerTable, node: str) -> str:
+    note = rounds.others.get(node)
+    if note is not None and rounds.is_here(note):
+        return rounds.objection(note) or (
+            "its run has begun without this node" if note.plan else ""
+        )
+    if (indirect := peers.reachability.indirect.get(node)) is not None:
+        if not peers.supports(indirect.via, Capability.LOCKSTEP):
+            host = peers.peer(indirect.via).name
+            return f"rounds do not pass {host}: it must be a member, or --no-data of 0.4 or later"
+    elif peers.supports(node, Capability.LOCKSTEP):
+        return ""  # its note is on its way
+    return "no training loop with members=, or an earlier p2pfl"

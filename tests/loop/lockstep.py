@@ -1,0 +1,91 @@
+"""Small torch loops in lockstep, each on a simulated host."""
+
+import asyncio
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import nn
+
+from p2pfl.build.options import config_from_options
+from p2pfl.build.without_data import ModelFollower
+from p2pfl.core.results.provenance import decode_seal
+from p2pfl.sim.program import Program
+from tests.loop.programs import join
+
+RATE = 0.05
+
+
+class Point(nn.Module):
+    """Learns a target; the ballast never changes."""
+
+    def __init__(self, start=0.0, ballast=300):
+        super().__init__()
+        self.w = nn.Parameter(torch.full((2,), start))
+        self.ballast = nn.Parameter(torch.zeros(ballast))
+
+    def forward(self, target):
+        return ((self.w - torch.tensor(target)) ** 2).sum()
+
+
+@dataclass
+class Outcome:
+    model: nn.Module
+    swarm: object
+
+    @property
+    def weights(self):
+        tensors = self.model.state_dict().items()
+        return np.concatenate([t.float().reshape(-1) for n, t in tensors if "tracked" not in n])
+
+    @property
+    def seal(self):
+        return decode_seal(self.swarm.provenance.sealed.record)
+
+    @property
+    def signers(self):
+        return sorted(site.name for site in self.seal.candidate.sites)
+
+
+def loop(target, steps=20, *, model=Point, optimizer=None, after_step=None, stops=None, **options):
+    """Return a program; `after_step` gets the number of steps taken, the model and the swarm."""
+
+    def program():
+        module = model()
+        stepper = (optimizer or (lambda values: torch.optim.SGD(values, RATE)))(module.parameters())
+        with join(module, stepper, **{"members": 2, "steps": steps} | options) as swarm:
+            for step in range(steps if stops is None else stops):
+                stepper.zero_grad()
+                loss = module(target)
+                loss.backward()
+                stepper.step()
+                swarm.step(loss)
+                if after_step:
+                    after_step(step + 1, module, swarm)
+        return Outcome(module, swarm)
+
+    return program
+
+
+def assert_one_model(outcomes):
+    first, *others = outcomes
+    for other in others:
+        assert other.weights.tobytes() == first.weights.tobytes()
+        assert other.seal.model_id == first.seal.model_id
+
+
+def start_host_without_data(loops, name="host"):
+    config = config_from_options({"swarm": "loop", "no_data": True}, where="test")
+    follower = ModelFollower(config, None, None)
+    loops.world.start(loops.host(name), Program(follower.first_learner(), config, follower))
+
+
+async def until_round(host, number):
+    """Wait until a host's member has the model after so many rounds."""
+
+    def reached():
+        rounds = host.node and host.node.lockstep.rounds
+        return rounds and rounds.own.plan and rounds.own.position.round >= number
+
+    while not reached():  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
