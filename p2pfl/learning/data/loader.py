@@ -6,6 +6,7 @@ A batch is a tensor, or tuples, lists and dicts of them, with the samples along 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -200,7 +201,12 @@ class Loader:
         if self._dataset is not None:
             return default_collate([_lists_as_arrays(self._dataset[row]) for row in rows.tolist()])
         index = torch.from_numpy(rows)
-        return map_tensors(lambda tensor: tensor[index], self._arrays)
+        return map_tensors(partial(_rows, index), self._arrays)
+
+
+def _rows(index: Tensor, tensor: Tensor) -> Tensor:
+    """`tensor[index]`; `index_select` copies whole rows, which is faster."""
+    return tensor.index_select(0, index) if tensor.ndim > 1 and tensor.is_cpu else tensor[index]
 
 
 def _sampler(whole: Any, rows: NDArray[np.intp], where: str) -> Any:

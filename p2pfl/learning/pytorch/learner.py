@@ -26,7 +26,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data
@@ -50,6 +50,8 @@ from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json,
 
 EVALUATION_VALUES = 1 << 15
 """Evaluation batches exceed those of training only while inputs and outputs are this small."""
+_SMALL_MODEL_VALUES, _SMALL_MODEL_ROWS = 1 << 18, 256
+"""The same for a small model, whose time goes into calls, and the rows beyond which none does."""
 _MOMENTS = "the optimizer's state", 'use optimizer = "sgd", which has none, or freeze more layers'
 _CYCLE_WAIT_S = 5.0
 """How long a checkpoint waits for the end of a cycle, to copy an accelerator's moments."""
@@ -121,7 +123,7 @@ class TorchLearner(Learner):
         self._batches = (batch for _ in count() for batch in self._next_batches())
         self._test, row_values, _ = self._checked(parts.test, "test_data()")
         self._test_rows = task.eval_batch_size or max(
-            task.batch_size, EVALUATION_VALUES // max(row_values, 64)
+            task.batch_size, _evaluation_rows(module, row_values)
         )
         self.evaluation_steps = self._test.samples / self._train.batch_size(task.batch_size) / 3
         self._capture(self._weights.state())
@@ -177,12 +179,14 @@ class TorchLearner(Learner):
         rates = []
         losses = []
         try:
-            with seeded(int(self._rng.integers(1 << 63)), self._device.device):
+            with (
+                seeded(int(self._rng.integers(1 << 63)), self._device.device),
+                self._device.allocating(*_MOMENTS),
+            ):
                 for done in range(1, steps + 1):
                     rates.append(learning_rate(optimizer.inner))
                     backward = self._closure(f"local step {done} of {steps}")
-                    with self._device.allocating(*_MOMENTS):
-                        losses.append(optimizer.step(backward))
+                    losses.append(optimizer.step(backward))
                     if descend is not None:
                         descend(rates[-1])
             optimizer.zero_grad()  # before the delta needs as much memory
@@ -319,7 +323,7 @@ class TorchLearner(Learner):
         if isinstance(data, tuple) and data[1].dtype.kind == "i" and not (task.loss or task.step):
             check_classes(int(data[1].max()), outputs.shape[axis], where)
         values = sum(tensor.numel() for tensor in tensors) // rows_of(batch)
-        values += EVALUATION_VALUES if outputs is None else outputs.size // rows
+        values += _SMALL_MODEL_VALUES if outputs is None else outputs.size // rows
         return loader, values, pieces[-1][1]
 
     @contextmanager
@@ -343,3 +347,11 @@ class TorchLearner(Learner):
         if not fixed:
             return ""
         return f"; in eval mode: {abbreviated(fixed, others) if others else 'all layers'}"
+
+
+def _evaluation_rows(module: nn.Module, row_values: int) -> int:
+    """The samples to evaluate at once, if each has so many inputs and outputs."""
+    rows = EVALUATION_VALUES // max(row_values, 64)
+    if sum(parameter.numel() for parameter in module.parameters()) > LARGE_VALUES:
+        return rows
+    return max(rows, min(_SMALL_MODEL_VALUES // max(row_values, 1), _SMALL_MODEL_ROWS))

@@ -150,6 +150,8 @@ def _field(given: Any, name: str) -> Any:
 
 def scores_of(given: Any) -> Any:
     """The `logits` or `out` of what a model gives; all of it if it has neither."""
+    if type(given) is Tensor:
+        return given
     found = (_field(given, name) for name in ("logits", "out"))
     return next((one for one in found if one is not None), given)
 
@@ -169,25 +171,29 @@ def default_loss(outputs: Any, targets: Any, class_axis: int, where: str) -> Ten
         raise TaskError(f"{where}: y is {describe(targets)}, expected a tensor of numbers")
     if targets.ndim == 0:
         raise TaskError(f"{where} gives single samples, expected batches; put them in a DataLoader")
-    shapes = f"{tuple(targets.shape)}, the model gives outputs of shape {tuple(outputs.shape)}"
+    given = targets.shape, outputs.shape
     if targets.is_floating_point():
         if targets.numel() != outputs.numel():
             raise TaskError(
-                f"{where}: y has floating targets of shape {shapes}, expected equally many per "
-                "row (classes are integers)"
+                f"{where}: y has floating targets of shape {_shapes(*given)}, expected equally "
+                "many per row (classes are integers)"
             )
         # a reshape, because (n, 1) against (n,) would silently be broadcast to (n, n)
         return nn.functional.mse_loss(outputs, targets.reshape(outputs.shape))
     if class_axis == -1:
         outputs, targets = outputs.flatten(0, -2), targets.flatten()
-    if outputs.ndim < 2 or targets.shape != (len(outputs), *outputs.shape[2:]):
+    if outputs.ndim < 2 or targets.shape != (outputs.shape[0], *outputs.shape[2:]):
         raise TaskError(
-            f"{where}: y has classes of shape {shapes}, expected one class per row and one "
-            "output per class"
+            f"{where}: y has classes of shape {_shapes(*given)}, expected one class per row and "
+            "one output per class"
         )
     if not torch.is_grad_enabled():  # in training it would stall an accelerator, and vmap
         check_classes(int(targets.max()), outputs.shape[1], where)
     return nn.functional.cross_entropy(outputs, targets.long())
+
+
+def _shapes(of_targets: torch.Size, of_outputs: torch.Size) -> str:
+    return f"{tuple(of_targets)}, the model gives outputs of shape {tuple(of_outputs)}"
 
 
 def check_classes(largest: int, outputs: int, where: str) -> None:

@@ -52,6 +52,8 @@ class Optimizer:
         self._clip_norm = task.clip_norm or (CLIP_NORM if task.optimizer == "adamw" else None)
         self._scheduler = _new_scheduler(task, self.inner)
         self._schedule_at_start = self._schedule()
+        has_extras = self._clip_norm is not None or scaler.is_enabled()
+        self._is_plain = isinstance(self.inner, PlainSGD) and not has_extras
         closure = inspect.signature(type(self.inner).step).parameters.get("closure")
         self._needs_closure = closure is not None and closure.default is closure.empty
         if self._needs_closure and task.is_private:
@@ -63,6 +65,11 @@ class Optimizer:
 
     def step(self, backward: Callable[[], float]) -> float:
         """Take one step and return the loss before it; `backward` computes loss and gradients."""
+        if self._is_plain:
+            loss = backward()
+            self.inner.step()
+            self._steps += 1
+            return loss
         losses = []
 
         def closure() -> float:
@@ -137,14 +144,14 @@ class PlainSGD:
         self.param_groups = [{"lr": lr, "params": parameters}]
         self._rate, self._decay, self._parameters = lr, weight_decay, parameters
 
-    @torch.no_grad()
     def step(self) -> None:
         """One step down the gradient."""
-        for parameter in self._parameters:
-            if parameter.grad is not None:
-                if self._decay:
-                    parameter.mul_(1 - self._rate * self._decay)
-                parameter.sub_(parameter.grad, alpha=self._rate)
+        with torch.set_grad_enabled(False):
+            for parameter in self._parameters:
+                if (gradient := parameter.grad) is not None:
+                    if self._decay:
+                        parameter.mul_(1 - self._rate * self._decay)
+                    parameter.sub_(gradient, alpha=self._rate)
 
 
 def _new_optimizer(task: Task, module: nn.Module, parameters: list[nn.Parameter]) -> Any:

@@ -488,3 +488,17 @@ def test_a_mistake_is_one_sentence(mistake, message):
     with pytest.raises(TaskError) as caught:
         delta(learner(**mistake))
     assert message in str(caught.value)
+
+
+@pytest.mark.parametrize(("hidden", "rows"), [(4, 256), (2000, 41)])
+def test_only_a_small_model_is_evaluated_in_large_batches(hidden, rows):
+    seen = []
+
+    def model():
+        made = nn.Sequential(nn.Linear(784, hidden), nn.Linear(hidden, 10))
+        made.register_forward_pre_hook(lambda _, inputs: seen.append(len(inputs[0])))
+        return made
+
+    made = learner(model, lambda: (np.ones((300, 784), np.float32), np.arange(300) % 10))
+    made.evaluate(made.initial())
+    assert max(seen) == rows
