@@ -22,6 +22,7 @@ from p2pfl.cli.options import (
     INTERRUPTED,
     allow_code,
     gc_paused,
+    gc_slowed,
     quiet_option,
     read_config,
 )
@@ -174,7 +175,8 @@ def node(
     config = load_config(config_file, settings, options, join)
     _renice(config.nice)
     try:
-        ready = prepare(config, key, join=join, allow_code=allow_code or is_task_explicit)
+        with gc_slowed():
+            ready = prepare(config, key, join=join, allow_code=allow_code or is_task_explicit)
     except KeyboardInterrupt:
         cache = Path(config.table.embedding_cache or state_path(config) / "embeddings")
         kept = "the embeddings so far are kept" if cache.is_dir() else "nothing was written"

@@ -23,6 +23,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 INTERRUPTED = 130
 """Exit code after Ctrl-C."""
+_OBJECTS_PER_COLLECTION = 50_000
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 json_list_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
@@ -63,6 +64,17 @@ def gc_paused() -> Iterator[None]:
             gc.freeze()
             gc.unfreeze()
         gc.enable()
+
+
+@contextmanager
+def gc_slowed() -> Iterator[None]:
+    """Collect rarely while a task loads: it imports libraries, but its data may leave garbage."""
+    usual = gc.get_threshold()
+    gc.set_threshold(_OBJECTS_PER_COLLECTION)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*usual)
 
 
 def missing_packages(*modules: str) -> str:

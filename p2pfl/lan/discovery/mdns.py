@@ -21,7 +21,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Mapping,
+    Sequence,
+)
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 
@@ -292,11 +300,12 @@ class Mdns:
             if not responders:
                 raise failure
             if (service := self._service()) is not None:
-                announcing = [
-                    await responder.async_register_service(service, cooperating_responders=True)
-                    for responder in responders
-                ]
-                await asyncio.gather(*announcing)
+                for responder in responders:
+                    repeats = await responder.async_register_service(
+                        service, cooperating_responders=True
+                    )
+                    # they take half a second; peers are met meanwhile, and none follows the goodbye
+                    stack.push_async_callback(_cancel, repeats)
             yield responders
 
     def _browser(self, responder: AsyncZeroconf) -> AsyncServiceBrowser:
@@ -473,6 +482,13 @@ def _shared_last(peer: PeerAnnouncement, others: Collection[PeerAnnouncement]) -
             shared |= ours & theirs
     order = sorted(peer.addresses, key=lambda address: parse(address)[0] in shared)
     return replace(peer, addresses=tuple(order))
+
+
+async def _cancel(announcing: Awaitable[object]) -> None:
+    """End the announcements that zeroconf repeats in a task of its own."""
+    if isinstance(announcing, asyncio.Future):
+        announcing.cancel()
+        await asyncio.gather(announcing, return_exceptions=True)
 
 
 def _split_address(address: str) -> tuple[str, int]:

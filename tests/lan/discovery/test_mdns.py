@@ -189,3 +189,18 @@ async def test_each_family_has_its_own_responder_and_one_may_fail(monkeypatch) -
     async with mdns._register() as responders:
         assert len(responders) == 1
     assert asked == [["127.0.0.1"], ["::1"]]
+
+
+async def test_peers_are_met_while_the_announcement_is_repeated(monkeypatch) -> None:
+    repeats = asyncio.get_running_loop().create_future()
+
+    async def register(*_, **__):
+        return repeats
+
+    monkeypatch.setattr(AsyncZeroconf, "async_register_service", register)
+    monkeypatch.setattr(Mdns, "_service", lambda _: at("127.0.0.1"))
+    mdns = Mdns(None, interfaces=["lo"])
+    mdns._used = mdns._multicast_interfaces()
+    async with asyncio.timeout(30), mdns._register():
+        assert not repeats.done()
+    assert repeats.cancelled()
