@@ -127,7 +127,9 @@ class TableLearners:
     def _at_home(self, index: int, model: Vector) -> str:
         alone = Alone(self.create(index, seed=0))
         try:
-            alone.train(min(max(self.steps[index], STEPS_MIN), _ALONE_STEPS_MAX))
+            alone.train(
+                min(max(self.steps[index], STEPS_MIN), alone.steps_enough, _ALONE_STEPS_MAX)
+            )
             found = alone.score(model)
         except LearnerError:
             found = None

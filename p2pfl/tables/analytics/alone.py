@@ -11,13 +11,16 @@ from p2pfl.core.parameters import Vector
 from p2pfl.tables.analytics.comparison import Predictions, compare
 from p2pfl.tables.analytics.findings import Scores
 from p2pfl.tables.model.carry_over import carry_over
-from p2pfl.tables.model.learner import TableLearner
+from p2pfl.tables.model.learner import BATCH_ROWS, TableLearner
 from p2pfl.tables.model.site import Examples
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import Spec
 
 STEPS_MIN = 3000
-"""Before it is compared with the swarm."""
+"""Before it is compared with the swarm, unless fewer are enough for its rows."""
+_PASSES = 100
+"""Over the rows. On six tables, further ones gained nothing or overfitted."""
+_ENOUGH_MIN, _ENOUGH_MAX = 1000, 100_000
 
 
 class Alone:
@@ -30,6 +33,7 @@ class Alone:
     Attributes:
         examples: of `shared`, as they were then.
         steps: taken so far.
+        steps_enough: after which it has learnt what its rows can teach.
 
     Raises:
         TaskError: the table cannot be used by itself.
@@ -41,12 +45,15 @@ class Alone:
         self._learner = TableLearner(shared.site, _own_spec(shared), swarm="alone", seed=0)
         self._weights: Vector = self._learner.initial()
         self.steps: int = 0
+        for_rows = _PASSES * self._learner.samples // BATCH_ROWS
+        self.steps_enough = min(max(for_rows, _ENOUGH_MIN), _ENOUGH_MAX)
         if before is not None:
             network = self._learner.network
             kept = carry_over(before._learner.network, before._weights, network, self._weights)
             if kept is not None:
                 self._weights = kept
-                self.steps = before.steps // 2  # it has yet to learn the new rows
+                # it has yet to learn the new rows
+                self.steps = min(before.steps, self.steps_enough) // 2
 
     def train(self, steps: int) -> None:
         """Take local steps; blocks.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -44,8 +45,8 @@ _PAUSE_MAX_S = 25.0
 _PAUSE_PER_UPTIME = 0.2
 _PAUSE_PER_REVIEW = 20.0
 """Checking many wide tables takes a twentieth of a core at most."""
-_ALONE_STEPS_MAX = 100_000
-"""Up to these, the model alone takes as many steps as the node has, `STEPS_MIN` at a time."""
+_NODE_STEPS_PER_STEP = 5
+"""After `STEPS_MIN`, the model alone takes a step for so many of the node, until it has enough."""
 _BLOCK_STEPS = 250
 _SITES_SHOWN = 6
 _WARNINGS_MAX = 20
@@ -100,7 +101,7 @@ class Analyst:
         return lines
 
     def gain(self, examples: Examples, predicted: Predictions) -> Gain | None:
-        """See `examiner.Analytics`; blocks until the model alone has taken `STEPS_MIN` steps."""
+        """See `examiner.Analytics`; blocks until the model alone can be compared."""
         learner = self._task.latest
         # a change of a few rows that the examiner does not follow must not show in the model alone
         if examples is learner.examples or not (self._compared and self._compared[0] is examples):
@@ -204,8 +205,9 @@ class Analyst:
     async def _score(self, node: Node, learner: TableLearner) -> None:
         try:
             alone = await asyncio.to_thread(self._train_alone, learner, 0)
-            wanted = min(max(node.state.own_steps, STEPS_MIN), _ALONE_STEPS_MAX)
-            for _ in range(min(wanted - alone.steps, STEPS_MIN) // _BLOCK_STEPS):
+            wanted = max(node.state.own_steps // _NODE_STEPS_PER_STEP, STEPS_MIN)
+            missing = min(wanted, alone.steps_enough) - alone.steps
+            for _ in range(math.ceil(min(missing, STEPS_MIN) / _BLOCK_STEPS)):
                 steps = alone.steps + _BLOCK_STEPS
                 alone = await asyncio.to_thread(self._train_alone, learner, steps)
             scores = await asyncio.to_thread(alone.score, node.state.x.copy())
@@ -217,11 +219,11 @@ class Analyst:
             self._news["home"] = scores_text(scores)
 
     def _train_alone(self, learner: TableLearner, steps: int) -> Alone:
-        """The model of the learner's present rows, after so many steps at least; blocks."""
+        """The model of the learner's present rows, after so many steps or enough; blocks."""
         with self._training_alone:
             if self._alone is None or self._alone.examples is not learner.examples:
                 self._alone = Alone(learner, self._alone)
-            while self._alone.steps < steps:
+            while self._alone.steps < min(steps, self._alone.steps_enough):
                 self._alone.train(_BLOCK_STEPS)
             return self._alone
 

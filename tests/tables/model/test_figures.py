@@ -1,5 +1,6 @@
 """The figures in a table's receipt: that they are right, and that none describes a few rows."""
 
+import asyncio
 from itertools import pairwise
 from types import SimpleNamespace
 
@@ -166,6 +167,17 @@ def test_the_analysts_model_is_trained_once_for_the_comparison(monkeypatch):
     alone = found._alone
     figures_of(one, one.initial())
     assert (found._alone, alone.steps) == (alone, 250)
+
+
+def test_the_model_alone_follows_the_node_at_a_fifth_until_its_rows_are_learnt(monkeypatch):
+    one = learner(site(patients(400)))
+    found = with_analyst(one, monkeypatch, steps=500)
+    taken = []
+    for own_steps in (20, 3750, 50_000, 90_000):
+        node = SimpleNamespace(state=SimpleNamespace(own_steps=own_steps, x=one.initial()))
+        asyncio.run(found._score(node, one))
+        taken.append(found._alone.steps)
+    assert taken == [500, 750, 1000, 1000]
 
 
 def test_a_column_that_gives_the_label_away_is_named():
