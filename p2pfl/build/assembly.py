@@ -209,6 +209,7 @@ async def assemble(
             plan=lasting.plan,
             first_seq=secrets.randbits(31) * SEQS_PER_INCARNATION,
             home=str(path / IDENTITY),
+            queued_s=system.queued_s,
         )
         del saved  # or its arrays would live as long as the node
         transport.is_banned = node.trust.is_banned

@@ -102,7 +102,9 @@ class GossipConfig(WithAuto):
     mixing_weight: float = Field(0.5, gt=0, le=1, description="c0, mixing weight of a fresh model")
     max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
     exchanges_per_cycle: Count = Field(
-        2, description="exchanges started after each cycle. auto: 2, and 1 on a busy processor"
+        2,
+        description="exchanges started after each cycle. auto: 2, and 1 on a busy processor; with "
+        "a small model, a fast link and over 10 steps, the first of the two starts halfway",
     )
     fresh_cycles: Positive = Field(
         1.0,

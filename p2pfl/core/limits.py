@@ -170,6 +170,8 @@ class ContactBackoff:
 CYCLE_PER_UPDATE = 25
 """A cycle's copies and exchanges take about five times as long as adding its update, and should
 take a fifth of the time of its steps."""
+UPDATE_STEPS = 10
+"""A cycle of more steps is worth two updates, with an exchange after each."""
 _UPDATES_KEPT = 3
 """The shortest of them counts: fresh memory and busy moments only ever make one longer."""
 
@@ -182,7 +184,8 @@ class StepController:
     with a single step, to measure.
 
     Unless T_target is set, it grows with what a cycle costs besides its steps, as it does with a
-    large model.
+    large model. Waiting for a shared processor is no part of T_step: shorter cycles would only
+    add to the load.
     """
 
     def __init__(self, config: TrainConfig) -> None:
@@ -216,9 +219,9 @@ class StepController:
             least_s = CYCLE_PER_UPDATE * min(self._updates_s)
             self._target_s = max(self._config.cycle_target_s, least_s)
 
-    def pause(self, seconds: float) -> float:
-        """Return the pause needed after a cycle of `seconds` to reach `cycle_min_s`."""
-        return max(self._config.cycle_min_s - seconds, 0.0)
+    def pause(self, seconds: float, share: float = 1.0) -> float:
+        """Return the pause needed after `seconds` to reach this share of `cycle_min_s`."""
+        return max(share * self._config.cycle_min_s - seconds, 0.0)
 
 
 CHECKPOINT_BURST_S = 864.0

@@ -98,6 +98,7 @@ class Node:
         plan: the saved account of the data plan.
         first_seq: number of the first exchange; see `OpenExchanges`.
         home: path of the node's identity file, for messages.
+        queued_s: how long the calling thread has waited for a processor so far.
 
     Raises:
         ConfigError: see `check_config`; or the rate limit is too low for one exchange, or the
@@ -139,6 +140,7 @@ class Node:
         plan: DataPlan | None = None,
         first_seq: int = 0,
         home: str = "",
+        queued_s: Clock = lambda: 0.0,
     ) -> None:
         check_config(config)
         learner = with_defaults(learner)
@@ -394,9 +396,14 @@ class Node:
             clock=clock,
             neighbours=self.initiator.neighbours,
             after_cycle=lambda: self._spawn(self.initiator.after_cycle(), name="exchanges"),
+            after_half=lambda: self._spawn(
+                self.initiator.after_cycle(is_half=True), name="exchanges"
+            ),
+            can_mix_midway=lambda: self.initiator.can_mix_midway,
             before_pause=self.checkpointer.save_if_due,
             cycles=saved.cycles,
             keeper=self.keeper,
+            queued_s=queued_s,
         )
         self.lockstep = None
         if is_in_lockstep and self.rounds is not None and self.keeper is not None:

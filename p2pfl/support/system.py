@@ -33,6 +33,8 @@ _LOCKED_BYTE = " " if sys.platform == "win32" else ""
 """Windows lets nobody else read the first byte of a locked file."""
 _MARKER_S = 0.2
 """Long enough to replace the marker of a process that has died."""
+_SCHEDULER_STATISTICS = Path("/proc/thread-self/schedstat")
+"""Nanoseconds on a processor, nanoseconds waiting for one, and time slices."""
 _OPEN_FILES = 4096
 _REPLACE_TRIES = 20
 _REPLACE_PAUSE_S = 0.05
@@ -297,6 +299,15 @@ def renice(nice: int) -> None:
         threads = Path("/proc/self/task")
         for thread in threads.iterdir() if threads.exists() else ():
             os.setpriority(os.PRIO_PROCESS, int(thread.name), ours)
+
+
+def queued_s() -> float:
+    """How long the calling thread has waited for a processor so far; 0 except on Linux."""
+    try:
+        with _SCHEDULER_STATISTICS.open("rb", buffering=0) as file:
+            return int(file.read(128).split()[1]) / 1e9
+    except (OSError, IndexError, ValueError):
+        return 0.0
 
 
 def allow_open_files(connections: int) -> None:

@@ -7,6 +7,7 @@ import sys
 import filelock
 import pytest
 
+from p2pfl.support import system
 from p2pfl.support.system import LockFile
 
 WITHOUT_POSIX = """
@@ -76,3 +77,10 @@ def test_a_lock_has_one_holder_who_is_named(tmp_path, monkeypatch, has_locks):
     assert second.acquire()
     second.close()
     assert not LockFile(tmp_path / "lock").is_held_elsewhere()
+
+
+def test_the_wait_for_a_processor_is_read_where_the_system_tells_it(monkeypatch, tmp_path):
+    monkeypatch.setattr(system, "_SCHEDULER_STATISTICS", tmp_path / "schedstat")
+    assert system.queued_s() == 0
+    (tmp_path / "schedstat").write_bytes(b"276897 1500000000 12\n")
+    assert system.queued_s() == 1.5

@@ -33,7 +33,7 @@ class _LastFlow:
         usual_gap: mean difference of the two ages.
     """
 
-    own_cycles: int = 0
+    own_cycles: float = 0.0
     peers_steps: int | None = None
     cycle_steps: int = 1
     usual_gap: float = 0.0
@@ -52,14 +52,14 @@ class Absences:
         self._missed_cycles = missed_cycles
         self._limit = limit
         self._steps_apart = steps_apart
-        self._cycles = 0
+        self._cycles = 0.0
         self._cycle_steps = 1
         self._is_learning = False
         self._flows: dict[str, _LastFlow] = {}
 
-    def on_cycle(self, steps: int, *, has_moved: bool) -> None:
-        """Record a training cycle; where nothing moves, there is no progress to miss."""
-        self._cycles += 1
+    def on_cycle(self, steps: int, *, has_moved: bool, share: float = 1.0) -> None:
+        """Record a cycle, or a share of one; where nothing moves, there is no progress to miss."""
+        self._cycles += share
         self._cycle_steps = max(self._cycle_steps, steps)
         self._is_learning = has_moved
 

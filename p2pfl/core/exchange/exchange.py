@@ -48,7 +48,7 @@ from p2pfl.core.exchange.reply_cache import OpenExchange, OpenExchanges, ReplyCa
 from p2pfl.core.limits import smoothed
 from p2pfl.core.links.link_policy import LinkPolicy
 from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
-from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.core.parameters.parts import Part, size_of
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
@@ -140,12 +140,30 @@ class GossipState(Replica):
         self._config = config
         self._budget = MixingBudget(config.mixing_weight)
         self._next_expiry = -math.inf
+        self._round_trip_s = 0.0
 
     def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
         """Record the time since the previous cycle, after `apply`."""
         self.cycle_s = smoothed(self.cycle_s, seconds)
         steps = self.cycle_steps if learning_rate > 0 else 0
-        self.rule.on_cycle(steps, self.cycle_s, self.times.median_s(), now)
+        self._round_trip_s = self.times.median_s()
+        self.rule.on_cycle(steps, self.cycle_s, self._round_trip_s, now)
+
+    @property
+    def can_mix_midway(self) -> bool:
+        """Whether one of a cycle's exchanges had better follow the first half of its steps.
+
+        Models then drift half as far apart, for the same bytes. That takes an exchange which is
+        over within half a cycle, and a model whose second update costs little. Robust mode lost by
+        it, a point of accuracy under attack.
+        """
+        return (
+            self._config.is_auto("exchanges_per_cycle")
+            and self.link_policy.exchanges_per_cycle() > 1
+            and 2 * self._round_trip_s <= self.cycle_s
+            and self.x.size <= LARGE_VALUES
+            and self.robust is None
+        )
 
     # --- the initiator --------------------------------------------------------------------------
 

@@ -168,7 +168,13 @@ class Replica:
         return self.rule.pace(now)
 
     def apply(
-        self, delta: Vector, steps: int, learning_rate: float, lineage: int, share: float = 1.0
+        self,
+        delta: Vector,
+        steps: int,
+        learning_rate: float,
+        lineage: int,
+        share: float = 1.0,
+        cycle_steps: int | None = None,
     ) -> Iterator[None]:
         """Add a training update: x += delta, u += K, h += K.
 
@@ -178,6 +184,7 @@ class Replica:
             learning_rate: eta.
             lineage: `self.lineage` when the cycle began; an update of replaced weights is dropped.
             share: by which `delta` has been scaled.
+            cycle_steps: of the whole cycle, if the update is one of its halves.
         """
         if lineage != self.lineage:
             return
@@ -187,8 +194,8 @@ class Replica:
             return
         self.age = min(self.age + steps, AGE_MAX)
         self.own_steps += steps
-        self.cycle_steps = steps
-        self._absences.on_cycle(steps, has_moved=update_norm > 0)
+        self.cycle_steps = whole = cycle_steps or steps
+        self._absences.on_cycle(whole, has_moved=update_norm > 0, share=steps / whole)
         if self.filter.has_scale:
             self.distances.record_norm(norm)
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)

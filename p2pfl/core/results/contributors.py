@@ -83,6 +83,11 @@ class Contributors:
         self._advanced = {n: name for n, name in self._advanced.items() if n in self._steps}
         return has_joined
 
+    @property
+    def known(self) -> int:
+        """How many members, present or not, were last observed."""
+        return len(self._steps)
+
     def _was_partner(self, node: str) -> bool:
         """Whether it has trained with this node, so that its past steps are no news."""
         return node != self._me and {node, self._me} <= self.last.keys()

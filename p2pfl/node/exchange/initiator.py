@@ -116,17 +116,25 @@ class Initiator:
     _free_version: int = -1
     _free: tuple[str, ...] = ()
 
-    async def after_cycle(self) -> None:
+    @property
+    def can_mix_midway(self) -> bool:
+        """See `GossipState.can_mix_midway`; `random-1` leaves no second exchange."""
+        return self.rule.draws != 1 and self.state.can_mix_midway and bool(self.neighbours())
+
+    async def after_cycle(self, *, is_half: bool = False) -> None:
         """Run a cycle's exchanges sequentially, which leaves mixing weight for incoming
         requests.
 
         A busy peer uses up one attempt. Unreachable peers have a separate, larger allowance, so
         fake members cannot stop the mixing. `random-S` limits the exchanges to S. Each cycle has
         its own task, so a slow peer does not delay the next cycle's exchanges.
+
+        Args:
+            is_half: only half a cycle is over, and one exchange follows.
         """
         if not (self.rpc.learner.has_data or self.state.age):
             return  # it has no model yet
-        wanted = self.state.link_policy.exchanges_per_cycle()
+        wanted = 1 if is_half else self.state.link_policy.exchanges_per_cycle()
         if self.rule.draws is not None:
             wanted = min(wanted, self.rule.draws)
         tries, misses = 2 * wanted, _MISSES_PER_CYCLE

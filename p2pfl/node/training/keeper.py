@@ -52,6 +52,9 @@ from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelS
 log = logging.getLogger(__name__)
 
 _TICK_S = 0.5
+_SCAN_GAP_S = 0.001
+"""For each member, between two scans of all members before updates; up to a tick. A scan takes
+about a four-hundredth of that."""
 _USUAL_GAPS = 3
 """The swarm has parted when it is so many times overdue to have trained together."""
 _LONG_CYCLE_S = 3 * _TICK_S
@@ -127,6 +130,7 @@ class Keeper:
         self._changes_at_update = self._changes_at_copy = self._changes()
         self._observed_age = self._history_age = state.age
         self._started_at = self._updated_at = clock()
+        self._scan_due = -math.inf
         self._history_due = clock() + config.checkpoint_every_s
 
     def today(self) -> float:
@@ -152,12 +156,14 @@ class Keeper:
 
     # --- the shared model -------------------------------------------------------------------------
 
-    async def before_update(self) -> None:
-        """Call before the node adds an update of its own."""
+    async def before_update(self, *, is_second_half: bool = False) -> None:
+        """Call before the node adds an update of its own; a cycle has one copy at most."""
         self._is_copy_put_off = self._follows_peer() and not self._is_copy_put_off
         self._has_ended = False
-        self._updated_at = self._clock()
-        if not self._is_copy_put_off:
+        self._updated_at = now = self._clock()
+        is_due = self._learner.is_loop or (now >= self._scan_due and not is_second_half)
+        if is_due and not self._is_copy_put_off:
+            self._scan_due = now + min(_SCAN_GAP_S * self._contributors.known, _TICK_S)
             await self._copy_if_shared()
         self._changes_at_update = self._changes()
 

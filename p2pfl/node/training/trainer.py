@@ -1,5 +1,7 @@
 """The training cycle: snapshot, K local steps off the event loop, add the delta.
 
+A cycle of many steps is taken in two halves, each with its own delta and one exchange.
+
 Exchanges continue during training; the learner returns a delta so that their effect is kept
 (PROTOCOL section 3). Training and evaluation alternate, so the learner is never called
 concurrently.
@@ -17,6 +19,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import numpy as np
 
@@ -25,7 +28,7 @@ from p2pfl.core import events
 from p2pfl.core.codecs import Encoded, Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.generations import steps_of
-from p2pfl.core.limits import StepController
+from p2pfl.core.limits import UPDATE_STEPS, StepController
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, chunks, is_finite, read_only, squared
 from p2pfl.core.parameters.parts import PART_VALUES
@@ -65,6 +68,31 @@ class Periodic:
         self.due = now + max(self._every_s, took_s * (1 / GUEST_SHARE - 1))
 
 
+class _Trained(NamedTuple):
+    """The steps of a cycle, or of half of one.
+
+    Attributes:
+        seconds: that they took.
+        queued_s: the part of those in which other programs had the processor.
+    """
+
+    steps: int
+    loss: float
+    learning_rate: float
+    seconds: float
+    queued_s: float
+    ended_at: float
+
+    def followed_by(self, later: _Trained) -> _Trained:
+        steps = self.steps + later.steps
+        return later._replace(
+            steps=steps,
+            loss=(self.steps * self.loss + later.steps * later.loss) / steps,
+            seconds=self.seconds + later.seconds,
+            queued_s=self.queued_s + later.queued_s,
+        )
+
+
 @dataclass(kw_only=True)
 class Trainer:
     """Trains until it is cancelled or a stop condition holds.
@@ -73,7 +101,10 @@ class Trainer:
         executor: runs the learner off the event loop.
         neighbours: returns the peers with which the node exchanges.
         after_cycle: called after every cycle, to start exchanges.
-        before_update: called before each update is added.
+        after_half: called instead after each half of a cycle that is taken in halves.
+        can_mix_midway: returns whether the exchanges allow that.
+        queued_s: returns how long the calling thread has waited for a processor so far.
+        before_update: called once a cycle, before its first update is added.
         is_halted: returns whether the node is to mix without training, as at the end of a run.
         before_end: awaited before a stop condition ends the run.
         before_pause: awaited before training pauses, to write a checkpoint.
@@ -101,6 +132,9 @@ class Trainer:
     clock: Clock
     neighbours: Callable[[], tuple[str, ...]]
     after_cycle: Callable[[], None]
+    after_half: Callable[[], None]
+    can_mix_midway: Callable[[], bool]
+    queued_s: Clock
     before_update: Callable[[], None]
     is_halted: Callable[[], bool]
     before_pause: Callable[[], Awaitable[None]]
@@ -151,8 +185,8 @@ class Trainer:
             started = clock()
             if wait_s := self._wait_s():
                 await self._idle(wait_s)
-            elif self.cycles_of_run != stop.cycles and await self._cycle():
-                self.after_cycle()
+            elif self.cycles_of_run != stop.cycles:
+                await self._cycle()
             is_spent = self.spending is not None and self.spending.is_over
             over = stop_reason(stop, cycles=self.cycles_of_run, is_spent=is_spent)
             if over:
@@ -240,44 +274,70 @@ class Trainer:
         await self.throttle.may_train()
         self.last_cycle_at += self.clock() - since
 
-    async def _cycle(self) -> bool:
+    async def _cycle(self) -> None:
+        """Take a cycle's steps and start its exchanges, unless a step fails."""
+        steps = 1 if self.spending else self._pace.steps
+        if steps > UPDATE_STEPS and not self.learner.is_loop and self.can_mix_midway():
+            done = await self._train_in_halves(steps)
+            exchange = self.after_half
+        else:
+            done = await self._train(steps)
+            exchange = self.after_cycle
+        if done is not None:
+            await self._end_cycle(done)
+            exchange()
+
+    async def _train_in_halves(self, steps: int) -> _Trained | None:
+        began = self.clock()
+        first = await self._train(steps // 2, steps)
+        if first is None:
+            return None
+        self.after_half()
+        await asyncio.sleep(self._pace.pause(self.clock() - began, share=0.5))
+        second = await self._train(steps - first.steps, steps, is_second_half=True)
+        return None if second is None else first.followed_by(second)
+
+    async def _train(
+        self, steps: int, cycle_steps: int | None = None, *, is_second_half: bool = False
+    ) -> _Trained | None:
+        """Take steps and add their update to the model; None if they failed."""
         state = self.state
         lineage, drift = state.lineage, state.drift()
-        steps = 1 if self.spending else self._pace.steps
         async with self._start_of_cycle() as snapshot:
             weights = read_only(state.x if snapshot is None else snapshot.encoded.values())
             started = self.clock()
             try:
-                update = await self.executor(_step, self.learner, weights, steps, drift)
+                update, queued_s = await self.executor(
+                    self._step, self.learner, weights, steps, drift
+                )
             except LearnerError as error:
                 await self._recover(error)
-                return False
+                return None
             seconds = self.clock() - started
             await self._mark_good(weights, snapshot)
-        self._pace.record_cycle(update.steps, seconds)
-        now = self.clock()
-        self._step_s = seconds / update.steps
-        await self._apply(update, lineage)
+        ended_at = self.clock()
+        await self._apply(update, lineage, cycle_steps, is_second_half=is_second_half)
+        return _Trained(
+            update.steps, update.loss, update.learning_rate, seconds, queued_s, ended_at
+        )
+
+    async def _end_cycle(self, done: _Trained) -> None:
+        state = self.state
+        now = done.ended_at
+        self._pace.record_cycle(done.steps, max(done.seconds - done.queued_s, 0.0))
+        self._step_s = done.seconds / done.steps
         await self._aggregator.aggregate()
-        state.on_cycle(now - self.last_cycle_at, update.learning_rate, now)
+        state.on_cycle(now - self.last_cycle_at, done.learning_rate, now)
         self.last_cycle_at = now
         self.cycles += 1
         self.cycles_of_run += 1
-        loss = math.nan if self.spending else update.loss
+        loss = math.nan if self.spending else done.loss
         self.rest.on_cycle(loss, self.accuracy, now)
         self.loss = loss if math.isfinite(loss) else None
+        age = steps_of(state.age)
         self.recorder.record(
-            events.Cycle(
-                now,
-                self.cycles,
-                update.steps,
-                steps_of(state.age),
-                state.own_steps,
-                loss,
-                seconds,
-            )
+            events.Cycle(now, self.cycles, done.steps, age, state.own_steps, loss, done.seconds)
         )
-        return True
 
     @asynccontextmanager
     async def _start_of_cycle(self) -> AsyncIterator[Snapshot | None]:
@@ -289,20 +349,30 @@ class Trainer:
             await drive(snapshot.work)
             yield snapshot
 
-    async def _apply(self, update: Update, lineage: int) -> None:
+    def _step(
+        self, learner: Learner, weights: Vector, steps: int, drift: Vector | None
+    ) -> tuple[Update, float]:
+        """Runs in the executor; returns the update, and its wait for a processor in seconds."""
+        queued_s = self.queued_s()
+        update = _checked_step(learner, weights, steps, drift)
+        return update, self.queued_s() - queued_s
+
+    async def _apply(
+        self, update: Update, lineage: int, cycle_steps: int | None, *, is_second_half: bool
+    ) -> None:
         """Add an update to the model as the update rule says (`core/update/rule.py`)."""
         state, rule = self.state, self.state.rule
         layout = self.learner.layout
         await drive(rule.scale(update.delta, layout, self.peers, self.neighbours(), state.mixes))
-        self.before_update()
+        if not is_second_half:
+            self.before_update()
         if self.keeper is not None:
-            await self.keeper.before_update()
+            await self.keeper.before_update(is_second_half=is_second_half)
         began = self.clock()
         learning_rate = rule.factors.rate * update.learning_rate
         scale = rule.factors.gain * rule.factors.share
-        await drive(
-            state.apply(update.delta, update.steps, learning_rate, lineage, scale), passes=3
-        )
+        adding = state.apply(update.delta, update.steps, learning_rate, lineage, scale, cycle_steps)
+        await drive(adding, passes=3)
         self._pace.record_update(self.clock() - began)
 
     async def _mark_good(self, weights: Vector, snapshot: Snapshot | None) -> None:
@@ -399,8 +469,8 @@ def _encode(weights: Vector, out: Encoded) -> None:
         out.write(at, weights[at], rng)
 
 
-def _step(learner: Learner, weights: Vector, steps: int, drift: Vector | None) -> Update:
-    """Call the learner and validate its update; runs in the executor."""
+def _checked_step(learner: Learner, weights: Vector, steps: int, drift: Vector | None) -> Update:
+    """Call the learner and validate its update."""
     update = learner.step(weights, steps, drift)
     if update.delta.shape != weights.shape:
         raise LearnerError(f"update has shape {update.delta.shape}, expected {weights.shape}")

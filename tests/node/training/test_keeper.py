@@ -4,11 +4,13 @@ import asyncio
 import json
 from dataclasses import replace
 from functools import cache
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from safetensors import safe_open
 
+from p2pfl.core.membership.peer_table import Peer
 from p2pfl.dashboard.metrics import Metrics
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import ConfigError
@@ -199,9 +201,10 @@ async def test_a_spoilt_swarm_warns_and_continues_from_a_kept_model(swarm, tmp_p
     page.status = lambda: describe(first)
     assert b"\np2pfl_score_fell 1.0" in Metrics(page).text()
 
+    second.trainer._wait_s = lambda: 60.0  # so that only the restored model can mend it
+    await asyncio.sleep(1)
     for name in ("a1", "c3", "d4"):
         await swarm.stop(name)
-    second.trainer._wait_s = lambda: 60.0  # so that only the restored model can mend it
     await asyncio.sleep(1)
     assert learner().evaluate(second.state.x).accuracy < 0.8
     _, replaced = restore(tmp_path / "a1", "best")
@@ -332,3 +335,15 @@ async def test_checkpoints_name_their_contributors_though_no_models_are_kept(swa
     alone = store.load().provenance
     assert alone.steps_unshared == alone.age - together.age > 0
     assert not (tmp_path / "a1/models").exists()
+
+
+@virtual
+async def test_a_large_swarm_is_not_scanned_in_every_cycle(swarm, tmp_path):
+    fast = {"cycle_min_s": 0.05}
+    node = start(swarm, tmp_path, "a1", Quadratic(np.ones(4, np.float32)), train=fast)
+    members = [Peer(f"{at:08x}", f"n{at}", 1, is_member=True) for at in range(500)]
+    scans = []
+    node.keeper._peers = SimpleNamespace(peers=lambda: scans.append(1) or members)
+    await asyncio.sleep(4)
+    assert node.trainer.cycles > 60
+    assert 8 <= len(scans) <= 24

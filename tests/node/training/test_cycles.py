@@ -1,0 +1,96 @@
+"""The length of a cycle, and its two halves."""
+
+import asyncio
+from dataclasses import dataclass, field
+
+import numpy as np
+import pytest
+
+from p2pfl.core.events import Cycle, Exchanged
+from p2pfl.errors import LearnerError
+from tests.node.swarm import FAST, Quadratic, Swarm, targets, virtual
+
+
+@dataclass
+class Counting(Quadratic):
+    asked: list[int] = field(default_factory=list)
+    fails_at: int = -1
+
+    def step(self, weights, steps, drift):
+        self.asked.append(steps)
+        if len(self.asked) == self.fails_at:
+            raise LearnerError("loss is nan")
+        return super().step(weights, steps, drift)
+
+
+def start_two(swarm, **options):
+    learners = [Counting(target) for target in targets(2)]
+    options = {"train": FAST, "step_s": 0.001} | options
+    node = swarm.start("a1", learners[0], **options)
+    swarm.start("b2", learners[1], **options)
+    return node, learners[0]
+
+
+def initiated(swarm):
+    return [one for one in swarm.memories["a1"].of(Exchanged) if one.role == "initiator"]
+
+
+@virtual(latency_s=0.001)
+async def test_an_exchange_follows_each_half_and_a_cycle_stays_a_cycle(swarm):
+    node, learner = start_two(swarm, stop={"cycles": 30})
+    await asyncio.sleep(5)
+    assert swarm.ended["a1"] == "30 cycles are done"
+    assert learner.asked[-40:] == [10] * 40
+    assert node.state.own_steps == 1 + 29 * 20
+    assert node.state.cycle_steps == 20
+    assert node.state.cycle_s == pytest.approx(0.1, abs=0.005)
+    assert [cycle.steps for cycle in swarm.memories["a1"].of(Cycle)] == [1] + [20] * 29
+    gaps = np.diff([exchange.at for exchange in initiated(swarm)[-20:-2]])
+    assert gaps == pytest.approx(0.05, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("latency_s", "options", "steps"),
+    [
+        (0.001, {"gossip": {"exchanges_per_cycle": 2}}, 20),
+        (0.001, {"topology": "random-1"}, 20),
+        (0.001, {"train": FAST | {"steps_max": 10}}, 10),
+        (0.04, {}, 20),
+        (0.001, {"fault_model": "byzantine"}, 20),
+    ],
+    ids=["exchanges are set", "one exchange", "few steps", "long round trips", "robust"],
+)
+def test_a_cycle_stays_whole_where_halves_would_not_pay(latency_s, options, steps):
+    swarm = Swarm(latency_s=latency_s)
+
+    async def script():
+        _, learner = start_two(swarm, **options)
+        await asyncio.sleep(2)
+        assert learner.asked[-5:] == [steps] * 5
+
+    swarm.play(script)
+
+
+@virtual(latency_s=0.001)
+async def test_a_failed_second_half_keeps_the_first_and_counts_no_cycle(swarm):
+    node, learner = start_two(swarm)
+    await asyncio.sleep(1.02)
+    assert node.state.own_steps % 20 == 11
+    cycles = node.trainer.cycles
+    steps = node.state.own_steps
+    learner.fails_at = len(learner.asked) + 1
+    await asyncio.sleep(0.1)
+    assert (node.trainer.cycles, node.state.own_steps) == (cycles, steps)
+    await asyncio.sleep(1)
+    assert node.trainer.cycles > cycles
+    assert node.state.cycle_steps == 20
+
+
+@pytest.mark.parametrize(("queued_s", "steps"), [(0.0, 1), (0.39, 20)])
+@virtual
+async def test_waiting_for_the_processor_does_not_shorten_cycles(swarm, queued_s, steps):
+    learner = Counting(targets(1)[0])
+    node = swarm.start("a1", learner, step_s=0.4)
+    node.trainer.queued_s = lambda: queued_s * len(learner.asked)
+    await asyncio.sleep(5)
+    assert learner.asked[-1] == steps
