@@ -6,7 +6,7 @@ is not in the cache. It knows nothing of tables.
 
 from p2pfl.media.backbones.pin import WIDTH_MAX, Backbone, Kind
 from p2pfl.media.choice import Places, known, named, pinned
-from p2pfl.media.embedder import Embedded, Embedder, Interrupted
+from p2pfl.media.embedder import Embedded, Embedder
 from p2pfl.media.images.content import is_image
 from p2pfl.media.images.folder import (
     ImageFile,
@@ -18,7 +18,7 @@ from p2pfl.media.images.folder import (
 )
 from p2pfl.media.mistakes import Mistake, write_mistakes
 from p2pfl.media.ngrams import HASHED
-from p2pfl.media.sifting import Sifted, groups_of, leak_notices, sift, unused_notices
+from p2pfl.media.sifting import Sifted, near_copies, sift, unused_notices
 
 __all__ = [
     "HASHED",
@@ -27,20 +27,18 @@ __all__ = [
     "Embedded",
     "Embedder",
     "ImageFile",
-    "Interrupted",
     "Kind",
     "Mistake",
     "Places",
     "Scan",
     "Sifted",
     "file_beside",
-    "groups_of",
     "has_images",
     "is_image",
     "is_image_name",
     "known",
-    "leak_notices",
     "named",
+    "near_copies",
     "pinned",
     "scan_folder",
     "sift",

@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 FILE_NAME = "embeddings-1.sqlite"
 
 _SAVE_PERIOD_S = 1.0
-"""A process that is killed loses the work of this time."""
+"""A process that is killed loses the work of this time, and one batch."""
 _BUSY_S = 30.0
 _DAMAGE = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_ERROR")
 _SCHEMA = """
@@ -85,7 +85,6 @@ class Cache:
         self._embeddings.append(
             (backbone.digest, content, vector, entry.is_cut, entry.patient, zlib.crc32(vector))
         )
-        self._save_if_due()
 
     def width(self, digest: str) -> int | None:
         """The width of the backbone with this digest, if it has embedded anything."""
@@ -100,17 +99,17 @@ class Cache:
     def add_file(self, path: bytes, stamp: str, content: bytes) -> None:
         """Store the digest of a file's content."""
         self._files.append((path, stamp, content))
-        self._save_if_due()
+
+    def save_if_due(self) -> None:
+        """Write what was added, unless that was done a moment ago; leaving the block writes all."""
+        if monotonic() - self._saved >= _SAVE_PERIOD_S:
+            self._save()
 
     def _row(self, query: str, *values: object) -> Any:
         with self._surviving():
             if self._connection:
                 return self._connection.execute(query, values).fetchone()
         return None
-
-    def _save_if_due(self) -> None:
-        if monotonic() - self._saved >= _SAVE_PERIOD_S:
-            self._save()
 
     def _save(self) -> None:
         with self._surviving():

@@ -23,6 +23,7 @@ from p2pfl.media.cache import Cache
 from p2pfl.media.embedder import Embedder
 from p2pfl.media.extra import missing_packages, require_extra
 from p2pfl.media.ngrams import HASHED
+from p2pfl.media.progress import announce
 from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
@@ -189,10 +190,10 @@ def _not_brought(kind: Kind, name: str, brought: Path) -> ConfigError:
 def _from_catalog(entry: Known, places: Places) -> Embedder:
     def load() -> Network:
         if places.backbones is None:
-            return _network(hub.fetch_known(entry), entry.repository)
+            return _network(hub.fetch_known(entry), entry.repository, places)
         for files in _brought(entry.kind, places.backbones):
             if files.hashes == entry.hashes:
-                return _network(files, entry.repository)
+                return _network(files, entry.repository, places)
         raise _not_brought(entry.kind, entry.repository, places.backbones)
 
     return Embedder(entry.backbone, load, side=entry.side, cache=places.cache, quiet=places.quiet)
@@ -207,15 +208,17 @@ def _from_files(files: ModelFiles, name: str, places: Places) -> Embedder:
         with Cache(cache) as opened:
             width = opened.width(files.digest)
         if width is None:  # only running it tells
-            network = _network(files, name)
+            network = _network(files, name, places)
             backbone = Backbone(files.kind, name, files.digest, network.width)
             return Embedder(backbone, lambda: network, side=side, cache=cache, quiet=places.quiet)
         backbone = Backbone(files.kind, name, files.digest, width)
-    load = partial(_network, files, name)
+    load = partial(_network, files, name, places)
     return Embedder(backbone, load, side=side, cache=cache, quiet=places.quiet)
 
 
-def _network(files: ModelFiles, name: str) -> Network:
+def _network(files: ModelFiles, name: str, places: Places) -> Network:
+    if not places.quiet:
+        announce(f"loading {name}")
     from p2pfl.media.backbones.network import Network
 
     return Network(files, name)

@@ -11,12 +11,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.errors import P2pflError
 from p2pfl.media.backbones.pin import Backbone
 from p2pfl.media.cache import Cache, Entry
 from p2pfl.media.images.content import (
@@ -28,18 +27,12 @@ from p2pfl.media.images.content import (
 from p2pfl.media.ngrams import HASHED, hashed_ngrams
 from p2pfl.media.progress import Progress
 
-Stop: TypeAlias = Callable[[], bool] | None
-
 _BATCH_IMAGES = 8
 _BATCH_CHARACTERS = 4096
 _COST_CHARACTERS = (20, 1200)
 """The least and the most that a text counts for in a batch and in the time left."""
 _SETTLED_NS = 2 * 10**9
 """A file that is younger may change again without a new time: FAT counts in steps of 2 s."""
-
-
-class Interrupted(P2pflError):  # noqa: N818 (nothing went wrong)
-    """Embedding was asked to stop; what was done is in the cache."""
 
 
 class Encoder(Protocol):
@@ -111,19 +104,15 @@ class Embedder:
         if self.backbone != HASHED:
             self._loaded()
 
-    def texts(
-        self, texts: Sequence[str | None], what: str = "texts", stop: Stop = None
-    ) -> Embedded:
+    def texts(self, texts: Sequence[str | None], what: str = "texts") -> Embedded:
         """Embed texts; None and blank ones are missing.
 
         Args:
             texts: one for each row.
             what: names them in the progress.
-            stop: is asked after each batch.
 
         Raises:
             ConfigError: the backbone cannot be loaded.
-            Interrupted: `stop` said so.
         """
         with Cache(self._cache) as cache:
             rows = _Rows(len(texts), self.backbone, cache)
@@ -139,23 +128,19 @@ class Embedder:
                     vectors, cuts = encode([_cleaned(texts[row]) for row in batch])
                     for row, vector, is_cut in zip(batch, vectors, cuts, strict=True):
                         rows.add(row, Entry(vector, is_cut=is_cut))
+                    cache.save_if_due()
                     progress.advance(len(batch), sum(costs[row] for row in batch))
-                    _check(stop)
             return rows.result()
 
-    def images(
-        self, files: Sequence[Path | bytes | None], what: str = "images", stop: Stop = None
-    ) -> Embedded:
+    def images(self, files: Sequence[Path | bytes | None], what: str = "images") -> Embedded:
         """Embed image files, given by path or content; None is missing, and a bad file is broken.
 
         Args:
             files: one for each row.
             what: names them in the progress.
-            stop: is asked after each file.
 
         Raises:
             ConfigError: the backbone cannot be loaded.
-            Interrupted: `stop` said so.
         """
         with Cache(self._cache) as cache:
             rows = _Rows(len(files), self.backbone, cache)
@@ -166,8 +151,8 @@ class Embedder:
                             rows.look_up(row, _digest(file, cache))
                     except BrokenImageError as error:
                         rows.broken[row] = str(error)
+                    cache.save_if_due()
                     progress.advance()
-                    _check(stop)
             waiting = list(rows.waiting)
             # broken files are tried at every start, which must not load the backbone
             while waiting and self._encoder is None:
@@ -179,8 +164,8 @@ class Embedder:
                 for at in range(0, len(waiting), _BATCH_IMAGES):
                     batch = waiting[at : at + _BATCH_IMAGES]
                     self._embed_images(files, batch, rows)
+                    cache.save_if_due()
                     progress.advance(len(batch))
-                    _check(stop)
             return rows.result()
 
     def _embed_images(
@@ -316,8 +301,3 @@ def _digest(file: Path | bytes, cache: Cache) -> bytes:
         if time.time_ns() - status.st_mtime_ns > _SETTLED_NS:
             cache.add_file(path, stamp, content)
     return content
-
-
-def _check(stop: Stop) -> None:
-    if stop is not None and stop():
-        raise Interrupted("embedding was stopped")

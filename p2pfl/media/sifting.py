@@ -6,7 +6,7 @@ The notices name files and count them, so they are for this site's terminal and 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -14,14 +14,12 @@ from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
 from p2pfl.media.embedder import Embedded
-from p2pfl.media.images.folder import ImageFile, Scan
+from p2pfl.media.images.folder import Scan
 from p2pfl.support.units import count_text, list_text
 
 _BROKEN_SHARE_MAX = 0.1
 _NEAR_COSINE = 0.98
 _BLOCK = 256
-_COMPARED_MAX = 4000
-"""Images among which near copies are looked for; the time grows with its square."""
 
 
 @dataclass(frozen=True)
@@ -88,20 +86,6 @@ def _equal_rows(embedded: Embedded) -> list[list[int]]:
     return [equal for equal in rows.values() if len(equal) > 1]
 
 
-def groups_of(files: Sequence[ImageFile], patients: Mapping[int, str]) -> list[str | None]:
-    """What to hold out together: each file's PatientID, or else its folder below the class.
-
-    One PatientID for all, or one folder in every class (`benign/images`), tells nothing.
-    """
-    if len(set(patients.values())) == 1:  # anonymised
-        patients = {}
-    folders = {(file.split, file.label, file.group) for file in files}
-    is_one_a_class = len(folders) == len({(file.split, file.label) for file in files})
-    return [
-        patients.get(row, None if is_one_a_class else file.group) for row, file in enumerate(files)
-    ]
-
-
 def unused_notices(scan: Scan) -> Iterator[str]:
     """Say what a folder holds besides the images of its classes."""
     if scan.others:
@@ -112,33 +96,25 @@ def unused_notices(scan: Scan) -> Iterator[str]:
         yield f"left out {count} outside the folders of classes: {list_text(loose, 3)}"
 
 
-def leak_notices(files: Sequence[ImageFile], vectors: NDArray[np.float32]) -> Iterator[str]:
-    """Say where held-out images may resemble those that are trained on.
+def near_copies(
+    names: Sequence[str], groups: NDArray[np.uint64], vectors: NDArray[np.float32]
+) -> Iterator[str]:
+    """Say if there are nearly equal images that a hold-out could part.
 
     Args:
-        files: the n that are kept, with the groups of `groups_of`.
+        names: of n images; the time grows with the square of n.
+        groups: (n,) equal for those that are held out together; 0 for none.
         vectors: (n, width) their embeddings.
     """
-    trained = {file.group for file in files if file.split == "train"}
-    held_out = {file.group for file in files if file.split == "held_out"}
-    if both := sorted(group for group in trained & held_out if group):
-        yield (
-            f"scores will be too high: the training and the held-out folders share "
-            f"{count_text(len(both), 'group')}: {list_text(both, 3)}"
-        )
-    if pairs := list(_near_copies(files[:_COMPARED_MAX], vectors[:_COMPARED_MAX])):
+    pairs = []
+    for at in range(0, len(names), _BLOCK):
+        cosines = np.tril(vectors[at : at + _BLOCK] @ vectors.T, at - 1)
+        cosines[(groups[at : at + _BLOCK, None] == groups) & (groups != 0)] = 0
+        rows = np.flatnonzero(cosines.max(axis=1) > _NEAR_COSINE).tolist()
+        pairs += [f"{names[cosines[row].argmax()]} and {names[at + row]}" for row in rows]
+    if pairs:
         yield (
             f"scores may be too high: found {count_text(len(pairs), 'pair')} of nearly equal "
             f"images, such as {pairs[0]}; keep those of one patient or object together, by a "
             "folder below the class or by --group"
         )
-
-
-def _near_copies(files: Sequence[ImageFile], vectors: NDArray[np.float32]) -> Iterator[str]:
-    """Pairs that a hold-out could part, one for each image that resembles an earlier one."""
-    groups = np.unique([file.group or file.name for file in files], return_inverse=True)[1]
-    for at in range(0, len(files), _BLOCK):
-        cosines = np.tril(vectors[at : at + _BLOCK] @ vectors.T, at - 1)
-        cosines[groups[at : at + _BLOCK, None] == groups] = 0
-        for row in np.flatnonzero(cosines.max(axis=1) > _NEAR_COSINE).tolist():
-            yield f"{files[cosines[row].argmax()].name} and {files[at + row].name}"

@@ -66,7 +66,7 @@ class Hub:
 
 @pytest.fixture
 def hub(tmp_path, monkeypatch, capsys):
-    def load(files, name):
+    def load(files, name, places):
         files.check()
         return SimpleNamespace(width=WIDTH, texts=StandIn().texts)
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.media import ImageFile, Interrupted, leak_notices, sift
+from p2pfl.media import near_copies, sift
 from p2pfl.media.cache import FILE_NAME
 from p2pfl.media.progress import Progress
 from tests.media.tiny import StandIn, noise_png
@@ -88,10 +88,14 @@ def test_a_huge_file_is_not_read(model, files, monkeypatch):
     assert model.embedder().images(files[:1]).broken[0].endswith("at most 100 B")
 
 
-def test_a_file_that_changes_meanwhile_is_not_cached_as_the_old_one(model, files, tmp_path):
-    embedder = model.embedder(cache=tmp_path / "cache")
-    found = embedder.images(files[:1], stop=lambda: not files[0].write_bytes(noise_png(99)))
-    assert found.broken == {0: "was changed while it was read"}
+def before_each_batch(model, action):
+    embed = model.images
+    model.images = lambda images: (action(), embed(images))[1]
+
+
+def test_a_file_that_changes_meanwhile_is_not_cached_as_the_old_one(model, files):
+    before_each_batch(model, lambda: files[19].write_bytes(noise_png(99)))
+    assert model.embedder().images(files).broken == {19: "was changed while it was read"}
 
 
 def test_what_was_done_before_ctrl_c_is_kept(model, files, tmp_path):
@@ -99,21 +103,24 @@ def test_what_was_done_before_ctrl_c_is_kept(model, files, tmp_path):
         if model.embedded:
             raise KeyboardInterrupt
 
+    before_each_batch(model, press)
     with pytest.raises(KeyboardInterrupt):
-        model.embedder(cache=tmp_path / "cache").images(files, stop=press)
-    assert model.embedder(cache=tmp_path / "cache").images(files).fresh == 12
+        model.embedder(cache=tmp_path / "cache").images(files)
+    assert StandIn().embedder(cache=tmp_path / "cache").images(files).fresh == 12
 
 
-def test_the_cache_is_saved_as_it_goes_and_can_be_shared(model, tmp_path, monkeypatch):
+def test_a_kill_loses_one_slow_batch_at_most(model, files, tmp_path, monkeypatch):
     """What another process finds in the middle of the work is what a kill would leave."""
-    monkeypatch.setattr("p2pfl.media.cache._SAVE_PERIOD_S", 0)
-    texts = [letter * 2000 for letter in "abcde"]
-    other = StandIn()
-    with pytest.raises(Interrupted):
-        model.embedder("text", tmp_path).texts(
-            texts, stop=lambda: other.embedder("text", tmp_path).texts(texts).fresh > 0
-        )
-    assert (model.embedded, other.embedded) == (3, 2)
+    saved = []
+
+    def look():
+        with closing(sqlite3.connect(tmp_path / FILE_NAME)) as db:
+            saved.extend(db.execute("SELECT count(*) FROM embeddings").fetchone())
+
+    monkeypatch.setattr("p2pfl.media.cache.monotonic", lambda: model.embedded)
+    before_each_batch(model, look)
+    model.embedder(cache=tmp_path).images(files)
+    assert saved == [0, 8, 16]
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs mode bits")
@@ -170,12 +177,10 @@ def test_more_than_a_tenth_of_broken_files_is_refused(model):
         sift("abcdefghij", [0] * 10, embedded)
 
 
-def test_near_copies_and_patients_in_both_parts_are_noticed(tmp_path):
-    rows = [("a", "p", "train"), ("b", "p", "held_out"), ("c", None, None), ("d", None, None)]
-    files = [ImageFile(tmp_path, name, "x", group, split) for name, group, split in rows]
-    patient, copies = leak_notices(files, np.eye(2, dtype=np.float32)[[0, 0, 1, 1]])
-    assert patient.endswith("share 1 group: p")
-    assert "found 1 pair of nearly equal images, such as c and d" in copies
+def test_near_copies_are_noticed_unless_they_are_in_one_group():
+    vectors = np.eye(2, dtype=np.float32)[[0, 0, 1, 1]]
+    (notice,) = near_copies("abcd", np.array([7, 7, 0, 0], np.uint64), vectors)
+    assert "found 1 pair of nearly equal images, such as c and d" in notice
 
 
 def shown_progress(capsys, **options):

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.media import file_beside, groups_of, has_images, scan_folder, unused_notices
+from p2pfl.media import file_beside, has_images, scan_folder, unused_notices
 
 posix = pytest.mark.skipif(
     sys.platform != "linux", reason="needs links, pipes and any byte in names"
@@ -99,14 +99,6 @@ def test_the_stamp_follows_the_images_and_nothing_else(tmp_path):
     stamps.append(scan_folder(tmp_path).stamp)
     (tmp_path / "a").rename(tmp_path / "b")
     assert len({*stamps, scan_folder(tmp_path).stamp}) == 4
-
-
-def test_groups_are_patients_or_folders_where_these_tell_files_apart(tmp_path):
-    files = scan_folder(tree(tmp_path / "1", "a/x/1.dcm", "a/y/2.dcm", "b/x/3.png")).files
-    assert groups_of(files, {0: "P1", 1: "P2"}) == ["P1", "P2", "x"]
-    assert groups_of(files, {0: "anonymous", 1: "anonymous"}) == ["x", "y", "x"]
-    files = scan_folder(tree(tmp_path / "2", "a/images/1.png", "b/images/2.png")).files
-    assert groups_of(files, {}) == [None, None]
 
 
 def test_a_cell_names_a_file_within_the_tables_folder(tmp_path):

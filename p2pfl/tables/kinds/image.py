@@ -89,11 +89,8 @@ def _near_copies(
 ) -> Iterator[str]:
     rows = rows[~column.is_missing[rows]]
     groups = table.groups[0].bits if table.groups else np.zeros(table.rows, np.uint64)
-    files = [
-        media.ImageFile(Path(), names[row], None, str(groups[row]) if groups[row] else None, None)
-        for row in rows.tolist()
-    ]
-    return media.leak_notices(files, column.embedded.vectors[column.codes[rows]])
+    vectors = column.embedded.vectors[column.codes[rows]]
+    return media.near_copies([names[row] for row in rows], groups[rows], vectors)
 
 
 def _by_row(table: Table, column: Images) -> media.Embedded:
