@@ -20,6 +20,7 @@ nav:
       - Tables: tables.md
       - Table formats: table-files.md
       - Statistics of tables: statistics.md
+      - Images and text: media.md
       - Models and task files: models.md
       - Your training loop: training-loop.md
       - The update rule: optimizer.md

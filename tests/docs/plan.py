@@ -21,6 +21,9 @@ PARSED: Mapping[str, str] = {
     r"p2pfl (node .*(--no-data|invitation\.txt)|doctor --join|invite --swarm clinics)": "needs a "
     "public host; tests/integration/test_sites.py",
     r"p2pfl stats --swarm heart": "needs four hospitals; tests/tables/analytics/test_nodes.py",
+    r"p2pfl (backbones|node (digits|scans)/|predict north-state)": "needs a model hub; "
+    "tests/extended/test_backbones.py",
+    r"p2pfl samples .* --images": "needs the extra `media`; tests/cli/test_samples.py",
     r"p2pfl serve ": "takes a fixed port; tests/cli/test_serve.py runs it",
     r"p2pfl run churn-30": "tests/scenario/test_shipped.py runs it",
     r".* --engine processes": "takes a minute; tests/integration/test_processes.py",
