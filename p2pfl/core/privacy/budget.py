@@ -57,10 +57,28 @@ class Cohort:
 
 
 @dataclass(frozen=True, slots=True)
+class SharedNoise:
+    """The secure sums of one question, whose noise the sites of a roster add together.
+
+    Attributes:
+        tag: tells the question from all others.
+        steps: with the noise of the total; the cohorts have spent them.
+        honest: the shares of so many sites make up that noise.
+        colluding: the number of the other sites.
+    """
+
+    tag: bytes
+    steps: privacy.Steps
+    honest: int
+    colluding: int
+
+
+@dataclass(frozen=True, slots=True)
 class Ledger:
-    """The cohorts of a data set."""
+    """The cohorts of a data set, and which of their steps had shared noise."""
 
     cohorts: tuple[Cohort, ...] = ()
+    shared: tuple[SharedNoise, ...] = ()
 
     def ids(self) -> Hashes:
         """The hashes of all ids that have an account."""
@@ -69,6 +87,14 @@ class Ledger:
     def epsilon(self, delta: float) -> float:
         """The most that was spent of any record."""
         return max((privacy.epsilon(cohort.spent, delta) for cohort in self.cohorts), default=0.0)
+
+    def epsilon_alone(self, delta: float) -> float:
+        """The same if all other sites give their shares of the noise away."""
+        accounts = [Counter(cohort.spent) for cohort in self.cohorts]
+        for one in self.shared:
+            own = Counter(weakened(one.steps, one.honest))
+            accounts = [account - Counter(one.steps) + own for account in accounts]
+        return max((privacy.epsilon(account, delta) for account in accounts), default=0.0)
 
 
 class Budget:
@@ -155,7 +181,7 @@ class Budget:
         else:
             cohorts = self._with_arrivals(np.setdiff1d(ids, self.ledger.ids()), noisy)
         if cohorts is not self.ledger.cohorts:
-            self._commit(Ledger(cohorts))
+            self._commit(replace(self.ledger, cohorts=cohorts))
             self._reserved = 0
         if self.has_ids != (ids is not None):
             self._reserved = 0
@@ -196,6 +222,23 @@ class Budget:
         self._count_steps_left()
         return self._rows_of(able)
 
+    def can_share(self, noise: SharedNoise) -> bool:
+        """Whether all records can afford a question, or have paid for it."""
+        ledger = self._with_shared(noise)
+        return ledger is self.ledger or ledger.epsilon(self.config.delta) <= self._target[0]
+
+    def take_shared(self, noise: SharedNoise) -> None:
+        """Charge a question to all records, unless it has been.
+
+        Raises:
+            LearnerError: they cannot afford it.
+            OSError: the ledger could not be saved; nothing has changed.
+        """
+        if not self.can_share(noise):
+            raise LearnerError("what is left of the privacy budget does not pay for this question")
+        self._commit(self._with_shared(noise))
+        self._count_steps_left()
+
     def guarantee(self) -> tuple[float, float]:
         """Epsilon and `privacy.members_found` once all is spent, earlier runs included."""
         accounts = [self._counting, *(cohort.spent for cohort in self.ledger.cohorts)]
@@ -205,6 +248,15 @@ class Budget:
         ]
         found = max(privacy.members_found(steps, self.config.delta) for steps in ends)
         return max(self._target[0], self.spent), found
+
+    def _with_shared(self, noise: SharedNoise) -> Ledger:
+        if noise in self.ledger.shared:
+            return self.ledger
+        cohorts = self.ledger.cohorts
+        if all(cohort.ids is not None for cohort in cohorts):
+            cohorts += (Cohort(None, sum(cohort.size for cohort in cohorts), {}),)
+        charged = (replace(c, spent=Counter(c.spent) + Counter(noise.steps)) for c in cohorts)
+        return Ledger(tuple(charged), (*self.ledger.shared, noise))
 
     def _with_common_account(self, records: int, noisy: NoisyCount) -> tuple[Cohort, ...]:
         """The cohorts, among them one for records without ids."""
@@ -266,7 +318,7 @@ class Budget:
             spent = privacy.plus(cohorts[at].spent, q, sigma, count)
             cohorts[at] = replace(cohorts[at], spent=spent)
         try:
-            self._commit(Ledger(tuple(cohorts)))
+            self._commit(replace(self.ledger, cohorts=tuple(cohorts)))
         except OSError as error:
             raise LearnerError(f"the privacy budget cannot be saved: {error.strerror}") from None
 
@@ -274,6 +326,11 @@ class Budget:
         self._save(ledger)
         self.ledger = ledger
         self.spent = ledger.epsilon(self.config.delta)
+
+
+def weakened(steps: privacy.Steps, honest: int) -> privacy.Steps:
+    """These steps with the noise of one site alone, where so many share it."""
+    return {(q, sigma / math.sqrt(honest)): count for (q, sigma), count in steps.items()}
 
 
 def is_unique(ids: Hashes) -> NDArray[np.bool_]:

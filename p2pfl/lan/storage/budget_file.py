@@ -26,7 +26,7 @@ import numpy as np
 
 from p2pfl import __version__
 from p2pfl.config import PrivacyConfig
-from p2pfl.core.privacy.budget import NO_HASHES, Budget, Cohort, Hashes, Ledger
+from p2pfl.core.privacy.budget import NO_HASHES, Budget, Cohort, Hashes, Ledger, SharedNoise
 from p2pfl.core.privacy.privacy import round_up
 from p2pfl.errors import StateError
 from p2pfl.lan.forks import close_on_fork
@@ -38,6 +38,8 @@ log = logging.getLogger(__name__)
 
 FORMAT = 2
 """Of the ledger and the JSON report; those of p2pfl 0.2 do not state their format, which is 1."""
+SHARED_FORMAT = 3
+"""Of a ledger that has paid for secure sums; p2pfl 0.3 would take their noise for its own."""
 
 NOT_COVERED = (
     "test data; whatever chose, scaled or pretrained on the records (--shard too); draws from a "
@@ -45,6 +47,10 @@ NOT_COVERED = (
     "covered); further records of the same person, edited copies included; a record whose id "
     "changes or is given to another; whether a reload fails as a whole; "
     "any other use of them, such as training without epsilon"
+)
+_COLLUSION = (
+    "secure sums against more colluding sites than their roster allowed; the report has the "
+    "epsilon for that"
 )
 _CHECKSUM_BYTES = 64
 
@@ -143,7 +149,7 @@ class BudgetFile:
                 "have more noise than it needs"
             )
         lines.append(f"leaves without noise: {self._without_noise(_shown(self._layout_facts))}")
-        lines.append(f"not covered: {self._not_covered()}")
+        lines.append(f"not covered: {self._not_covered(budget.ledger)}")
         lines.append(f"report: {self.report}")
         return [line for line in lines if line]
 
@@ -242,9 +248,11 @@ class BudgetFile:
             items.append("test results")
         return "; ".join(items)
 
-    def _not_covered(self) -> str:
+    def _not_covered(self, ledger: Ledger) -> str:
         items = [NOT_COVERED]
         items += [f"records that are also in '{label}'" for label in self._about["overlaps"]]
+        if ledger.shared:
+            items.append(_COLLUSION)
         if self._about["changes"]:
             items.append("what was sent under another protection, as the report lists it")
         if self._about.get("has_earlier_weights"):
@@ -277,6 +285,7 @@ class BudgetFile:
         lists = {
             "swarms": ", ".join(facts["swarms"]),
             "changes": "".join(f"Changed: {change}\n" for change in facts["changes"]),
+            "shared": _SHARED.format_map(facts) if ledger.shared else "",
         }
         for suffix, content in (
             (".ledger", blake2b(packed).digest() + packed),
@@ -292,7 +301,12 @@ class BudgetFile:
             [{"sample_rate": q, "sigma": sigma, "count": n} for (q, sigma), n in c.spent.items()]
             for c in ledger.cohorts
         ]
-        return self._about | {
+        shared = {
+            "colluding_sites": min([one.colluding for one in ledger.shared], default=0),
+            "epsilon_if_all_collude": round_up(ledger.epsilon_alone(config.delta), 4),
+        }
+        about = self._about | (shared if ledger.shared else {})
+        return about | {
             "format": FORMAT,
             "last_use": _now(),
             "version": __version__,
@@ -302,10 +316,14 @@ class BudgetFile:
             "steps": max([0, *(sum(cohort.spent.values()) - 1 for cohort in ledger.cohorts)]),
             "gaussian_releases_by_cohort": accounts,
             "without_noise": self._without_noise(list(self._about.get("facts", ()))),
-            "not_covered": self._not_covered(),
+            "not_covered": self._not_covered(ledger),
         }
 
 
+_SHARED = """\
+Shared:  in secure sums, other sites added part of the noise. If more than {colluding_sites} of them lie or
+         give theirs away, the epsilon that is spent is up to {epsilon_if_all_collude:g}
+"""
 _EVIDENCE = """\
 Record of differentially private training, written by p2pfl {version}
 
@@ -313,7 +331,7 @@ Data:    {data}
 Swarms:  {swarms}
 Period:  {first_use} to {last_use}
 Spent:   epsilon {epsilon_spent:g} at delta {delta:g}; the limit is {epsilon_limit:g}
-Steps:   no record took part in more than {steps} training steps or statistics, and one count
+{shared}Steps:   no record took part in more than {steps} training steps or statistics, and one count
 {changes}
 In each step, every record's contribution was bounded and random noise was added. Adding or removing
 one record changes the probability of any set of models that these runs could have sent by a factor
@@ -342,6 +360,9 @@ def _pack(content: _Content) -> bytes:
         for cohort in content.ledger.cohorts
     ]
     fields = {"format": FORMAT, "about": content.about, "cohorts": cohorts}
+    if shared := content.ledger.shared:
+        rows = [(one.tag, [*one.steps.items()], one.honest, one.colluding) for one in shared]
+        fields |= {"format": SHARED_FORMAT, "shared": rows}
     return bytes(msgpack.packb(fields | {"prints": _bytes(content.prints)}))
 
 
@@ -354,22 +375,28 @@ def _read(path: Path) -> _Content:
         fields = msgpack.unpackb(packed, use_list=False)
         if isinstance(fields, tuple):
             return _from_format_1(*fields)
-        if fields["format"] == FORMAT:
+        if fields["format"] in (FORMAT, SHARED_FORMAT):
             cohorts = tuple(map(_cohort, fields["cohorts"]))
-            return _Content(fields["about"], Ledger(cohorts), _hashes(fields["prints"]))
+            shared = tuple(_shared_noise(*row) for row in fields.get("shared", ()))
+            return _Content(fields["about"], Ledger(cohorts, shared), _hashes(fields["prints"]))
     except (OSError, ValueError, TypeError, KeyError) as error:
         raise StateError(
             f"{path}: {getattr(error, 'strerror', error)}, so what was spent is not known and "
             "nothing is trained; put back the file as it was last written"
         ) from None
     raise StateError(
-        f"{path} has format {fields['format']}, and this p2pfl reads up to {FORMAT}; upgrade p2pfl"
+        f"{path} has format {fields['format']}, and this p2pfl reads up to {SHARED_FORMAT}; "
+        "upgrade p2pfl"
     )
 
 
 def _cohort(fields: Mapping[str, Any]) -> Cohort:
     ids = None if fields["ids"] is None else _hashes(fields["ids"])
     return Cohort(ids, fields["size"], dict(fields["spent"]), fields["arrivals"])
+
+
+def _shared_noise(tag: bytes, steps: Any, honest: int, colluding: int) -> SharedNoise:
+    return SharedNoise(tag, dict(steps), honest, colluding)
 
 
 def _from_format_1(about: dict[str, Any], accounts: Any, latest: bytes) -> _Content:

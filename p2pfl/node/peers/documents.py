@@ -56,6 +56,7 @@ class DocumentGossip:
     Attributes:
         store: this node's copy of them; read and publish there.
         is_active: whether the node starts syncs when it runs; it always answers them.
+        hurried_s: while news are awaited, it syncs at least this often.
         announcements: the capabilities in each peer's latest reply and its time, of any layout.
     """
 
@@ -72,6 +73,7 @@ class DocumentGossip:
     spawn: Spawn
     store: DocumentStore = field(init=False)
     is_active: bool = False
+    hurried_s: float = math.inf
     announcements: dict[str, tuple[int, float]] = field(default_factory=dict)
     _contacted: set[str] = field(default_factory=set)
     _syncing: set[str] = field(default_factory=set)
@@ -143,7 +145,7 @@ class DocumentGossip:
             candidates, count = new, _FANOUT
         elif self.store.changes != self._spread_changes:
             candidates, count = free, _FANOUT
-        elif now - self._idle_since >= idle_s:
+        elif now - self._idle_since >= min(idle_s, self.hurried_s):
             candidates, count = free, 1
         else:
             return []

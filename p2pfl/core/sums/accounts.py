@@ -1,0 +1,238 @@
+"""What a site's rows have been summed for: with whom, over which rows, and for how much epsilon.
+
+The difference of two exact totals is the data of the sites or rows that are in only one of them. So
+rows are bound to one roster, and a person has to accept a question that sums a column over almost
+the rows of an earlier one. All is saved before a question's first answer leaves, and counts from
+then on, whether or not the question gets a result.
+
+So et al., "Securing Secure Aggregation: Mitigating Multi-Round Privacy Leakage in Federated
+Learning", arXiv:2106.03328.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+from pydantic import BaseModel, ConfigDict
+
+from p2pfl.core.privacy.budget import NO_HASHES, Budget, Hashes, SharedNoise
+from p2pfl.core.privacy.privacy import round_up
+from p2pfl.core.sums.question import Plan, Roster
+from p2pfl.errors import SumError
+from p2pfl.support.text import printable
+from p2pfl.support.units import count_text, list_text
+
+FEW_ROWS = 10
+"""Totals that differ by fewer rows need a warning."""
+
+
+class Shown(NamedTuple):
+    """Columns that an exact question has summed; `rows` has a bit for each of the ledger's."""
+
+    question: int
+    columns: tuple[str, ...]
+    rows: bytes
+
+
+class RosterLedger(BaseModel):
+    """What one node has answered.
+
+    Attributes:
+        sites: the names in its roster, by id.
+        accepted: the ids of other rosters that have summed its rows, as its owner knows.
+        rows: hashes of all rows that it has answered from; new ones are appended.
+        is_exact: it has given an answer without noise.
+    """
+
+    model_config = ConfigDict(frozen=True, strict=True)
+
+    sites: dict[str, str]
+    accepted: tuple[tuple[str, ...], ...] = ()
+    rows: bytes = b""
+    shown: tuple[Shown, ...] = ()
+    is_exact: bool = False
+
+    @property
+    def hashes(self) -> Hashes:
+        """`rows` as an array."""
+        return np.frombuffer(self.rows, "<u8")
+
+
+class Accounts:
+    """Checks questions against what was answered before, and charges them.
+
+    Args:
+        roster: of this node.
+        ledger: of this node; None before its first answer.
+        save: stores it durably, or raises `OSError`.
+        others: the ledgers of this user's other nodes; raises `StateError` for a damaged one.
+        rows: hashes of the site's rows as they are now.
+        budget: of a site with epsilon.
+
+    Attributes:
+        changes: grows with every charge.
+    """
+
+    def __init__(
+        self,
+        roster: Roster,
+        ledger: RosterLedger | None,
+        save: Callable[[RosterLedger], None],
+        *,
+        others: Callable[[], Sequence[RosterLedger]] = tuple,
+        rows: Callable[[], Hashes] = lambda: NO_HASHES,
+        budget: Budget | None = None,
+    ) -> None:
+        self.roster = roster
+        self.ledger = ledger
+        self.budget = budget
+        self.changes = 0
+        self._save = save
+        self._others = others
+        self._rows = rows
+
+    def other_rosters(self) -> list[Mapping[str, str]]:
+        """The sites of each other roster to which some of the rows are bound."""
+        known = {self.roster.ids, *(self.ledger.accepted if self.ledger else ())}
+        found = [one.sites for one in self._sharing() if tuple(sorted(one.sites)) not in known]
+        if self.ledger and self.ledger.sites.keys() != self.roster.names.keys():
+            found.insert(0, self.ledger.sites)
+        return list(found)
+
+    def has_exact_answers(self) -> bool:
+        """Whether some of the rows were ever summed without noise."""
+        return any(one.is_exact for one in (self.ledger, *self._sharing()) if one)
+
+    def accept_other_rosters(self) -> None:
+        """Bind the rows to this roster, whichever they had.
+
+        Raises:
+            OSError: the ledger cannot be saved.
+        """
+        ledger = self._own()
+        accepted = {*ledger.accepted, *(tuple(sorted(sites)) for sites in self.other_rosters())}
+        update = {"sites": dict(self.roster.names), "accepted": tuple(sorted(accepted))}
+        self._commit(ledger.model_copy(update=update))
+
+    def warnings(self, plan: Plan, key: bytes = b"") -> tuple[str, ...]:
+        """What a person has to accept before a question is answered.
+
+        Args:
+            key: this site's public key in the question, which may have been charged already.
+
+        Raises:
+            SumError: it must not be answered.
+            StateError: a ledger is damaged.
+        """
+        if self.other_rosters():
+            raise SumError("rows of this site were summed under another roster; restart its node")
+        if self.budget is not None:
+            self._check_budget(self.budget, plan, key)
+        return () if plan.releases else tuple(self._differences(plan))
+
+    def charge(self, plan: Plan, number: int, key: bytes) -> None:
+        """Count a question as answered; a repetition with the same key changes nothing.
+
+        Raises:
+            SumError: the privacy budget does not pay for it.
+            OSError: a ledger cannot be saved.
+        """
+        if self.budget is not None:
+            self._check_budget(self.budget, plan, key)
+            self.budget.take_shared(self._noise(plan, key))
+        ledger = self._own()
+        present = np.concatenate([self._rows(), *(rows for _, rows in _row_sets(plan))])
+        hashes = np.concatenate([ledger.hashes, np.setdiff1d(present, ledger.hashes)])
+        shown = list(ledger.shown)
+        for columns, rows in () if plan.releases else _row_sets(plan):
+            bits = np.packbits(np.isin(hashes, rows)).tobytes()
+            if not any((one.columns, one.rows) == (columns, bits) for one in shown):
+                shown.append(Shown(number, columns, bits))
+        update = {
+            "rows": hashes.astype("<u8").tobytes(),
+            "shown": tuple(shown),
+            "is_exact": ledger.is_exact or not plan.releases,
+        }
+        self._commit(ledger.model_copy(update=update))
+
+    def _check_budget(self, budget: Budget, plan: Plan, key: bytes) -> None:
+        if not plan.releases:
+            raise SumError("this site has --epsilon, and so answers no question without noise")
+        if not budget.can_share(self._noise(plan, key)):
+            raise SumError(
+                f"the privacy budget of this site does not pay for it: epsilon "
+                f"{round_up(budget.spent):g} of {budget.config.epsilon:g} is spent, and the "
+                "question needs more than is left"
+            )
+
+    def _noise(self, plan: Plan, key: bytes) -> SharedNoise:
+        return SharedNoise(key, dict(plan.releases), self.roster.honest, self.roster.colluding)
+
+    def _differences(self, plan: Plan) -> Iterator[str]:
+        """A warning for the earlier question whose rows are closest, without being the same."""
+        found = []
+        for ledger in filter(None, (self.ledger, *self._sharing())):
+            for columns, rows in _row_sets(plan):
+                is_used = np.isin(ledger.hashes, rows)
+                for shown in ledger.shown:
+                    common = sorted({*columns} & {*shown.columns})
+                    count = _difference(len(rows), is_used, shown) if common else 0
+                    if 0 < count < FEW_ROWS:
+                        found.append((count, ledger is not self.ledger, shown.question, common))
+        if found:
+            count, is_foreign, number, common = min(found)
+            earlier = "a question to another node here" if is_foreign else f"question {number}"
+            yield (
+                f"{earlier} has summed {list_text(common)} over the same rows of this site but for "
+                f"{count}: the difference of the totals can show the values of "
+                f"{count_text(count, 'row')}"
+            )
+
+    def _sharing(self) -> list[RosterLedger]:
+        """The ledgers of other nodes that have some of this site's rows."""
+        rows = self._rows()
+        return [one for one in self._others() if np.isin(rows, one.hashes).any()]
+
+    def _own(self) -> RosterLedger:
+        return self.ledger or RosterLedger(sites=dict(self.roster.names))
+
+    def _commit(self, ledger: RosterLedger) -> None:
+        if ledger != self.ledger:
+            self._save(ledger)
+            self.ledger = ledger
+        self.changes += 1
+
+
+def roster_change(before: Mapping[str, str], now: Mapping[str, str]) -> str:
+    """Who has joined and who has left, given the names by id of two rosters."""
+    changes = {
+        "joined": [f"{name} ({site[:8]})" for site, name in now.items() if site not in before],
+        "left": [f"{name} ({site[:8]})" for site, name in before.items() if site not in now],
+    }
+    return " and ".join(f"{list_text(who)} {verb}" for verb, who in changes.items() if who)
+
+
+def _row_sets(plan: Plan) -> list[tuple[tuple[str, ...], Hashes]]:
+    """Each distinct set of rows, with the columns that are summed over it."""
+    columns: dict[bytes, list[str]] = {}
+    for column, rows in sorted(plan.rows.items()):
+        columns.setdefault(np.unique(rows).tobytes(), []).append(printable(column))
+    return [(tuple(names), np.frombuffer(rows, np.uint64)) for rows, names in columns.items()]
+
+
+def _difference(rows: int, is_used: NDArray[np.bool_], shown: Shown) -> int:
+    """The number of rows that are in only one of two sets.
+
+    Args:
+        rows: the size of the new set.
+        is_used: for each row of the ledger, whether it is in the new set.
+    """
+    was_used = np.unpackbits(np.frombuffer(shown.rows, np.uint8), count=len(is_used)).astype(bool)
+    earlier = int(was_used.sum())
+    common = int((was_used & is_used).sum())
+    if not common:  # another spec gives the same rows other hashes
+        return abs(rows - earlier)
+    return rows + earlier - 2 * common

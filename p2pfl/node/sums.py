@@ -1,0 +1,219 @@
+"""Runs a site's `Respondent` on the documents of its node.
+
+The respondent computes and writes to the disk, so it runs in the executor, one call at a time. What
+it has saved is then published. The documents are synced more often while a question is open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from p2pfl.core.replication.documents import Document
+from p2pfl.core.sums import calls
+from p2pfl.core.sums.archive import Record
+from p2pfl.core.sums.protocol import digest, encode
+from p2pfl.core.sums.question import Values
+from p2pfl.core.sums.respondent import Respondent
+from p2pfl.core.sums.wording import Waiting
+from p2pfl.errors import P2pflError, SumError
+from p2pfl.node.peers.documents import DocumentGossip
+from p2pfl.ports import Clock, Executor
+
+T = TypeVar("T")
+
+_POLL_S = 0.1
+_RETRY_S = 5.0
+"""Without news, the respondent looks this often for a full disk that has room, or an old question."""
+_BUSY_S = 60.0
+"""A question that has got on within this time is likely to do so again at once."""
+_BUSY_SYNC_S = 0.5
+_OPEN_SYNC_S = 3.0
+_STOPPED = "the node has stopped; an open question goes on when it runs again"
+
+
+@dataclass(frozen=True, slots=True)
+class Overview:
+    """A site's questions at one moment; see `Respondent`."""
+
+    records: Mapping[int, Record] = field(default_factory=dict)
+    waiting: Mapping[int, Waiting] = field(default_factory=dict)
+    notes: Sequence[str] = ()
+    unheard: Sequence[str] = ()
+
+
+@dataclass(slots=True)
+class _Call:
+    """A call of `sum` whose total nobody has taken yet."""
+
+    values: bytes
+    number: asyncio.Future[int]
+    totals: list[Values]
+
+
+class Sums:
+    """The questions of one site.
+
+    Args:
+        respondent: is used by nobody else.
+        executor: runs it.
+        wall_clock: Unix seconds.
+
+    Attributes:
+        overview: is replaced after every step; for this site's people only.
+    """
+
+    def __init__(self, respondent: Respondent, executor: Executor, wall_clock: Clock) -> None:
+        self.overview = Overview(dict(respondent.records))
+        self._respondent = respondent
+        self._executor = executor
+        self._wall_clock = wall_clock
+        self._jobs: deque[tuple[Callable[[Respondent, float], Any], asyncio.Future[Any]]] = deque()
+        self._calls: dict[str, _Call] = {}
+        self._has_job = asyncio.Event()
+        self._has_stepped = asyncio.Event()
+        self._has_stopped = False
+
+    async def run(self, gossip: DocumentGossip) -> None:
+        """Answer questions until cancelled."""
+        store = gossip.store
+        seen, due = None, -math.inf
+        try:
+            while True:
+                if self._jobs or store.changes != seen or gossip.clock() >= due:
+                    seen, due = store.changes, gossip.clock() + _RETRY_S
+                    await self._step(gossip)
+                self._has_job.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(0 if self._jobs else _POLL_S):
+                        await self._has_job.wait()
+        finally:
+            self._has_stopped = True
+            self._has_stepped.set()
+
+    async def submit(self, job: Callable[[Respondent, float], T]) -> T:
+        """Call a function of the respondent and the time; `overview` then shows its effect.
+
+        Raises:
+            P2pflError: the function has raised it.
+            SumError: the disk refuses, or the node has stopped.
+        """
+        return await self._outcome(self._enqueue(job))
+
+    async def ended(self, number: int) -> Record:
+        """Wait for the end of a question.
+
+        Raises:
+            SumError: the node has stopped.
+        """
+        await self._until(lambda: bool(self.overview.records[number].end))
+        return self.overview.records[number]
+
+    async def sum(self, name: str, array: ArrayLike) -> Values:
+        """See `RunningNode.sum`."""
+        values = _checked(name, array)
+        own = digest(values.tobytes())
+        call = self._calls.get(name)
+        if call is None or call.values != own:
+            totals: list[Values] = []
+            plan = calls.plan(name, values.ravel(), totals.append)
+            number = self._enqueue(lambda site, now: site.call(name, plan, own, now))
+            call = self._calls[name] = _Call(own, number, totals)
+        try:
+            record = await self.ended(await self._outcome(call.number))
+            if not record.has_result:
+                raise SumError(f"the sum '{name}' has no result: {record.reason}")
+        except P2pflError:
+            self._forget(name, call)
+            raise
+        self._forget(name, call)  # but not when cancelled: the next call waits on
+        return call.totals[-1].reshape(values.shape)
+
+    def _forget(self, name: str, call: _Call) -> None:
+        if self._calls.get(name) is call:
+            del self._calls[name]
+
+    def _enqueue(self, job: Callable[[Respondent, float], T]) -> asyncio.Future[T]:
+        outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        outcome.add_done_callback(asyncio.Future.exception)  # its caller may have gone
+        self._jobs.append((job, outcome))
+        self._has_job.set()
+        return outcome
+
+    async def _outcome(self, outcome: asyncio.Future[T]) -> T:
+        await self._until(outcome.done)
+        return outcome.result()
+
+    async def _until(self, holds: Callable[[], bool]) -> None:
+        while not holds():
+            if self._has_stopped:
+                raise SumError(_STOPPED)
+            await self._has_stepped.wait()
+
+    async def _step(self, gossip: DocumentGossip) -> None:
+        job, outcome = self._jobs.popleft() if self._jobs else (None, None)
+        now = self._wall_clock()
+        returned, documents, self.overview = await self._executor(
+            self._work, job, list(gossip.store), now
+        )
+        for name, data in documents.items():
+            gossip.store.publish(name, data, gossip.clock())
+        gossip.hurried_s = self._sync_s(now)
+        if outcome is not None and isinstance(returned, P2pflError):
+            outcome.set_exception(returned)
+        elif outcome is not None:
+            outcome.set_result(returned)
+        self._has_stepped.set()
+        self._has_stepped = asyncio.Event()
+
+    def _work(
+        self, job: Callable[[Respondent, float], Any] | None, documents: list[Document], now: float
+    ) -> tuple[Any, dict[str, bytes], Overview]:
+        """In the executor: what the job returns or raises, what to publish, and the overview."""
+        site = self._respondent
+        site.advance(documents, now)  # so that a job finds what others have asked meanwhile
+        returned = None
+        if job is not None:
+            try:
+                returned = job(site, now)
+            except P2pflError as error:
+                returned = error
+            except OSError as error:
+                returned = SumError(f"the state directory cannot be written: {error.strerror}")
+            site.advance(documents, now)
+        overview = Overview(dict(site.records), site.waiting, site.notes(), site.unheard())
+        return returned, site.documents(), overview
+
+    def _sync_s(self, now: float) -> float:
+        records = self.overview.records
+        changed_at = [records[number].changed_at for number in self.overview.waiting]
+        if not changed_at:
+            return math.inf
+        return _BUSY_SYNC_S if now - max(changed_at) < _BUSY_S else _OPEN_SYNC_S
+
+
+def _checked(name: str, array: ArrayLike) -> Values:
+    """A copy of the values of a call.
+
+    Raises:
+        SumError: they or their name cannot be used.
+    """
+    if not (isinstance(name, str) and 0 < len(name) <= calls.NAME_MAX):
+        raise SumError(f"a sum needs a name of 1 to {calls.NAME_MAX} characters")
+    try:
+        given = np.asarray(array)
+    except (ValueError, TypeError):
+        given = np.asarray(None)
+    if given.dtype.kind not in "biuf":
+        raise SumError(f"the sum '{name}' needs real numbers, in an array or in lists of one length")
+    values = given.astype(np.float64)
+    encode(values.ravel())
+    return values
