@@ -102,6 +102,7 @@ async def assemble(
     config = ready.config
     learner = ready.learner
     seed = ready.seed
+    roster = ready.roster
     path = state_path(config)
     services: dict[str, Job] = {}
     system.allow_open_files(config.limits.connections)
@@ -130,8 +131,12 @@ async def assemble(
             transport.proxy = configured_proxy()
         if config.advertise is not None:
             services["advertised"] = partial(advertising.follow_name, config.advertise, transport)
-        fixed = learner.layout if ready.follower is None else None
+        fixed = learner.layout if ready.follower is None and roster is None else None
         state = lasting.next_start(path, config.swarm, fixed)
+        if roster is not None:
+            lasting.protected = roster.open(
+                path, state.node, ready.access, ready.budget, lasting.stack
+            )
         protected = lasting.protected or protect(path, config, ready.access, ready.budget)
         lasting.protected = protected
         if ready.budget is not None:
@@ -191,17 +196,17 @@ async def assemble(
         node: Node = Node(
             node_id=state.node,
             incarnation=state.incarnation,
-            config=config,
+            config=roster.node_config(config) if roster else config,
             learner=learner,
             transport=transport if wrap_transport is None else wrap_transport(transport),
             discovery=StaticPeers(config.peers, mdns),
             journal=event_sink,
-            store=checkpoints,
+            store=None if roster else checkpoints,
             clock=time.monotonic,
             executor=worker,
             rng=np.random.default_rng([seed, state.incarnation]),
             saved=saved,
-            models=models,
+            models=None if roster else models,
             signer=credentials,
             revocations=deny_list,
             evidence=evidence,
@@ -228,6 +233,8 @@ async def assemble(
         dashboard.data = DataReport(node)
         if ready.analyst is not None:
             services["analytics"] = partial(ready.analyst.run, node, path)
+        if roster is not None:
+            services |= roster.services(node)
         serve = state_files.serve_requests
         services["exports"] = partial(serve, path / state_files.REQUEST, node.prepare_export)
         if node.sealer is not None:

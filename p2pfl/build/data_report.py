@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.results.statement import DOCUMENT
+from p2pfl.core.sums.messages import DOCUMENTS
 from p2pfl.lan.transport.cache import TTL_FACTOR
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ class DataReport:
     @property
     def has_sites(self) -> bool:
         """Whether some member has published anything of its data."""
-        return any(document.name != DOCUMENT for document in self._node.documents.store)
+        return any(one.name not in (DOCUMENT, *DOCUMENTS) for one in self._node.documents.store)
 
     async def json(self) -> bytes:
         """The `tables.analytics.report.Report`."""

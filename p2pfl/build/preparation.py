@@ -39,6 +39,7 @@ from p2pfl.tables.reading.folder import is_folder
 from p2pfl.tables.reading.reading import is_table
 
 if TYPE_CHECKING:
+    from p2pfl.build.roster_site import RosterSite
     from p2pfl.tables.analytics.analyst import Analyst
     from p2pfl.tables.task.scaled_task import ScaledTask
     from p2pfl.tables.task.task import TableTask
@@ -68,6 +69,7 @@ class Prepared:
         table: the task, if that is a table or is scaled like one.
         choose_start: returns what the node starts from in place of its checkpoint.
         analyst: scores and checks a table beside its node.
+        roster: answers the questions of secure sums beside a node that has no model.
     """
 
     config: DeviceConfig
@@ -83,6 +85,7 @@ class Prepared:
     table: TableTask | ScaledTask | None = None
     choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
     analyst: Analyst | None = None
+    roster: RosterSite | None = None
 
     def with_learner(self, learner: Learner) -> Prepared:
         """The same node with another model."""
@@ -105,6 +108,7 @@ class _Source:
     follower: Follower | None = None
     table: TableTask | ScaledTask | None = None
     analyst: Analyst | None = None
+    roster: RosterSite | None = None
 
 
 def prepare(
@@ -138,7 +142,10 @@ def prepare(
     denied = tuple(parse_node(text) for text in config.deny)
     _check_options(config)
     seed = secrets.randbits(63) if config.seed is None else config.seed
-    source = _source(config, seed, invitation, make_learner, allow_code=allow_code)
+    if config.roster is not None:
+        source = _with_roster(config, ours, is_loop=make_learner is not None)
+    else:
+        source = _source(config, seed, invitation, make_learner, allow_code=allow_code)
     config = source.config
     check_config(config)  # after the task file, which may register rules and codecs
     with ExitStack() as on_error:
@@ -149,7 +156,7 @@ def prepare(
             on_error.callback(budget.close)
             mechanism = Mechanism(budget.budget, recognise=budget.recognise)
         learner = source.make_learner(mechanism)
-        if invitation is not None and source.follower is None:
+        if invitation is not None and source.follower is None and source.roster is None:
             invitation.check_model(learner.layout)
         swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
         announcement = Announcement(
@@ -160,7 +167,7 @@ def prepare(
             path, chosen = device_path(config.swarm, config.name, learner.layout)
             config = config.model_copy(update={"state_dir": str(path)})
         on_error.pop_all()
-    for warning in mechanism.warnings() if mechanism else ():
+    for warning in mechanism.warnings() if mechanism and not source.roster else ():
         log.warning("privacy: %s", warning)
     return Prepared(
         config,
@@ -175,6 +182,7 @@ def prepare(
         follower=source.follower,
         table=source.table,
         analyst=source.analyst,
+        roster=source.roster,
     )
 
 
@@ -226,6 +234,16 @@ def _without_data(config: DeviceConfig, invitation: Invitation | None) -> _Sourc
     found = newest(path, training=False) if path.is_dir() else None
     follower = without_data.ModelFollower(config, found, invitation)
     return _Source(config, follower.first_learner, follower=follower)
+
+
+def _with_roster(config: DeviceConfig, access: Access, *, is_loop: bool) -> _Source:
+    from p2pfl.build.roster_site import RosterSite
+
+    if is_loop:
+        raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
+    site = RosterSite(config, access, _likely_state_path(config))
+    recipe = site.rows.recipe if site.rows else ""
+    return _Source(site.config, site.learner, recipe, Path(config.task).name, roster=site)
 
 
 def _from_table(config: DeviceConfig, seed: int) -> _Source:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.build.assembly import Assembled, TransportWrapper, assemble
 from p2pfl.build.lasting import Lasting
@@ -21,6 +21,9 @@ from p2pfl.node.model_change import run_following
 from p2pfl.node.status import describe
 from p2pfl.ports import Learner
 
+if TYPE_CHECKING:
+    from p2pfl.node.sums import Sums
+
 
 class RunningNode:
     """Handle to a node that runs in a background task.
@@ -29,8 +32,9 @@ class RunningNode:
         node: the underlying `Node`; a new one after the swarm has agreed on another model.
     """
 
-    def __init__(self, node: Node, task: asyncio.Task[str]) -> None:
+    def __init__(self, node: Node, task: asyncio.Task[str], sums: Sums | None = None) -> None:
         self.node = node
+        self._sums = sums
         self._task = task
 
     @property
@@ -56,6 +60,26 @@ class RunningNode:
         x = node.keeper.final_weights() if node.keeper and self._task.done() else node.state.x
         return node.layout.arrays(x.copy())
 
+    async def sum(self, name: str, array: ArrayLike) -> NDArray[np.float64]:
+        """The total of an array over all sites of the roster, none of which sees another's.
+
+        Every site calls this with the same name and shape; the call is its approval, and waits for
+        the others. The n-th call with a name meets their n-th. After a timeout or a restart, a call
+        with the same values goes on waiting for the same total. Totals are exact and no privacy
+        guarantee: the difference of two shows what has changed between them.
+
+        Args:
+            name: every member of the swarm can read it.
+            array: at most 60,000 finite values below 2^30, which are rounded to multiples of 2^-28.
+
+        Raises:
+            ConfigError: the node has no roster.
+            SumError: the values cannot be summed, or the sum ends without a result.
+        """
+        if self._sums is None:
+            raise ConfigError("node.sum needs a roster; give start_node(roster=FILE)")
+        return await self._sums.sum(name, array)
+
     async def stopped(self) -> str:
         """Wait for a stop condition (`cycles`, `minutes`, `target_accuracy`); return the reason."""
         return await self._task
@@ -78,7 +102,7 @@ async def start_node(
     Args:
         swarm: nodes of one swarm find each other and mix; "default" if None.
         task: a built-in name, the path of a table (with `label=`), or that of a Python task
-            file, which is executed; not needed with `no_data=True`.
+            file, which is executed; not needed with `no_data=True`, or with a `roster` for `sum`.
         key: the swarm key as text; use `key_file` for a file.
         join: the output of `p2pfl invite` on another device; supplies swarm, key and peers.
         options: those of `p2pfl node`, with `_` for `-` (`shard="1/3"`, `codec="int8"`), and all
@@ -127,7 +151,7 @@ async def run_node(
         running = run_following(first, ready.follower, reopen, asyncio.to_thread)
         try:
             async with background(node=running) as (task,):
-                handle = RunningNode(first.node, task)
+                handle = RunningNode(first.node, task, ready.roster and ready.roster.sums)
                 del first  # or it would outlive its replacement
                 yield handle
         except BaseExceptionGroup as group:

@@ -30,11 +30,14 @@ def banner(started: RunningNode, ready: Prepared, *, verbose: bool = False) -> s
         "trust: ": _trust(ready),
         "shares:": "",
         "data:  ": _exposure(ready, readers, verbose=verbose),
+        "sums:  ": "",
         "state: ": f"{state_path(config)}{chosen}",
         "status:": f"{status}   (Ctrl-C stops)",
     }
     if ready.table is not None:
         lines |= ready.table.banner_lines(readers, verbose=verbose)
+    if ready.roster is not None:
+        lines |= ready.roster.banner_lines(verbose=verbose)
     indented = {name: text.replace("\n", "\n        ") for name, text in lines.items()}
     return "\n".join(f"{name} {text}" for name, text in indented.items() if text)
 
@@ -42,7 +45,9 @@ def banner(started: RunningNode, ready: Prepared, *, verbose: bool = False) -> s
 def _title(started: RunningNode, ready: Prepared) -> str:
     status = started.status()
     title = f"'{ready.config.name}' of swarm '{ready.config.swarm}'"
-    if status["layout"] == NO_MODEL:
+    if ready.roster is not None:
+        title += f": one of the {len(ready.roster.roster.names)} sites of a roster"
+    elif status["layout"] == NO_MODEL:
         title += ": no model yet"
     elif ready.analyst is None:  # a table's model changes its size as sites join
         title += f": {status['parameters']:,} weights"

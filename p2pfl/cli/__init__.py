@@ -34,6 +34,7 @@ _COMMANDS = {
     "invite": ("p2pfl.cli.trust", "Print an invitation with which another device joins."),
     "key": ("p2pfl.cli.trust", "Create or identify a swarm's key."),
     "id": ("p2pfl.cli.trust:identify", "Show this node's id and its certificate request."),
+    "questions": ("p2pfl.cli.questions", "Approve or decline what the sites of a roster ask."),
     "cert": ("p2pfl.cli.trust", "Issue and revoke certificates of a strict swarm."),
     "evidence": ("p2pfl.cli.trust", "List and verify proofs that a node signed two models."),
     "init": ("p2pfl.cli.files", "Write a task file to start from."),

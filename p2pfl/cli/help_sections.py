@@ -14,7 +14,7 @@ COMMANDS: Sections = {
     "Get started": "demo samples node finish init spec backbones invite",
     "Use the result": "report predict serve models export restore",
     "Watch and troubleshoot": "status stats page watch peers doctor",
-    "Access and privacy": "key id cert evidence peek",
+    "Access and privacy": "key id questions cert evidence peek",
     "Experiments": "run sweep replay record topology",
 }
 
@@ -24,7 +24,7 @@ NODE_OPTIONS: Sections = {
     "--subgroup --group --not-missing --decimal --dates --encoding --sheet",
     "Images and text": "--image-model --text-model --backbones --image-folder --embedding-cache",
     "Access and privacy": "--key-file --key --epsilon --cert --swarm-cert --deny --deny-list "
-    "--fault-model --change-protection",
+    "--fault-model --roster --approve-all --change-protection",
     "Network": "--peer --no-data --port --bind --advertise --interface --mdns --topology --codec",
     "Limits on this device": "--rate --data-plan --quiet-hours --only-on-ac "
     "--only-when-load-below --nice --threads",

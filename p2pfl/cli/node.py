@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
@@ -35,6 +35,7 @@ from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
+    from p2pfl.node.sums import Sums
 
 _POLL_S = 1.0
 _POLL_PER_MEMBER_S = 0.01
@@ -54,6 +55,8 @@ _OPTIONS = (
     ("--interface", "NAME", ""),
     ("--fault-model", "", ""),
     ("--epsilon", "N", "`p2pfl peek TASK` shows why."),
+    ("--roster", "FILE", "`p2pfl questions` shows them."),
+    ("--approve-all", "", ""),
     ("--key-file", "FILE", ""),
     ("--cert", "FILE", ""),
     ("--swarm-cert", "FILE", ""),
@@ -282,10 +285,12 @@ async def _run(
 
 async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: bool) -> None:
     """Print the banner, then what is new; when cancelled, the result."""
-    from p2pfl.build import banner
+    from p2pfl.build import banner, state_path
     from p2pfl.cli.node_news import NodeNews
 
     _report(banner(started, ready, verbose=verbose))
+    if ready.roster is not None:
+        await _print_questions(started, ready.roster.sums, state_path(ready.config))
     comparisons = ready.analyst.news if ready.analyst else list
     news = NodeNews(comparisons, verbose=verbose, is_log=not (sys.stdout and sys.stdout.isatty()))
     began = time.monotonic()
@@ -306,6 +311,19 @@ async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: boo
             await asyncio.sleep(_POLL_S + _POLL_PER_MEMBER_S * len(status["members"]))
     finally:
         _tell(news.last_lines(started.status()))
+
+
+async def _print_questions(started: RunningNode, sums: Sums, state_dir: Path) -> NoReturn:
+    from p2pfl.cli.roster_news import RosterNews
+
+    news = RosterNews(sums, state_dir)
+    began = time.monotonic()
+    try:
+        while True:
+            _tell(news.lines(started.status(), time.monotonic() - began))
+            await asyncio.sleep(_POLL_S)
+    finally:
+        _tell(news.last_lines())
 
 
 def _own_status(started: RunningNode) -> dict[str, Any]:

@@ -161,10 +161,19 @@ class DeviceConfig(NodeConfig):
         min_length=1,
         description="the strict swarm's swarm.crt; `cert` must be issued under it",
     )
+    roster: str | None = Field(
+        None,
+        min_length=1,
+        description="file that lists the sites of secure sums; the node then gossips nothing, and "
+        "answers only the questions that all of them approve",
+    )
+    approve_all: bool = Field(
+        False, description="approve each question of the roster, unless it has a warning"
+    )
     change_protection: bool = Field(
         False,
-        description="allow this start to drop or replace the key, certificate or epsilon that the "
-        "state directory had; give it once",
+        description="allow this start to drop or replace the key, certificate, epsilon or roster "
+        "that the state directory had; give it once",
     )
     deny: tuple[str, ...] = Field((), description="node ids that this node refuses")
     deny_list: str | None = Field(
@@ -229,7 +238,9 @@ class DeviceConfig(NodeConfig):
     @model_validator(mode="before")
     @classmethod
     def _needs_no_task(cls, values: Any) -> Any:
-        is_without_data = isinstance(values, dict) and values.get("no_data")
+        is_without_data = isinstance(values, dict) and (
+            values.get("no_data") or values.get("roster")
+        )
         return {"task": NO_TASK} | values if is_without_data else values
 
     @field_validator("device")
@@ -247,6 +258,8 @@ class DeviceConfig(NodeConfig):
             )
         if self.swarm_cert is not None and self.cert is None:
             raise ValueError("swarm_cert does nothing without cert, what `p2pfl cert issue` made")
+        if self.approve_all and self.roster is None:
+            raise ValueError("approve_all does nothing without a roster; add --roster FILE")
         if self.stop.members and self.kept_models_bytes == 0:
             raise ValueError("--members keeps a sealed model, so kept_models_bytes cannot be 0")
         return self

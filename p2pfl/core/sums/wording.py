@@ -9,10 +9,12 @@ from typing import Literal, NamedTuple
 from p2pfl.core.privacy import privacy
 from p2pfl.core.privacy.budget import Budget, weakened
 from p2pfl.core.sums.archive import Record
-from p2pfl.core.sums.question import SITES_MAX, Roster
+from p2pfl.core.sums.calls import is_call
+from p2pfl.core.sums.question import Roster
 
 DELTA = 1e-5
 """At which a site without a budget of its own states the epsilon of a question."""
+_LATE_S = 10.0
 
 EXACT = (
     "Totals are exact and no privacy guarantee: they show what only one site or row has, and a "
@@ -46,18 +48,13 @@ def noise_text(releases: privacy.Steps, roster: Roster, delta: float) -> str:
     return f"This question alone gives each row {both}"
 
 
-def standing(record: Record, waiting: Waiting | None, *, is_call: bool = False) -> str:
-    """How a question stands.
-
-    Args:
-        waiting: None if that is not known.
-        is_call: it is one of `node.sum`.
-    """
+def standing(record: Record, waiting: Waiting | None) -> str:
+    """How a question stands; `waiting` is None where that is not known."""
     if record.end:
         return "has its result" if record.has_result else f"has no result: {record.reason}"
     missing = list(waiting.sites) if waiting else []
     if not record.is_approved:
-        own = "a call of node.sum at this site" if is_call else "your approval"
+        own = "a call of node.sum at this site" if is_call(record.request) else "your approval"
         is_last = not missing or record.secret
         return f"waits for {own}" + ("" if is_last else f", and for {names_text(missing)}")
     if waiting is None or not missing:
@@ -67,9 +64,15 @@ def standing(record: Record, waiting: Waiting | None, *, is_call: bool = False) 
     return f"waits for {names_text(missing)} to answer sum {record.sums + 1}"
 
 
+def progress(record: Record, waiting: Waiting | None, now: float) -> str:
+    """As `standing`, but it names the sites that have not answered only once they are late."""
+    if record.answers and not record.end and now - record.changed_at < _LATE_S:
+        return f"is at sum {record.sums + 1}"
+    return standing(record, waiting)
+
+
 def names_text(names: Sequence[str]) -> str:
     """All names, as in `south, east and west`."""
-    assert 0 < len(names) <= SITES_MAX
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 

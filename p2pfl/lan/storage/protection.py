@@ -1,9 +1,9 @@
 """How a state directory is protected, so that a forgotten option cannot expose its model or data.
 
-protection.json holds the kind of access, the fault model and the privacy settings of the latest
-start, and no secret. A start that has less, or that would send weights trained without noise under
-the guarantee, is refused unless `change_protection` asks for it. Of a directory without the file,
-the invitation, task.json and the journal tell what they can.
+protection.json holds the kind of access, the fault model, the privacy settings and the roster of
+the latest start, and no secret. A start that has less, or that would send weights trained without
+noise under the guarantee, is refused unless `change_protection` asks for it. Of a directory without
+the file, the invitation, task.json and the journal tell what they can.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import logging
 import math
 import shlex
 import shutil
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -23,6 +24,8 @@ from typing import Literal
 from pydantic import BaseModel, ConfigDict
 
 from p2pfl.config import DeviceConfig, PrivacyConfig
+from p2pfl.core.sums.accounts import roster_change
+from p2pfl.core.sums.question import Roster
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation
 from p2pfl.lan.storage import journal, privacy_mark
@@ -36,10 +39,23 @@ log = logging.getLogger(__name__)
 
 PROTECTION = "protection.json"
 FORMAT = 1
+ROSTER_FORMAT = 2
+"""Of a node with a roster, which p2pfl 0.3 would take for one that gossips."""
 _TASK_FILE = "task.json"
 _MODELS = ("checkpoint*.safetensors", "models/*.safetensors")
 _LEARNT = ("checkpoint*", "models", "journal*", "documents*", "findings*")
 """All that may hold what was computed from the records."""
+_GOSSIPED = (*_MODELS, "documents*")
+
+
+class PinnedRoster(BaseModel):
+    """A `Roster`, and the file that it was read from."""
+
+    model_config = ConfigDict(frozen=True)
+
+    sites: dict[str, str]
+    colluding: int
+    file: str
 
 
 class Protection(BaseModel):
@@ -52,6 +68,7 @@ class Protection(BaseModel):
         is_robust: the fault model is byzantine.
         privacy: the settings, with the budget's label and directory spelled out; None if unknown.
         ledger: the id of the budget's ledger; empty if unknown.
+        roster: the node sends nothing of its rows but secure sums with these sites.
         mark: of the checkpoints that the node writes.
         changes: those that `change_protection` allowed, with their times.
     """
@@ -65,6 +82,7 @@ class Protection(BaseModel):
     is_robust: bool = False
     privacy: PrivacyConfig | None = None
     ledger: str = ""
+    roster: PinnedRoster | None = None
     mark: str = ""
     changes: tuple[str, ...] = ()
 
@@ -80,6 +98,21 @@ class Protected:
 
     mark: str
     history: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RosterStart:
+    """What a start with `--roster` brings.
+
+    Attributes:
+        others: the sites of each other roster that has summed some of its rows.
+        lacks_ledger: it has answered questions, and its ledger of them is gone.
+    """
+
+    roster: Roster
+    file: Path
+    others: Sequence[Mapping[str, str]] = ()
+    lacks_ledger: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,10 +138,18 @@ _TRUSTING = _Loss(
     "was guarded against members that lie, and this start would trust them all",
     ("--fault-model", "byzantine"),
 )
+_FORGETFUL = _Loss(
+    "has answered questions, but its ledger of them is gone, so that no later one gets a warning",
+    remedy="put back questions/ledger",
+)
 
 
 def protect(
-    path: Path, config: DeviceConfig, access: Access, budget: BudgetFile | None
+    path: Path,
+    config: DeviceConfig,
+    access: Access,
+    budget: BudgetFile | None,
+    roster: RosterStart | None = None,
 ) -> Protected:
     """Compare a start with the protection of its locked state directory, and store the new one.
 
@@ -118,12 +159,14 @@ def protect(
     """
     stored = _read(path)
     before = stored or _inferred(path)
-    now = _of_start(config, access, budget)
+    now = _of_start(config, access, budget, roster)
     marks = _marks(path, before)
     losses = _access_losses(before, now, path) + _privacy_losses(before, now, config)
+    losses += _roster_losses(before.roster, roster)
     if before.is_robust and not now.is_robust:
         losses.append(_TRUSTING)
-    is_exposed = budget is not None and _has_trained_plainly(path, before, marks, stored is None)
+    is_private_gossip = budget is not None and not (before.roster or roster)
+    is_exposed = is_private_gossip and _has_trained_plainly(path, before, marks, stored is None)
     if is_exposed:
         losses.append(_EXPOSED)
     if losses and not config.change_protection:
@@ -149,12 +192,24 @@ def protect(
     try:
         if is_exposed:
             log.warning("the node begins anew; what it had learnt is in %s", _set_aside(path))
+        if roster and not before.roster and any(any(path.glob(files)) for files in _GOSSIPED):
+            _end_gossip(path, is_private=bool(before.privacy and before.privacy.is_on))
         if now != stored:
             with atomic_write(path / PROTECTION, private=True) as file:
                 file.write(now.model_dump_json(indent=2).encode())
     except OSError as error:
         raise StateError(f"{path / PROTECTION} cannot be written: {error.strerror}") from None
     return protected
+
+
+def has_roster(path: Path) -> bool:
+    """Whether the latest start in a state directory had a roster.
+
+    Raises:
+        StateError: the file is damaged.
+    """
+    stored = _read(path)
+    return stored is not None and stored.roster is not None
 
 
 def _marks(path: Path, before: Protection) -> set[str]:
@@ -184,7 +239,9 @@ def _protected(marks: set[str], budget: BudgetFile | None) -> Protected:
 # --- comparing -----------------------------------------------------------------------------------
 
 
-def _of_start(config: DeviceConfig, access: Access, budget: BudgetFile | None) -> Protection:
+def _of_start(
+    config: DeviceConfig, access: Access, budget: BudgetFile | None, start: RosterStart | None
+) -> Protection:
     privacy = config.privacy
     if budget is not None:
         located = {"data": budget.label, "directory": str(budget.report.parent)}
@@ -199,7 +256,13 @@ def _of_start(config: DeviceConfig, access: Access, budget: BudgetFile | None) -
         if config.key_file is not None:
             options = "--key-file", str(Path(config.key_file).absolute())
     ledger = "" if budget is None else budget.id
+    roster = None
+    if start is not None:
+        sites, file = dict(start.roster.names), str(start.file.absolute())
+        roster = PinnedRoster(sites=sites, colluding=start.roster.colluding, file=file)
     return Protection(
+        format=ROSTER_FORMAT if roster else FORMAT,
+        roster=roster,
         access=kind,
         tag=access.tag,
         options=options,
@@ -248,6 +311,33 @@ def _privacy_losses(before: Protection, now: Protection, config: DeviceConfig) -
     return losses
 
 
+def _roster_losses(before: PinnedRoster | None, start: RosterStart | None) -> list[_Loss]:
+    if start is None:
+        if before is None:
+            return []
+        text = (
+            "sent only secure sums, and this start would gossip models and statistics in the clear"
+        )
+        return [_Loss(text, ("--roster", before.file))]
+    losses = [_FORGETFUL] if start.lacks_ledger else []
+    names = start.roster.names
+    is_changed = before is not None and before.sites.keys() != names.keys()
+    if earlier := [*start.others, *([before.sites] if before and is_changed else [])]:
+        had = "has rows that were summed under another roster" if start.others else "had a roster"
+        text = (
+            f"{had}, since which {roster_change(earlier[0], names)}: the difference of a total "
+            "under each roster is their data"
+        )
+        losses.append(_Loss(text, remedy="give the earlier roster"))
+    elif before is not None and start.roster.colluding < before.colluding:
+        text = (
+            f"shared its noise against {before.colluding} colluding sites, and this start would "
+            f"share it against {start.roster.colluding}"
+        )
+        losses.append(_Loss(text, remedy=f"write colluding = {before.colluding} in the roster"))
+    return losses
+
+
 def _is_other_budget(before: Protection, now: Protection, config: DeviceConfig) -> bool:
     """Whether the budget was lost or forgotten; a new label that is given names other records."""
     if not (before.ledger and now.ledger and before.privacy) or before.ledger == now.ledger:
@@ -292,7 +382,8 @@ def _refusal(path: Path, losses: list[_Loss]) -> ProtectionError:
 def _summary(protection: Protection) -> str:
     access = f"the {protection.access} of {protection.tag}" if protection.tag else "no key"
     epsilon = protection.privacy and protection.privacy.epsilon
-    return f"{access} and {f'epsilon {epsilon:g}' if epsilon else 'no epsilon'}"
+    roster = f", with a roster of {len(protection.roster.sites)}" if protection.roster else ""
+    return f"{access} and {f'epsilon {epsilon:g}' if epsilon else 'no epsilon'}{roster}"
 
 
 # --- changing ------------------------------------------------------------------------------------
@@ -311,9 +402,22 @@ def _report(change: str, before: Protection, budget: BudgetFile | None, swarm: s
             earlier.record_change(change)
 
 
-def _set_aside(path: Path) -> Path:
+def _end_gossip(path: Path, *, is_private: bool) -> None:
+    """A roster node serves no model, score or summary, also none from before."""
+    folder = _set_aside(path, "before-roster")
+    if is_private:
+        log.warning("the node gossips no more; what it had learnt is in %s", folder)
+    else:
+        log.warning(
+            "this node has gossiped without noise: secure sums do not hide what the swarm has seen "
+            "of its rows, nor what others can subtract with that; what it had learnt is in %s",
+            folder,
+        )
+
+
+def _set_aside(path: Path, prefix: str = "without-noise") -> Path:
     """Move all that was learnt to a new directory inside, from which `p2pfl export` still works."""
-    folder = next(f for n in count(1) if not (f := path / f"without-noise-{n}").exists())
+    folder = next(f for n in count(1) if not (f := path / f"{prefix}-{n}").exists())
     folder.mkdir(mode=0o700)
     for name in (FROZEN, _TASK_FILE):
         with suppress(FileNotFoundError):
@@ -332,7 +436,7 @@ def _read(path: Path) -> Protection | None:
     file = path / PROTECTION
     try:
         fields = json.loads(read_bounded(file))
-        if (found := fields["format"]) == FORMAT:
+        if (found := fields["format"]) in (FORMAT, ROSTER_FORMAT):
             return Protection.model_validate(fields)
     except FileNotFoundError:
         return None
@@ -341,7 +445,9 @@ def _read(path: Path) -> Protection | None:
             f"{file} is damaged; put back a copy of it, or delete it and start with the key and "
             "epsilon that this node had"
         ) from None
-    raise StateError(f"{file} has format {found}, and this p2pfl reads {FORMAT}; upgrade p2pfl")
+    raise StateError(
+        f"{file} has format {found}, and this p2pfl reads up to {ROSTER_FORMAT}; upgrade p2pfl"
+    )
 
 
 def _inferred(path: Path) -> Protection:

@@ -66,7 +66,7 @@ class TableTask:
         threadpool_limits(config.threads, user_api="blas")
         self._shares = config.table.share_stats and not config.privacy.is_on
         pinned = pinned_spec(config)
-        _check_options(config, pinned)
+        check_options(config, pinned)
         self.site = Site(
             Path(config.task).expanduser(),
             config.table,
@@ -219,7 +219,8 @@ def pinned_spec(config: DeviceConfig) -> Spec | None:
     return None
 
 
-def _check_options(config: DeviceConfig, pinned: Spec | None) -> None:
+def check_options(config: DeviceConfig, pinned: Spec | None) -> None:
+    """Raise `ConfigError` for options that a table, or its pinned spec, contradicts."""
     table = config.table
     if config.shard is not None:
         raise ConfigError("--shard does not split a table; give each node a file of its own")

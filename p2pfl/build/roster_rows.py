@@ -1,0 +1,89 @@
+"""The table of a site with `--roster`, under its pinned spec."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+from threadpoolctl import threadpool_limits
+
+from p2pfl.config import DeviceConfig
+from p2pfl.core.sums.question import Plan, Question, Roster
+from p2pfl.errors import ConfigError
+from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.tables.model import holdout
+from p2pfl.tables.model.site import Site
+from p2pfl.tables.reading.description import describe, outline
+from p2pfl.tables.spec.spec_file import read_spec
+from p2pfl.tables.task import resuming
+from p2pfl.tables.task.task import check_options
+
+log = logging.getLogger(__name__)
+
+
+class RosterRows:
+    """Reads the table that a configuration names as its task.
+
+    Args:
+        state_dir: has the options of the last start.
+
+    Attributes:
+        options: of the table, with those.
+        recipe: what the next start takes over.
+        spec_json: all sites need the same.
+        hashes: of the rows as they were read last.
+
+    Raises:
+        ConfigError: the table, the spec or an option cannot be used.
+    """
+
+    def __init__(self, config: DeviceConfig, state_dir: Path) -> None:
+        self.options = resuming.with_earlier_options(config.table, state_dir)
+        if self.options.spec is None:
+            raise ConfigError(
+                "--roster needs a pinned spec, or the sites would agree on one from their "
+                "statistics; write one with `p2pfl spec`, and give every site --spec FILE"
+            )
+        spec = read_spec(Path(self.options.spec).expanduser())
+        check_options(config.model_copy(update={"table": self.options}), spec)
+        threadpool_limits(config.threads, user_api="blas")
+        self._site = Site(
+            Path(config.task).expanduser(),
+            self.options,
+            name=config.name,
+            pinned=spec,
+            is_private=config.privacy.is_on,
+            earlier=resuming.earlier_split(state_dir),
+        )
+        self._site.examples(spec)  # a row that does not fit must not first show in a question
+        for warning in self._site.table.warnings:
+            log.warning("%s", warning)
+        self.recipe = resuming.recipe(self.options, self._site.split)
+        self.spec_json = spec.model_dump_json()
+        self.hashes = holdout.row_hashes(self._site.table, with_label=True)
+
+    def plan(self, question: Question, roster: Roster) -> Plan:
+        """The `Planner` of these rows."""
+        from p2pfl.tables.sums.planner import plan
+
+        return plan(question, self._site, roster)
+
+    def refresh(self) -> bool:
+        """Read the file again if it has changed; False if it has not.
+
+        Raises:
+            TaskError: it cannot be used; the previous rows stay.
+        """
+        if not (news := self._site.refresh()):
+            return False
+        log.info("%s", news)
+        self.hashes = holdout.row_hashes(self._site.table, with_label=True)
+        return True
+
+    def recognise(self, budget: BudgetFile) -> None:
+        """Keep the rows from a second budget under another name; see `BudgetFile.recognise`."""
+        budget.recognise(self.hashes, None)
+
+    def describe(self, *, verbose: bool) -> list[str]:
+        """How the table was read."""
+        return (describe if verbose else outline)(self._site.table)

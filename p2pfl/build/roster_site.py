@@ -1,0 +1,279 @@
+"""A node with `--roster`: a member without data, beside which a site answers questions.
+
+The node itself never gets the rows, so none of its packets, routes or metrics can depend on them.
+They are read here, and reach it only as the sealed answers that `node/sums.py` publishes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.config import DeviceConfig, PrivacyConfig
+from p2pfl.config.device import NO_TASK
+from p2pfl.core.privacy.budget import NO_HASHES, Hashes
+from p2pfl.core.replication.documents import RETIRED
+from p2pfl.core.sums import messages, wording
+from p2pfl.core.sums.accounts import Accounts
+from p2pfl.core.sums.protocol import digest
+from p2pfl.core.sums.question import Plan, Question
+from p2pfl.core.sums.respondent import Respondent
+from p2pfl.core.wire.introduction import NO_MODEL
+from p2pfl.errors import ConfigError, P2pflError, StateError, SumError, TaskError
+from p2pfl.lan.credentials.invitation import Access
+from p2pfl.lan.credentials.keys import group_digits
+from p2pfl.lan.discovery import host_names
+from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.lan.storage.protection import Protected, RosterStart, protect
+from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder, Reply, Status
+from p2pfl.lan.storage.roster_file import read_roster
+from p2pfl.lan.storage.roster_ledger import LedgerFiles
+from p2pfl.learning.no_data import NoData, opaque_layout
+from p2pfl.node import Node
+from p2pfl.node.sums import Sums
+from p2pfl.ports import Learner
+from p2pfl.tables.reading.reading import is_table
+
+if TYPE_CHECKING:
+    from p2pfl.build.roster_rows import RosterRows
+
+log = logging.getLogger(__name__)
+
+_COMMANDS_S = 0.2
+_REFRESH_S = 2.0
+_PUBLISHED = (*messages.DOCUMENTS, host_names.DOCUMENT, RETIRED)
+
+
+class RosterSite:
+    """Reads the roster and the table; nothing is written until `open`.
+
+    Args:
+        config: has a roster.
+        access: to the swarm.
+        state_dir: as far as it is known; it has the table's options of the last start.
+
+    Attributes:
+        config: with those options.
+        rows: None without a table, where only `node.sum` is answered.
+        sums: the running questions, after `open`.
+
+    Raises:
+        ConfigError: the roster, the table or an option cannot be used.
+    """
+
+    sums: Sums
+    _folder: QuestionsFolder
+    _status: Status
+
+    def __init__(self, config: DeviceConfig, access: Access, state_dir: Path) -> None:
+        assert config.roster is not None
+        self._path = Path(config.roster).expanduser()
+        self.roster = read_roster(self._path)
+        _check_options(config, access)
+        self.rows: RosterRows | None = None
+        if config.task != NO_TASK:
+            from p2pfl.build import roster_rows
+
+            self.rows = roster_rows.RosterRows(config, state_dir)
+            config = config.model_copy(update={"table": self.rows.options})
+        self.config = config
+
+    @property
+    def limits(self) -> list[str]:
+        """Who sees what of this site, in plain words."""
+        return self._status.limits
+
+    def learner(self, _: object = None) -> Learner:
+        """Of the node: it has no model, and takes none."""
+        return NoData(opaque_layout(NO_MODEL, 1))
+
+    def node_config(self, config: DeviceConfig) -> DeviceConfig:
+        """The configuration of the node, which has no budget, and no model to keep or seal."""
+        return config.model_copy(update={"privacy": PrivacyConfig(), "seal": False})
+
+    def open(
+        self, path: Path, me: str, access: Access, budget: BudgetFile | None, stack: ExitStack
+    ) -> Protected:
+        """Check this start against the locked state directory, and load its questions.
+
+        Raises:
+            ConfigError: this node is not in the roster.
+            StateError: a ledger is damaged, or the directory cannot be written.
+            ProtectionError: the rows are bound to another roster, or see `protect`.
+        """
+        if me not in self.roster.names:
+            raise ConfigError(
+                f"--roster {self._path} does not list this node, {group_digits(me)}, of {path}; "
+                "give the --state-dir for which `p2pfl id` printed this site's id"
+            )
+        self._folder = QuestionsFolder(path)
+        stack.callback(self._folder.close)
+        try:
+            return self._open(path, me, access, budget)
+        except OSError as error:
+            raise StateError(f"{error.filename or path}: {error.strerror}") from None
+
+    def services(self, node: Node) -> dict[str, Callable[[], Coroutine[Any, Any, None]]]:
+        """What runs beside the node, by name."""
+        node.incompatible.expects_other_layouts = True  # documents cross them
+        return {
+            "sums": partial(self.sums.run, node.documents),
+            "commands": self._serve_commands,
+            "rows": partial(self._keep_up, node),
+        }
+
+    def banner_lines(self, *, verbose: bool) -> dict[str, str]:
+        """What was read and who sees what, by the name of its line in the node's banner."""
+        approval = "each question waits for your approval"
+        if self.config.approve_all:
+            approval = "--approve-all: a question waits for you only after a warning"
+        return {
+            "table: ": "\n".join(self.rows.describe(verbose=verbose)) if self.rows else "",
+            "model: ": "",
+            "data:  ": f"no model, statistic or score is sent; {approval}",
+            "sums:  ": "\n".join(self.limits),
+        }
+
+    def _open(self, path: Path, me: str, access: Access, budget: BudgetFile | None) -> Protected:
+        config = self.config
+        ledgers = LedgerFiles(self._folder, me)
+        accounts = Accounts(
+            self.roster,
+            ledgers.own(),
+            ledgers.save,
+            others=ledgers.others,
+            rows=self._hashes,
+            budget=budget and budget.budget,
+        )
+        respondent = Respondent(
+            me=me,
+            swarm=config.swarm,
+            spec=digest(self.rows.spec_json).hex() if self.rows else "",
+            planner=self._plan,
+            archive=self._folder.archive,
+            accounts=accounts,
+            random_bytes=os.urandom,
+            approves_all=config.approve_all,
+        )
+        has_answered = any(record.keys for record in respondent.records.values())
+        start = RosterStart(
+            self.roster,
+            self._path,
+            others=accounts.other_rosters(),
+            lacks_ledger=has_answered and accounts.ledger is None,
+        )
+        protected = protect(path, config, access, budget, start)
+        self._folder.open()
+        if start.others or start.lacks_ledger:
+            accounts.accept_other_rosters()
+        if budget is not None and self.rows is not None:
+            self.rows.recognise(budget)
+        limits = wording.limits(me, self.roster, accounts.budget)
+        if budget is not None:
+            limits.append(_not_covered(budget, accounts))
+        self._status = Status(
+            spec=self.rows.spec_json if self.rows else "",
+            epsilon=config.privacy.epsilon,
+            delta=config.privacy.delta,
+            limits=limits,
+        )
+        self._folder.save_status(self._status)
+        self.sums = Sums(respondent, asyncio.to_thread, time.time)
+        return protected
+
+    def _hashes(self) -> Hashes:
+        return self.rows.hashes if self.rows else NO_HASHES
+
+    def _plan(self, question: Question) -> Plan:
+        if self.rows is None:
+            raise SumError("this site has no table, and answers only node.sum")
+        return self.rows.plan(question, self.roster)
+
+    async def _serve_commands(self) -> None:
+        while True:
+            await asyncio.sleep(_COMMANDS_S)
+            await self._save_status()
+            for request, command in await asyncio.to_thread(self._folder.commands):
+                try:
+                    reply = Reply(number=await self.sums.submit(partial(_carry_out, command)))
+                except P2pflError as error:
+                    reply = Reply(error=str(error))
+                await self._save_status()
+                await asyncio.to_thread(self._folder.reply, request, reply)
+
+    async def _save_status(self) -> None:
+        now = self.sums.overview
+        news = {"waiting": now.waiting, "notes": now.notes, "unheard": now.unheard}
+        status = self._status.model_copy(update=news)
+        if status != self._status:
+            with suppress(OSError):
+                await asyncio.to_thread(self._folder.save_status, status)
+                self._status = status
+
+    async def _keep_up(self, node: Node) -> None:
+        """Follow the table, and withdraw what this node has published when it gossiped."""
+        store = node.documents.store
+        while True:
+            await asyncio.sleep(_REFRESH_S)
+            for document in list(store):
+                if document.author == node.id and document.name not in _PUBLISHED:
+                    store.publish(document.name, b"", node.clock())
+            try:
+                await self.sums.submit(self._refresh)
+            except (TaskError, SumError) as error:
+                log.warning("%s; questions are answered from the rows as they were", error)
+
+    def _refresh(self, respondent: Respondent, now: float) -> None:
+        if self.rows is not None and self.rows.refresh():
+            respondent.on_rows_changed()
+
+
+def _carry_out(command: Command | None, respondent: Respondent, now: float) -> int:
+    if command is None:
+        raise SumError("the node cannot read this command; restart it with this release of p2pfl")
+    if command.verb == "ask":
+        return respondent.ask(Question(command.program, command.arguments), now)
+    if command.verb == "approve":
+        respondent.approve(command.number, now, accepts=command.accepts)
+    else:
+        respondent.decline(command.number, now)
+    return command.number
+
+
+def _not_covered(budget: BudgetFile, accounts: Accounts) -> str:
+    uses = "any other use of the rows"
+    if accounts.has_exact_answers():
+        uses = f"the exact totals that these rows have given before, {uses}"
+    return (
+        f"Not covered: figures in the spec, further rows of one person, {uses}. What is spent: "
+        f"{budget.report}"
+    )
+
+
+def _check_options(config: DeviceConfig, access: Access) -> None:
+    if config.no_data:
+        raise ConfigError("a member without data carries the sums as it is; leave --roster out")
+    if access.tag is None:
+        raise ConfigError(
+            "--roster needs a swarm with a key, since an open one signs nothing; make one with "
+            "`p2pfl key new` and add --key-file, or --join its invitation"
+        )
+    if config.task != NO_TASK and not is_table(config.task):
+        raise ConfigError(f"--roster is for a table (csv, tsv, xlsx, parquet), not {config.task}")
+    if config.task == NO_TASK and config.privacy.is_on:
+        raise ConfigError("node.sum is exact, and so of no use with epsilon; leave epsilon out")
+    of_gossip = {
+        "--cycles": config.stop.cycles,
+        "--target-accuracy": config.stop.target_accuracy,
+        "--members": config.stop.members or None,
+        "--shard": config.shard,
+    }
+    if given := [option for option, value in of_gossip.items() if value is not None]:
+        raise ConfigError(f"a node with --roster trains no model by gossip; leave {given[0]} out")

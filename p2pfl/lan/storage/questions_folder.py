@@ -1,0 +1,220 @@
+"""The folder `questions` of a state directory, through which commands talk to a roster node.
+
+    N.question, N.T.total, N.result   see `core/sums/archive.py`
+    ledger                            see `roster_ledger.py`
+    status.json                       the node's `Status`, for commands
+    requests/TOKEN.request, .reply    a `Command`, and the node's `Reply` to it
+
+Only the node writes, but for requests. No route serves any of it, since the host could read that.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+from contextlib import suppress
+from errno import EBADF
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from p2pfl.core.sums.archive import Archive
+from p2pfl.core.sums.question import Result
+from p2pfl.core.sums.wording import Waiting
+from p2pfl.errors import StateError
+from p2pfl.lan.storage.identity import is_in_use
+from p2pfl.support.atomic_write import TEMPORARY, atomic_write, sync_directory
+from p2pfl.support.files import read_bounded
+
+QUESTIONS = "questions"
+_STATUS = "status.json"
+_REQUESTS = "requests"
+_POLL_S = 0.05
+
+M = TypeVar("M", bound=BaseModel)
+
+
+class Status(BaseModel):
+    """What a roster node tells the commands of its own site.
+
+    Attributes:
+        spec: as JSON; empty without a table.
+        limits: who sees what, in plain words.
+        waiting, notes, unheard: see `Respondent`.
+    """
+
+    format: Literal[1] = 1
+    spec: str = ""
+    epsilon: float | None = None
+    delta: float
+    limits: list[str]
+    waiting: dict[int, Waiting] = {}
+    notes: list[str] = []
+    unheard: list[str] = []
+
+
+class Command(BaseModel):
+    """What a command asks of the node.
+
+    Attributes:
+        number: of the question to approve or decline.
+        accepts: the warnings that the person has read.
+        program, arguments: of the question to ask.
+    """
+
+    format: Literal[1] = 1
+    verb: Literal["ask", "approve", "decline"]
+    number: int = 0
+    accepts: tuple[str, ...] = ()
+    program: str = ""
+    arguments: dict[str, Any] = {}
+
+
+class Reply(BaseModel):
+    """The number of the question, or why the node refuses."""
+
+    format: Literal[1] = 1
+    number: int = 0
+    error: str = ""
+
+
+class QuestionsFolder:
+    """The `core.sums.archive.Files` of a state directory.
+
+    Attributes:
+        archive: the questions in it.
+    """
+
+    def __init__(self, state_dir: Path) -> None:
+        self.path = state_dir / QUESTIONS
+        self.archive = Archive(self)
+        self._requests = self.path / _REQUESTS
+        self._writing = threading.Lock()
+        self._is_open = False
+
+    def open(self) -> None:
+        """Let the node that has locked the state directory write, and remove what was left over.
+
+        Raises:
+            OSError: the folder cannot be made.
+        """
+        for folder in (self.path, self._requests):
+            folder.mkdir(mode=0o700, exist_ok=True)
+        sync_directory(self.path.parent)
+        for file in (*self.path.glob(TEMPORARY), *self._requests.iterdir()):
+            file.unlink(missing_ok=True)
+        self._is_open = True
+
+    def close(self) -> None:
+        """Refuse all further writes, or a worker thread could overwrite those of the next node."""
+        with self._writing:
+            self._is_open = False
+
+    def names(self) -> list[str]:
+        """See `Files`."""
+        return [file.name for file in self.path.iterdir()] if self.path.exists() else []
+
+    def read(self, name: str) -> bytes:
+        """See `Files`."""
+        return (self.path / name).read_bytes()
+
+    def write(self, name: str, data: bytes) -> None:
+        """See `Files`."""
+        with self._writing:
+            if not self._is_open:
+                raise OSError(EBADF, "the node has stopped")
+            _write(self.path / name, data)
+
+    def delete(self, name: str) -> None:
+        """See `Files`."""
+        with self._writing:
+            if self._is_open:
+                (self.path / name).unlink(missing_ok=True)
+
+    # --- the node's side -------------------------------------------------------------------------
+
+    def save_status(self, status: Status) -> None:
+        """Replace the status; raises `OSError`."""
+        self.write(_STATUS, status.model_dump_json().encode())
+
+    def commands(self) -> list[tuple[Path, Command | None]]:
+        """The requests that wait; None for one that cannot be read."""
+        return [(file, _parsed(Command, file)) for file in sorted(self._requests.glob("*.request"))]
+
+    def reply(self, request: Path, reply: Reply) -> None:
+        """Answer a request; its command also notices if only the removal succeeds."""
+        with suppress(OSError):
+            _write(request.with_suffix(".reply"), reply.model_dump_json().encode())
+        with suppress(OSError):
+            request.unlink()
+
+    # --- the commands' side ----------------------------------------------------------------------
+
+    def status(self) -> Status:
+        """As the node has last written it.
+
+        Raises:
+            StateError: it cannot be read.
+        """
+        status = _parsed(Status, self.path / _STATUS)
+        if status is None:
+            raise StateError(
+                f"{self.path / _STATUS} cannot be read; start the node once more, with this "
+                "release of p2pfl"
+            )
+        return status
+
+    def is_served(self) -> bool:
+        """Whether a node runs in the state directory."""
+        try:
+            return is_in_use(self.path.parent)
+        except OSError:
+            return False
+
+    def newest_result(self, program: str) -> Result | None:
+        """Of the questions with this program, the result that has come last.
+
+        Raises:
+            StateError: a file is damaged.
+        """
+        records = map(self.archive.record, self.archive.numbers())
+        done = [one for one in records if one.has_result and one.request.program == program]
+        newest = max(done, key=lambda one: one.changed_at, default=None)
+        return None if newest is None else self.archive.result(newest.number)
+
+    def send(self, command: Command) -> Reply:
+        """Have the running node carry out a command; blocks.
+
+        Raises:
+            StateError: no node runs, or it does not reply.
+        """
+        request = self._requests / f"{secrets.token_hex(8)}.request"
+        answer = request.with_suffix(".reply")
+        try:
+            _write(request, command.model_dump_json().encode())
+            while request.exists() and self.is_served():
+                threading.Event().wait(_POLL_S)
+            reply = _parsed(Reply, answer)
+        except OSError as error:
+            raise StateError(f"cannot write to {self._requests}: {error.strerror}") from None
+        finally:
+            for file in (request, answer):
+                with suppress(OSError):
+                    file.unlink()
+        if reply is None:
+            why = "has not replied; try again" if self.is_served() else "does not run; start it"
+            raise StateError(f"the node of {self.path.parent} {why}")
+        return reply
+
+
+def _write(path: Path, data: bytes) -> None:
+    with atomic_write(path, private=True) as file:
+        file.write(data)
+
+
+def _parsed(kind: type[M], path: Path) -> M | None:
+    try:
+        return kind.model_validate_json(read_bounded(path))
+    except (OSError, ValidationError):
+        return None
