@@ -11,6 +11,7 @@ from p2pfl.config import DeviceConfig
 from p2pfl.core.sums.question import Plan, Question, Roster
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.learning.data.data import fingerprints
 from p2pfl.tables.model import holdout
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.reading.description import describe, outline
@@ -55,7 +56,13 @@ class RosterRows:
             is_private=config.privacy.is_on,
             earlier=resuming.earlier_split(state_dir),
         )
-        self._site.examples(spec)  # a row that does not fit must not first show in a question
+        examples = self._site.examples(spec)  # so that no question is the first to find a misfit
+        self._prints = fingerprints((examples.hashes[:, None], examples.targets))
+        if config.privacy.is_on and config.privacy.delta * self._site.table.rows >= 1:
+            raise ConfigError(
+                f"privacy.delta is {config.privacy.delta:g}, must be below 1 / "
+                f"{self._site.table.rows:,} rows: it would allow a row to be published whole"
+            )
         for warning in self._site.table.warnings:
             log.warning("%s", warning)
         self.recipe = resuming.recipe(self.options, self._site.split)
@@ -82,7 +89,7 @@ class RosterRows:
 
     def recognise(self, budget: BudgetFile) -> None:
         """Keep the rows from a second budget under another name; see `BudgetFile.recognise`."""
-        budget.recognise(self.hashes, None)
+        budget.recognise(self._prints, None)
 
     def describe(self, *, verbose: bool) -> list[str]:
         """How the table was read."""

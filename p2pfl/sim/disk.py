@@ -63,6 +63,7 @@ class Disk:
         newest_layout, previous_layout: theirs; None for one that no node has written.
         models: the kept models by id.
         documents: as they were last saved.
+        questions: the files of a site of a roster, by name.
         is_full: nothing can be written.
         is_torn: the next checkpoint is interrupted by a power cut, which calls `cut`.
         torn: number of interrupted writes.
@@ -76,6 +77,7 @@ class Disk:
     previous_layout: Layout | None = None
     models: dict[str, File] = field(default_factory=dict)
     documents: Sequence[Document] = ()
+    questions: dict[str, bytes] = field(default_factory=dict)
     is_full: bool = False
     is_torn: bool = False
     torn: int = 0
@@ -106,6 +108,11 @@ class Disk:
         self._check_room()
         self.models[model.id] = replace(model, saved=_copy(model.saved))
 
+    def keep_question(self, name: str, data: bytes) -> None:
+        """Write a file of `questions`; raises as `save`."""
+        self._check_room()
+        self.questions[name] = data
+
     def listing(self) -> Listing:
         """List the checkpoint and the kept models, as `p2pfl models` does."""
         models = [file.listed() for file in self._files().values()]
@@ -130,7 +137,13 @@ class Disk:
 
     def copy(self) -> Disk:
         """A backup of its files."""
-        return replace(self, models=dict(self.models), is_full=False, is_torn=False)
+        return replace(
+            self,
+            models=dict(self.models),
+            questions=dict(self.questions),
+            is_full=False,
+            is_torn=False,
+        )
 
     def forget_identity(self) -> None:
         """Delete only the identity, as a user does for a copied state."""
@@ -143,6 +156,7 @@ class Disk:
         self.newest_layout = self.previous_layout = None
         self.models = {}
         self.documents = ()
+        self.questions = {}
 
     def _files(self) -> dict[str, File]:
         saved = self.newest or self.previous

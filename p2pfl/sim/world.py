@@ -142,6 +142,10 @@ class World:
         """Return an independent generator for one concern."""
         return rng_for(self.seed, concern, *numbers)
 
+    def id_of(self, host: Host) -> str:
+        """Return the node id that a host has, or gets at its next start."""
+        return host.disk.node or _identity(self.seed, host.place, host.wiped)
+
     def signer(self, node: str) -> SimSigner:
         """Return the signer for a node id."""
         return SimSigner(node, f"secret {self.seed}".encode())
@@ -183,7 +187,7 @@ class World:
         if host.process is not None or self._tasks is None:
             return
         disk = host.disk
-        disk.node = disk.node or _identity(self.seed, host.place, host.wiped)
+        disk.node = self.id_of(host)
         given = program or self._learner(host.place, host.starts)
         program = given if isinstance(given, Program) else Program(given)
         transport = self.network.attach(host.address, host.context)

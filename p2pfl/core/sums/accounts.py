@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from pydantic import BaseModel, ConfigDict
 
 from p2pfl.core.privacy.budget import NO_HASHES, Budget, Hashes, SharedNoise
-from p2pfl.core.privacy.privacy import round_up
+from p2pfl.core.privacy.privacy import epsilon, round_up
 from p2pfl.core.sums.question import Plan, Roster
 from p2pfl.errors import SumError
 from p2pfl.support.text import printable
@@ -27,6 +27,7 @@ from p2pfl.support.units import count_text, list_text
 
 FEW_ROWS = 10
 """Totals that differ by fewer rows need a warning."""
+_ROUNDING = 1e-9
 
 
 class Shown(NamedTuple):
@@ -161,6 +162,11 @@ class Accounts:
     def _check_budget(self, budget: Budget, plan: Plan, key: bytes) -> None:
         if not plan.releases:
             raise SumError("this site has --epsilon, and so answers no question without noise")
+        charged, apart = (
+            epsilon(one, budget.config.delta) for one in (plan.releases, plan.releases_apart)
+        )
+        if apart > charged * (1 + _ROUNDING):
+            raise SumError("its held-out rows would spend more epsilon than is charged")
         if not budget.can_share(self._noise(plan, key)):
             raise SumError(
                 f"the privacy budget of this site does not pay for it: epsilon "

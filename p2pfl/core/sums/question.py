@@ -8,6 +8,7 @@ its lengths, its stopping rule and its result may depend on totals only.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
@@ -133,6 +134,11 @@ class Plan:
     start: Callable[[], Program]
     releases: Steps = field(default_factory=dict)
     releases_apart: Steps = field(default_factory=dict)
+
+    @property
+    def noised_sums(self) -> Steps:
+        """All that its program may yield, if it has noise."""
+        return Counter(self.releases) + Counter(self.releases_apart)
 
 
 Planner: TypeAlias = Callable[[Question], Plan]

@@ -33,6 +33,7 @@ from p2pfl.core.sums.session import Session
 from p2pfl.core.sums.wording import Waiting, names_text
 from p2pfl.errors import StateError, SumError
 from p2pfl.support.text import one_line
+from p2pfl.support.units import count_text
 
 log = logging.getLogger(__name__)
 
@@ -365,7 +366,7 @@ class Respondent:
         work = self._work[record.number]
         if work.session is None:
             party = Party(self.me, self.roster, record.request.id, record.secret, keys)
-            session = Session(party, self.roster, work.plan.start(), work.plan.releases)
+            session = Session(party, self.roster, work.plan.start(), work.plan.noised_sums)
             for of_sum in range(record.sums):
                 session.on_total(self._archive.total(record.number, of_sum))
             work.session = session
@@ -379,7 +380,8 @@ class Respondent:
                 raise SumError(f"{name} has changed its key, as after a loss of its state")
             if stance.kind == "done" and stance.sums <= record.sums:
                 raise SumError(
-                    f"the program of {name} has ended after {stance.sums} sums, and goes on here; "
+                    f"the program of {name} has ended after {count_text(stance.sums, 'sum')}, and "
+                    "goes on here; "
                     "do all sites have the same p2pfl?"
                 )
 

@@ -27,7 +27,7 @@ class Session:
         party: this site, before the first sum.
         roster: all sites.
         program: not started yet.
-        releases: as in `Plan`; None allows any sum.
+        releases: the `Plan.noised_sums`; None allows any sum.
 
     Attributes:
         sums: the number of totals so far.
