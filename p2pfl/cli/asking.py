@@ -96,14 +96,14 @@ def result_of(state_dir: Path, number: int) -> Result:
     return folder_of(state_dir).archive.result(number)
 
 
-def ask(state_dir: Path, question: Question) -> Result:
-    """Ask, and wait for the result; progress goes to standard error.
+def ask(state_dir: Path, question: Question) -> int:
+    """Ask, wait for the end, and return the number for `result_of`; progress is on standard error.
 
     Asking is this site's approval, unless there is a warning. The same question is not asked twice
     while it is open, so a command that was interrupted can be repeated.
 
     Raises:
-        SumError: it is refused, or ends without a result.
+        SumError: it is refused.
         StateError: the node does not run.
     """
     asking = Command(verb="ask", program=question.program, arguments=dict(question.arguments))
@@ -117,7 +117,7 @@ def ask(state_dir: Path, question: Question) -> Result:
             err=True,
         )
         raise
-    return result_of(state_dir, number)
+    return number
 
 
 def send(state_dir: Path, command: Command) -> int:

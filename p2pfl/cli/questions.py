@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 _ENDED_SHOWN = 20
 _WIDTH_MAX = 100
+_MODEL = "model"
+"""The weights in a result, for which there is `p2pfl train`."""
 _INDENT = " " * 5
 
 
@@ -64,7 +66,8 @@ def questions(
     folder = asking.folder_of(state_dir)
     if show is not None:
         result = asking.result_of(state_dir, show)
-        echo(json_text(result.values) if as_json else result.text)
+        figures = {key: value for key, value in result.values.items() if key != _MODEL}
+        echo(json_text(figures) if as_json else result.text)
     elif approve is not None:
         record = asking.record_of(state_dir, approve)
         if record.warnings and not (accept_warning or record.is_approved or record.end):
