@@ -242,8 +242,8 @@ def _with_roster(config: DeviceConfig, access: Access, *, is_loop: bool) -> _Sou
     if is_loop:
         raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
     site = RosterSite(config, access, _likely_state_path(config))
-    recipe = site.rows.recipe if site.rows else ""
-    return _Source(site.config, site.learner, recipe, Path(config.task).name, roster=site)
+    recipe, label = (site.rows.recipe, site.rows.label) if site.rows else ("", "")
+    return _Source(site.config, site.learner, recipe, label, roster=site)
 
 
 def _from_table(config: DeviceConfig, seed: int) -> _Source:

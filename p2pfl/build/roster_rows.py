@@ -31,6 +31,7 @@ class RosterRows:
     Attributes:
         options: of the table, with those.
         recipe: what the next start takes over.
+        label: of their privacy budget, unless the user gives one.
         spec_json: all sites need the same.
         hashes: of the rows as they were read last.
 
@@ -50,7 +51,7 @@ class RosterRows:
         threadpool_limits(config.threads, user_api="blas")
         self._site = Site(
             Path(config.task).expanduser(),
-            self.options,
+            resuming.with_cache(self.options, state_dir),
             name=config.name,
             pinned=spec,
             is_private=config.privacy.is_on,
@@ -65,7 +66,8 @@ class RosterRows:
             )
         for warning in self._site.table.warnings:
             log.warning("%s", warning)
-        self.recipe = resuming.recipe(self.options, self._site.split)
+        self.recipe = resuming.recipe(self.options, self._site, config.task)
+        self.label = self._site.table.source
         self.spec_json = spec.model_dump_json()
         self.hashes = holdout.row_hashes(self._site.table, with_label=True)
 

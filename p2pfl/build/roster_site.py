@@ -39,6 +39,7 @@ from p2pfl.learning.no_data import NoData, opaque_layout
 from p2pfl.node import Node
 from p2pfl.node.sums import Sums
 from p2pfl.ports import Learner
+from p2pfl.tables.reading.folder import is_folder
 from p2pfl.tables.reading.reading import is_table
 
 if TYPE_CHECKING:
@@ -265,8 +266,8 @@ def _check_options(config: DeviceConfig, access: Access) -> None:
             "--roster needs a swarm with a key, since an open one signs nothing; make one with "
             "`p2pfl key new` and add --key-file, or --join its invitation"
         )
-    if config.task != NO_TASK and not is_table(config.task):
-        raise ConfigError(f"--roster is for a table (csv, tsv, xlsx, parquet), not {config.task}")
+    if config.task != NO_TASK and not (is_table(config.task) or is_folder(config.task)):
+        raise ConfigError(f"--roster is for a table or a folder of images, not {config.task}")
     if config.task == NO_TASK and config.privacy.is_on:
         raise ConfigError("node.sum is exact, and so of no use with epsilon; leave epsilon out")
     of_gossip = {
