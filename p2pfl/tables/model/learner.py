@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -157,11 +158,16 @@ class TableLearner(Learner):
             if change:
                 self._use(self.site.examples(self.spec))
         except TaskError as error:
-            if not self.spec.backbones:
+            if not self.site.is_embedded:
                 raise
             log.warning("%s", error)  # it may quote a text or a file's name, and faults are public
             raise TaskError("the changed data cannot be used; this node's log says why") from None
         return change
+
+    def train_on(self, rows: NDArray[np.intp]) -> None:
+        """Take further steps on these rows only, as if no other site had any."""
+        self._use(replace(self.examples, train=rows))
+        self.swarm_rows = len(rows)
 
     def _use(self, examples: Examples) -> None:
         train = examples.train

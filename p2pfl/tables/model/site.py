@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
+from concurrent.futures import Future
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from threading import Thread
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,6 +40,8 @@ _TARGET_MAX = 1e6
 _CHANGES_UNREAD_MAX = 30
 """A file that is written to all the time is read without waiting for it to rest."""
 _CACHED_INPUTS_MAX = 1 << 24
+
+_Read: TypeAlias = tuple[Table, holdout.Hashes]
 
 
 @dataclass(frozen=True, eq=False)
@@ -130,6 +134,7 @@ class Site:
         elif isinstance(source, str | os.PathLike):
             self._watch = FileWatch(Path(source))
         self._changes_unread = 0
+        self._reading: Future[_Read] | None = None
         table, hashes = self._read()
         self.split = split.choose_split(
             table, config.group, earlier, pinned if is_private else None
@@ -147,6 +152,11 @@ class Site:
         return self._latest[0]
 
     @property
+    def is_embedded(self) -> bool:
+        """Whether it learns from images or texts."""
+        return any(column.backbone for column in self.summary.columns)
+
+    @property
     def embedders(self) -> Embedders:
         """Those with which it reads."""
         return self._options.embedders
@@ -154,17 +164,21 @@ class Site:
     def refresh(self) -> str:
         """Read the file again if it changed, and has rested since the last call; say what is new.
 
+        Images and texts are embedded in a thread, so that training goes on; a later call has them.
+
         Raises:
             TaskError: it cannot be used; the previous table stays.
         """
-        if self._watch is not None and self._watch.has_changed():
-            self._changes_unread += 1
-            if self._changes_unread < _CHANGES_UNREAD_MAX:
-                return ""
-        if not self._changes_unread:
+        if self._reading is None and self._is_due():
+            self._reading = Future()
+            if self.is_embedded:
+                Thread(target=self._read_into, args=[self._reading], daemon=True).start()
+            else:
+                self._read_into(self._reading)
+        if self._reading is None or not self._reading.done():
             return ""
-        self._changes_unread = 0
-        table, hashes = self._read()
+        read, self._reading = self._reading, None
+        table, hashes = read.result()
         labelled = holdout.with_labels(table, hashes)
         if len(np.setxor1d(labelled, self._summarized, assume_unique=True)) >= CELL_ROWS:
             self.summary = self._summarize(table)
@@ -178,7 +192,7 @@ class Site:
             for warning in self._split_warnings:
                 log.warning("%s: %s", table.source, printable(warning))
         counts = f"{table.rows:,} rows, {new:,} new, {gone:,} gone"
-        if not any(column.backbone for column in self.summary.columns):
+        if not self.is_embedded:
             return f"{table.source} was read again: {counts}"
         for warning in (one for one in table.warnings if one not in warned):
             log.warning("%s", warning)
@@ -206,6 +220,20 @@ class Site:
         held_out = np.flatnonzero(is_known & is_held_out)
         return Examples(table, Encoder(spec, table), targets, train, held_out, hashes)
 
+    def _is_due(self) -> bool:
+        if self._watch is not None and self._watch.has_changed():
+            self._changes_unread += 1
+            if self._changes_unread < _CHANGES_UNREAD_MAX:
+                return False
+        changes, self._changes_unread = self._changes_unread, 0
+        return changes > 0
+
+    def _read_into(self, result: Future[_Read]) -> None:
+        try:
+            result.set_result(self._read())
+        except Exception as error:  # `refresh` raises it
+            result.set_exception(error)
+
     def _leaks(self, table: Table, *, is_resumed: bool) -> list[str]:
         if self.config.holdout == 0:
             return []
@@ -228,7 +256,7 @@ class Site:
         notes = (*table.notes, note) if note else table.notes
         return replace(table, notes=notes, warnings=(*table.warnings, *named))
 
-    def _read(self) -> tuple[Table, holdout.Hashes]:
+    def _read(self) -> _Read:
         if self.pinned is None:
             table = read_table(self._source, self._options)
         else:

@@ -158,13 +158,13 @@ class TableTask:
         if self.config.privacy.is_on:
             return lines | {"shares:": self._shared(readers)}
         what = "statistics of columns" if self._shares else "names of columns, the number of rows"
-        if self._shares and any(one.backbone for one in self.summary.columns):
+        if self._shares and self.site.is_embedded:
             what = f"the mean embedding, {what}"
         return lines | {"shares:": f"{what} and scores, without noise; --verbose lists all"}
 
     def _exposure(self, readers: str) -> dict[str, str]:
         """What others can learn of images and texts; with privacy the guarantee stands there."""
-        if self.config.privacy.is_on or not any(one.backbone for one in self.summary.columns):
+        if self.config.privacy.is_on or not self.site.is_embedded:
             return {}
         return {
             "data:  ": "no file, text or file name is sent, but the weights can reveal embeddings "
@@ -181,8 +181,9 @@ class TableTask:
                 "once; --no-share-stats refuses"
             )
         if self._shares:
-            is_embedded = any(one.backbone for one in self.summary.columns)
-            more = "the mean embedding, counts of broken files and copies, " if is_embedded else ""
+            more = ""
+            if self.site.is_embedded:
+                more = "the mean embedding, counts of broken files and copies, "
             return (
                 f"with {readers}: the names of columns and classes, the number of rows, {more}"
                 f"counts and means of groups of {CELL_ROWS} rows or more, the label's bounds, each "

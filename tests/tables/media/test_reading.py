@@ -1,0 +1,144 @@
+"""Folders, file names and texts as the columns of a table."""
+
+from concurrent.futures import wait
+from threading import Event
+
+import numpy as np
+import pytest
+
+from p2pfl.errors import TaskError
+from p2pfl.tables.reading.reading import is_table
+from p2pfl.tables.spec.fitting import fit_spec
+from tests.tables.made_up import learner, write
+from tests.tables.media.made_up import HASHED, MARK, png, put, scans, site, tickets
+
+
+def held_out(one):
+    examples = one.examples(fit_spec([one.summary]))
+    return examples.table.features["image"].take(examples.held_out).cells()
+
+
+def test_a_folder_is_a_table_of_images_and_classes_with_a_linear_model(tmp_path):
+    scans(tmp_path, ("red", "green"))
+    (tmp_path / "green").rename(tmp_path / "NA")
+    one = site(tmp_path)
+    assert (one.table.label.name, set(one.table.label.levels)) == ("class", {"red", "NA"})
+    spec = fit_spec([one.summary])
+    assert (spec.kinds, spec.hidden, spec.rows) == ({"image": "image"}, (), 40)
+    assert not one.summary.left_out
+    assert site(tmp_path, label="colour").summary.label.name == "colour"
+
+
+def test_a_built_in_task_keeps_its_name_beside_a_folder_of_that_name(tmp_path, monkeypatch):
+    monkeypatch.chdir(scans(tmp_path / "digits", seeds=[0]).parent)
+    assert (is_table("digits"), is_table("digits/")) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("place", "why"),
+    [("{seed}.png", "it has no subfolders"), ("p{seed}/a.png", "a folder of its own")],
+)
+def test_a_folder_without_classes_is_refused(tmp_path, place, why):
+    with pytest.raises(TaskError, match=f"{why}; give each class a folder"):
+        site(scans(tmp_path, ["red"], range(30), place))
+
+
+def test_broken_files_and_copies_are_left_out_named_here_and_counted(tmp_path):
+    scans(tmp_path)
+    put(tmp_path / "red/cut.png", png("red", 99)[:60])
+    put(tmp_path / "red/again.png", png("red", 1))
+    put(tmp_path / "red/doubt.png", png("green", 1))
+    one = site(tmp_path)
+    assert one.table.rows == 39
+    assert all(name in str(one.table.warnings) for name in ("cut.png", "again.png", "doubt.png"))
+    assert one.summary.columns[0].tallies == {"broken": 1, "duplicates": 3}
+    assert not one.summary.withheld().columns[0].tallies
+
+
+def test_the_hold_out_goes_by_content_and_not_by_name(tmp_path):
+    first = held_out(site(scans(tmp_path / "a")))
+    second = held_out(site(scans(tmp_path / "b", place="{colour}/other{seed}.png")))
+    assert len(first) > 2
+    assert {file.read_bytes() for file in first} == {file.read_bytes() for file in second}
+
+
+def test_the_images_of_a_patient_stay_on_one_side(tmp_path):
+    one = site(scans(tmp_path, seeds=range(45), place="{colour}/p{patient}/{seed}.png"))
+    files = held_out(one)
+    assert one.split.group == "subject"
+    assert len(files) == 6 * len({file.parent.name for file in files}) > 0
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_val_and_test_are_held_out_and_nothing_else(tmp_path, is_private):
+    for part, seeds in (("train", range(20)), ("val", range(19, 24)), ("test", range(24, 26))):
+        scans(tmp_path / part, seeds=seeds)
+    spec = fit_spec([site(tmp_path).summary])
+    files = held_out(site(tmp_path, spec, is_private))
+    assert sorted(file.parts[-3] for file in files) == ["test"] * 4 + ["val"] * 8
+    assert not held_out(site(tmp_path, holdout=0))
+
+
+def test_a_patient_in_train_and_in_val_gets_a_warning(tmp_path):
+    place = "{colour}/p{patient}/{seed}.png"
+    scans(tmp_path / "train", seeds=range(20), place=place)
+    scans(tmp_path / "val", seeds=range(20, 24), place=place)
+    assert "1 of 8 values of 'subject' lie both in" in str(site(tmp_path).table.warnings)
+
+
+def test_a_table_names_images_in_its_folder_and_none_outside(tmp_path):
+    files = sorted(scans(tmp_path / "data").glob("*/*.png"))
+    rows = [{"file": f"{one.parent.name}/{one.name}", "y": one.parent.name} for one in files]
+    assert site(write(tmp_path / "data/a.csv", rows), label="y").summary.columns[0].rows == 40
+    (tmp_path / "lists").mkdir()
+    beside = write(tmp_path / "lists/a.csv", rows)
+    assert site(beside, label="y", image_folder=str(tmp_path / "data")).table.rows == 40
+    for cell in (f"../data/{rows[0]['file']}", str(files[0])):
+        with pytest.raises(TaskError, match=r"row 2, column 'file'.* outside the table's folder"):
+            site(write(beside, [rows[0] | {"file": cell}, *rows[1:]]), label="y")
+
+
+def test_text_beside_other_columns_stays_left_out_until_it_is_asked_for(backbones):
+    rows = [row | {"age": at % 7} for at, row in enumerate(tickets(60))]
+    table = site(rows, label="team").table
+    assert (list(table.features), backbones.embedded) == (["age"], 0)
+    assert "--kind body=text learns from its texts too" in table.notes
+    spec = fit_spec([site(rows, label="team", kind="body=text").summary])
+    assert (spec.kinds, spec.hidden) == ({"age": "number", "body": "text"}, (64, 64))
+
+
+def test_new_files_are_embedded_while_training_goes_on(tmp_path, backbones, monkeypatch):
+    one = site(scans(tmp_path / "a"), embedding_cache=str(tmp_path / "cache"))
+    may_embed = Event()
+    embed = backbones.images
+    monkeypatch.setattr(backbones, "images", lambda images: may_embed.wait(60) and embed(images))
+    scans(tmp_path / "a", ["blue"], range(12))
+    assert [one.refresh() for _ in range(3)] == [""] * 3
+    may_embed.set()
+    wait([one._reading])
+    assert one.refresh() == "the data were read again: 52 rows, 12 new, 0 gone"
+    assert (backbones.embedded, "blue" in one.summary.label.levels) == (52, True)
+
+
+def test_a_failed_reload_names_files_in_the_log_and_not_in_the_public_fault(tmp_path, caplog):
+    one = learner(site(scans(tmp_path)))
+    for at in range(9):
+        put(tmp_path / f"red/{MARK}-empty{at}.png", b"")
+
+    def reload():
+        for _ in range(3):
+            one.reload()
+            wait(filter(None, [one.site._reading]))
+
+    with pytest.raises(TaskError) as raised:
+        reload()
+    assert MARK in caplog.text
+    assert MARK not in str(raised.value)
+    assert one.samples
+
+
+def test_an_empty_text_is_missing():
+    rows = [*tickets(40), {"body": " ", "team": "login"}]
+    one = site(rows, **HASHED)
+    inputs = one.examples(fit_spec([one.summary])).inputs(np.array([0, 40]))
+    assert (inputs[0, -1], inputs[1, -1], np.abs(inputs[1]).sum()) == (0, 1, 1)
