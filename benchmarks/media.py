@@ -85,7 +85,9 @@ class DataSet:
     def split(self, rule: str, seed: int) -> tuple[list[list[Row]], list[Row]]:
         """The rows of each site, and the test rows."""
         rng = np.random.default_rng(seed)
-        is_test = rng.permutation(len(self.rows)) < (0 if self.test else TEST_SHARE * len(self.rows))
+        is_test = rng.permutation(len(self.rows)) < (
+            0 if self.test else TEST_SHARE * len(self.rows)
+        )
         rows = [row for row, out in zip(self.rows, is_test, strict=True) if not out]
         test = self.test or [row for row, out in zip(self.rows, is_test, strict=True) if out]
         y = np.unique([row[LABEL] for row in rows], return_inverse=True)[1]
