@@ -175,7 +175,7 @@ class Swarm:
         async def script() -> None:
             await (story or _all_start)(world)
             async with asyncio.timeout(RUN_MAX_S):
-                while any(host.process for host in world.hosts):  # noqa: ASYNC110
+                while any(host.process for host in world.hosts):
                     await asyncio.sleep(1)
 
         with one_thread():
@@ -201,7 +201,7 @@ async def _all_start(world: World) -> None:
 
 async def _first_seal(world: World) -> None:
     async with asyncio.timeout(RUN_MAX_S):
-        while not world.hosts[0].disk.listing().find("sealed"):  # noqa: ASYNC110
+        while not world.hosts[0].disk.listing().find("sealed"):
             await asyncio.sleep(0.25)
 
 
@@ -248,7 +248,7 @@ def scored(model: Predictor, test: Table) -> float:
 
 
 def regression(sites: Sequence[Site], test: Table) -> float:
-    """Logistic regression on the training rows of these sites, with the swarm's inputs and prior."""
+    """Logistic regression on these sites' training rows, with the swarm's inputs and prior."""
     spec = fit_spec(site.summary for site in sites)
     examples = [site.examples(spec) for site in sites]
     x = np.concatenate([one.encoder.encode(one.train) for one in examples])

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
-from p2pfl.tables.model.learner import TableLearner
 
 from p2pfl.errors import ConfigError
 from p2pfl.media import Mistake
 from p2pfl.tables.columns.table import Table
+from p2pfl.tables.model.learner import TableLearner
 from p2pfl.tables.model.predictor import Predictor
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.spec.agreement import misfit

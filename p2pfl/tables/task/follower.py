@@ -190,7 +190,9 @@ class SpecFollower:
             return Offer(spec=self.spec, is_pinned=True)
         self._warn_of_pins(own, offers)
         if age > _YOUNG_AGE:
-            offers = self._with_same_layers(offers)
+            offers = self._with_same_layers(
+                {at: one for at, one in offers.items() if not misfit(own, one.spec)}
+            )
         return decide(me, summaries, offers.values(), version)
 
     def _with_same_layers(self, offers: Mapping[str, Offer]) -> dict[str, Offer]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -123,6 +124,7 @@ class TableTask:
             batch_size=config.batch_size,
         )
         learner.summary = _describe_model(learner)
+        _warn_of_unused(self.summary, spec)
         self.latest = learner
         return learner
 
@@ -242,6 +244,16 @@ def _purpose(spec: Spec) -> str:
     if others := len(spec.columns) - len(sources):
         sources.append(count_text(others, "other column" if sources else "column"))
     return f"predicts {spec.label.name} ({classes or 'a number'}) from {', '.join(sources)}"
+
+
+def _warn_of_unused(own: Summary, spec: Spec) -> None:
+    for key, column in own.features.items():
+        if column.backbone and key not in spec.features:
+            log.warning(
+                "the swarm's model does not learn from '%s'; give the other sites --kind %s too",
+                column.name,
+                shlex.quote(f"{column.name}={column.kind}"),
+            )
 
 
 def _warn_of_few_rows(rows: int, epsilon: float) -> None:

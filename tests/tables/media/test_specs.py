@@ -92,6 +92,15 @@ def test_the_spec_of_a_peer_makes_no_site_embed_a_column_or_ask_for_a_backbone(b
     assert (backbones.embedded, backbones.pins) == (embedded, [])
 
 
+def test_a_site_says_when_larger_ones_leave_its_text_out(tmp_path, caplog):
+    table = write(tmp_path / "a.csv", with_ages(tickets(40)))
+    task = TableTask(
+        config_from_options({"task": table, "kind": "body=text"} | TEAM, where=""), 0, None
+    )
+    task.learner(fit_spec([task.summary, site(with_ages(tickets(90)), **TEAM).summary]))
+    assert "give the other sites --kind body=text too" in caplog.text
+
+
 @pytest.mark.parametrize("wrong", [{"mean": (0.1,)}, {"digest": "../x"}, {"dimensions": 10**6}])
 def test_a_summary_beyond_its_bounds_is_refused(wrong):
     summary = site(tickets(40), **TEAM).summary
