@@ -121,6 +121,6 @@ def test_a_ledger_of_0_2_keeps_what_each_of_its_cohorts_has_spent(tmp_path):
 
 
 def test_a_ledger_of_a_later_format_asks_for_an_upgrade(tmp_path):
-    write_ledger(tmp_path, {"format": 3})
-    with pytest.raises(StateError, match=r"has format 3.*upgrade p2pfl"), opened(tmp_path):
+    write_ledger(tmp_path, {"format": 4})
+    with pytest.raises(StateError, match=r"has format 4.*upgrade p2pfl"), opened(tmp_path):
         pass
