@@ -168,6 +168,20 @@ def test_without_internet_the_error_names_the_way(hub):
     hub.files.clear()
     with pytest.raises(ConfigError, match="p2pfl backbones --text-model owner/listed --out DIR"):
         named("text", "listed").load()
+    assert hub.requests == []
+
+
+def test_a_proxy_that_forbids_the_hub_is_not_taken_for_a_wrong_name(hub):
+    def forbid(*arguments, **options):
+        error = OSError()
+        error.response = SimpleNamespace(status_code=403)
+        raise error
+
+    hub.get_hf_file_metadata = forbid
+    with pytest.raises(ConfigError, match=r"\(HTTP 403\); without internet"):
+        named("text", "listed").load()
+    with pytest.raises(ConfigError, match="check the name"):
+        named("text", "owner/other")
 
 
 @pytest.mark.parametrize("name", ["owner/listed", "owner/other"])

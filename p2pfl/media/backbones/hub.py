@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, P2pflError
-from p2pfl.media.backbones.catalog import Known
+from p2pfl.media.backbones.catalog import Known, known_by_name
 from p2pfl.media.backbones.files import CONFIG, ModelFiles, needed_files
 from p2pfl.media.backbones.pin import Kind
 from p2pfl.media.extra import INSTALL
@@ -36,8 +36,14 @@ def fetch_known(known: Known) -> ModelFiles:
     """
     names = list(known.hashes)
     with _hub_errors(known.kind, known.repository):
+        import huggingface_hub as hub
+
         folder = _cached_folder(known.repository, known.commit)
         if folder is None or not all((folder / name).is_file() for name in names):
+            # one request without retries, so that a site without internet learns that at once
+            hub.get_hf_file_metadata(
+                hub.hf_hub_url(known.repository, CONFIG, revision=known.commit)
+            )
             folder = _download(known.repository, known.commit, names, known.size_bytes)
     return ModelFiles(known.kind, folder, known.hashes)
 
@@ -90,12 +96,16 @@ def _hub_errors(kind: Kind, name: str) -> Iterator[None]:
         raise ConfigError(f"downloading {name} needs huggingface_hub; run: {INSTALL}") from None
     except Exception as error:  # each release of the client has another HTTP library's errors
         status = getattr(getattr(error, "response", None), "status_code", None)
-        if status in (401, 403, 404):
+        if status in (401, 403, 404) and not known_by_name(name):
             raise ConfigError(
                 f"{name} is no folder, and the Hugging Face Hub does not give a model of that name "
                 f"(HTTP {status}); check the name, or run `hf auth login` if it is gated"
             ) from None
-        reason = getattr(error, "strerror", None) or type(error).__name__
+        reason = (
+            getattr(error, "strerror", None)
+            or (status and f"HTTP {status}")
+            or type(error).__name__
+        )
         raise ConfigError(
             f"cannot download {name} ({reason}); without internet, run `p2pfl backbones "
             f"--{kind}-model {name} --out DIR` elsewhere, copy DIR here, and give --backbones DIR"
