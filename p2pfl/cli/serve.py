@@ -94,7 +94,7 @@ def serve(
     given = {name: value for name, value in options.items() if value not in (None, ())}
     config = from_mapping(given, TableConfig, where="options")
     reading = read_options(config)
-    models = ModelSource(source, model, embedders_for(source, config))
+    models = ModelSource(source, model, embedders_for(source, config, quiet=True))
     chosen = models.model.saved.chosen
     for note in choice_notes(source, chosen, model) if chosen and not quiet else ():
         echo(f"note: {note}", err=True)

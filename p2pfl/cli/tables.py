@@ -94,7 +94,7 @@ def predict(
     config = _table_config(options)
     if config.embedding_cache is None and os.access(source / EMBEDDINGS, os.W_OK):
         config = config.model_copy(update={"embedding_cache": str(source / EMBEDDINGS)})
-    predictor = predictor_of(saved, source, embedders_for(source, config))
+    predictor = predictor_of(saved, source, embedders_for(source, config, quiet=quiet))
     classes = predictor.spec.classes
     thresholds = parse_thresholds(threshold, classes)
     rows, cells = predictor.read(table, read_options(config))

@@ -31,6 +31,11 @@ def task_hint(invitation: Invitation) -> str:
     swarm = f"swarm '{invitation.swarm}'"
     report = system.run(_report_of(invitation))
     if report is not None and report.label is not None:
+        if [column.kind for column in report.columns] == ["image"]:
+            return (
+                f"{swarm} classifies images; add your folder of images and "
+                f"--label {shlex.quote(report.label.name)}, or --no-data"
+            )
         columns = list_text([column.name for column in report.columns], _COLUMNS_SHOWN)
         return (
             f"{swarm} predicts {report.label.name} from {columns or 'a table'}; add your table and "

@@ -292,9 +292,11 @@ def _beside(title: str, chart: Element, *texts: str) -> Element:
 # --- columns ------------------------------------------------------------------------------------
 
 
-def _subgroups(report: Report) -> Element:
+def _subgroups(report: Report) -> Element | None:
     title = "Does it work equally well for all groups?"
     groupings = report.overall.subgroups
+    if len(report.subject.embedded) == len(report.subject.columns) > 0:
+        return None  # no column could tell the groups
     if not groupings:
         text = (
             "That was not measured. To get scores for each sex or age group, for example, start "

@@ -265,7 +265,18 @@ def _gain(report: Report) -> str:
     own = (comparison([site]) for site in report.sites)
     if worse := [one.sites[0] for one in own if one and one.verdict == "worse"]:
         text += f" At {names(worse)}, the site's own model is the better one."
+    if narrow := [site.name for site in report.sites if _lacks_classes(site, report.subject)]:
+        text += (
+            f" The test records of {names(narrow)} have only some of the classes. That the shared "
+            "model also knows the others does not show in this comparison."
+        )
     return text
+
+
+def _lacks_classes(site: Site, subject: Subject) -> bool:
+    confusion = site.figures.confusion if site.figures else ()
+    is_whole = sum(sum(one.answers.values()) for one in confusion) == site.test_rows
+    return is_whole and 0 < len(confusion) < len(subject.classes)
 
 
 def main_score(report: Report) -> str:

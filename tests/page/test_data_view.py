@@ -9,6 +9,7 @@ from p2pfl.tables.analytics.findings import Metrics, Scores
 from tests.page.visit import CONTRASTS, texts, visit
 from tests.tables.analytics.published import changed, documents, report_on
 from tests.tables.made_up import patients
+from tests.tables.media.made_up import HASHED, tickets
 
 URL = "http://127.0.0.1/"
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -66,3 +67,11 @@ def test_the_data_view_shows_scores_warnings_and_columns_as_text(browser, width,
         edges = "rows => rows.map(row => [...row.cells].map(cell => cell.offsetLeft).join())"
         assert len(set(page.eval_on_selector_all("#columns tr", edges))) == 1, "headers line up"
         assert page.eval_on_selector("#columns .wide", "box => box.scrollWidth <= box.clientWidth")
+
+
+def test_a_column_of_texts_shows_its_counts_and_its_backbone(browser):
+    report = report_on(documents("north", tickets(60), ignore=(), **HASHED))
+    with visit(Mocked(browser, report), URL) as page:
+        assert texts(page, "#columns .overall td") == ["60", "0%"]
+        assert "Embedded by hashed" in page.text_content("#columns")
+        assert not re.search("NaN|undefined|null", page.inner_text("main"))

@@ -35,7 +35,7 @@ function showGlance() {
   const silent = sites.filter(({ statistics }) => statistics === "withheld").length;
   setFacts(byId("glance"), [
     ["sites", write.count(sites.length), silent ? `${silent} without statistics` : ""],
-    ["rows", write.count(report.rows || null), `${write.count(report.columns.length)} columns`],
+    ["rows", write.count(report.rows || null), `${write.count(report.columns.length)} column${report.columns.length === 1 ? "" : "s"}`],
     ["swarm beats alone at", compared ? `${count("better")} of ${compared}` : "–", others],
     ["warnings", write.count(warnings.length), "", warnings.length ? "fault" : ""],
   ]);

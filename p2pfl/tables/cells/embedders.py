@@ -17,12 +17,13 @@ class Embedders:
 
     Args:
         config: names them, and says where they and their embeddings are kept.
+        quiet: show no progress.
     """
 
-    def __init__(self, config: TableConfig) -> None:
+    def __init__(self, config: TableConfig, *, quiet: bool = False) -> None:
         self._names = {"image": config.image_model, "text": config.text_model}
         self._places = media.Places(
-            cache=_path(config.embedding_cache), backbones=_path(config.backbones)
+            cache=_path(config.embedding_cache), backbones=_path(config.backbones), quiet=quiet
         )
         self._named: dict[Medium, Embedder] = {}
         self._opened: dict[Backbone, Embedder] = {}

@@ -206,12 +206,14 @@ def load(
     return predictor_of(read_model(path, model), path, embedders_for(path, config))
 
 
-def embedders_for(path: Path, given: TableConfig) -> Embedders:
+def embedders_for(path: Path, given: TableConfig, *, quiet: bool = False) -> Embedders:
     """The user's backbones; for a state directory, by default those that its node was given."""
     earlier = state_files.read_task(path).get("table", {}) if path.is_dir() else {}
     kept = {key: earlier[key] for key in _BACKBONE_OPTIONS if key in earlier}
     values = kept | given.model_dump(exclude_defaults=True)
-    return Embedders(from_mapping(values, TableConfig, where=str(path / state_files.TASK)))
+    return Embedders(
+        from_mapping(values, TableConfig, where=str(path / state_files.TASK)), quiet=quiet
+    )
 
 
 def predictor_of(saved: SavedModel, path: Path, embedders: Embedders | None = None) -> Predictor:
