@@ -145,6 +145,11 @@ class Site:
         self._latest = self._explained(table, is_held_out, earlier), hashes, is_held_out
         self.summary = self._summarize(self.table)
         self._summarized = holdout.with_labels(table, hashes)
+        if pinned is None and not is_folder(source):
+            # they were perhaps taken for lack of others, and must stay when a column is added
+            embedded = (f"{one.name}={one.kind}" for one in self.summary.columns if one.backbone)
+            kinds = dict.fromkeys((*config.kind, *embedded))
+            self._options = replace(self._options, kind=tuple(kinds))
 
     @property
     def table(self) -> Table:
@@ -157,9 +162,9 @@ class Site:
         return any(column.backbone for column in self.summary.columns)
 
     @property
-    def embedders(self) -> Embedders:
-        """Those with which it reads."""
-        return self._options.embedders
+    def options(self) -> ReadOptions:
+        """With which it reads the next time."""
+        return self._options
 
     def refresh(self) -> str:
         """Read the file again if it changed, and has rested since the last call; say what is new.

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Iterator, Mapping
+import shlex
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -259,16 +260,25 @@ class _Reading:
             if column == identifiers.IDENTIFIER and self._options.group is None:
                 self._identifiers.setdefault(at, field)
         if found:
-            self._converter.notes += [
-                f"{field.option('--kind', kind)} learns from its {KINDS[kind].plural} too"
-                for kind, field in list(claimed.values())[:_CLAIMS_NOTED]
-            ]
+            self._point_out(list(claimed.values())[:_CLAIMS_NOTED], found.values())
             return found
         for at, (kind, field) in claimed.items():
             del self._left_out[field.name]
             self._identifiers.pop(at, None)
             found[self._header.keys[at]] = self._convert(self._header.keys[at], kind, field)
         return found
+
+    def _point_out(self, claimed: list[tuple[Kind, Field]], found: Collection[Column]) -> None:
+        """Say how to use what was left out; urgently if the rest, being constant, is of no use."""
+        options = [field.option("--kind", kind) for kind, field in claimed]
+        if options and all(one.is_missing.all() or np.ptp(one.bits()) == 0 for one in found):
+            options += [f"--ignore {shlex.quote(one.name)}" for one in found]
+            self._warnings.append(
+                f"its features are the same in every row, so nothing is learnt; give {' '.join(options)}"
+            )
+            return
+        for option, (kind, _) in zip(options, claimed, strict=True):
+            self._converter.notes.append(f"{option} learns from its {KINDS[kind].plural} too")
 
     def _convert(self, key: str, kind: Kind, field: Field) -> Column:
         if (sift := KINDS[kind].sift) is not None:

@@ -74,9 +74,11 @@ def recipe(config: TableConfig, site: Site, source: str) -> str:
     for key, value in options.items():
         if key in _PATHS or (key.endswith("_model") and is_folder(value)):
             options[key] = _absolute(value)
+    if site.options.kind:
+        options["kind"] = site.options.kind
     if site.pinned is None and any(one.kind == "text" for one in site.summary.columns):
         # this default depends on what is installed
-        options.setdefault("text_model", site.embedders.named("text").backbone.name)
+        options.setdefault("text_model", site.options.embedders.named("text").backbone.name)
     forms = config.model_dump(include=set(_FORMS), exclude_defaults=True)
     source_facts = {"path": _absolute(source), **forms}
     return json.dumps({"table": options, "split": site.split.model_dump(), "source": source_facts})

@@ -101,13 +101,17 @@ def test_serve_takes_images_in_a_request_and_never_reads_a_file_that_it_names(mo
     assert all(list(answer) == ["error"] for answer in asyncio.run(ask(*bodies)))
 
 
-def test_a_text_model_is_kept_at_a_restart_and_every_line_gets_a_prediction(tmp_path):
+def test_a_restart_keeps_the_text_and_its_model_and_every_line_gets_a_prediction(tmp_path):
     table, state = write(tmp_path / "a.csv", tickets(60)), tmp_path / "state"
-    assert train(table, state, **HASHED).layout == train(table, state).layout
+    train(table, state, **HASHED)
+    loaded = p2pfl.load(state)
+    write(table, [row | {"age": at % 7} for at, row in enumerate(tickets(60))])
+    assert train(table, state).layout.facts["backbones"] == "hashed"
     new = tmp_path / "new.csv"
     new.write_text("body\n(invoice)\nrefund please\npassword reset\nNote: account locked\n")
-    assert p2pfl.load(state).predict(new).tolist() == ["billing"] * 2 + ["login"] * 2
-    assert "not images alone" in refusal("predict", state, scans(tmp_path / "new", seeds=[0]))
+    assert loaded.predict(new).tolist() == ["billing"] * 2 + ["login"] * 2
+    with pytest.raises(TaskError, match="not images alone"):
+        loaded.predict(scans(tmp_path / "new", seeds=[0]))
 
 
 @pytest.mark.parametrize("is_folder", [True, False])

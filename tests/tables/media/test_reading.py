@@ -107,6 +107,12 @@ def test_text_beside_other_columns_stays_left_out_until_it_is_asked_for(backbone
     assert (spec.kinds, spec.hidden) == ({"age": "number", "body": "text"}, (64, 64))
 
 
+@pytest.mark.parametrize("cell", ["", "north"])
+def test_text_beside_a_constant_column_gets_a_warning_with_the_fix(cell):
+    table = site([row | {"ward": cell} for row in tickets(60)], label="team").table
+    assert "nothing is learnt; give --kind body=text --ignore ward" in table.warnings[0]
+
+
 def test_new_files_are_embedded_while_training_goes_on(tmp_path, backbones, monkeypatch):
     one = site(scans(tmp_path / "a"), embedding_cache=str(tmp_path / "cache"))
     may_embed = Event()
