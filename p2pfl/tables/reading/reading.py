@@ -273,9 +273,8 @@ class _Reading:
         options = [field.option("--kind", kind) for kind, field in claimed]
         if options and all(one.is_missing.all() or np.ptp(one.bits()) == 0 for one in found):
             options += [f"--ignore {shlex.quote(one.name)}" for one in found]
-            self._warnings.append(
-                f"its features are the same in every row, so nothing is learnt; give {' '.join(options)}"
-            )
+            why = "its features are the same in every row, so nothing is learnt"
+            self._warnings.append(f"{why}; give {' '.join(options)}")
             return
         for option, (kind, _) in zip(options, claimed, strict=True):
             self._converter.notes.append(f"{option} learns from its {KINDS[kind].plural} too")
