@@ -19,6 +19,7 @@ from typing import Any
 from p2pfl.core.wire.messages import Packet, Rumour, Status
 from p2pfl.errors import ConfigError
 from p2pfl.ports import Discovery, PeerAnnouncement
+from p2pfl.support.frozen import replaced
 
 PORT_MAX = 65_535
 
@@ -137,7 +138,7 @@ class Endpoints:
         else:
             where = self._at(port)
         rumours = tuple([self._rumour(rumour) for rumour in packet.rumours])
-        return replace(packet, address=where, rumours=rumours)
+        return replaced(packet, address=where, rumours=rumours)
 
     def _rumour(self, rumour: Rumour) -> Rumour:
         found = tuple([here for address in rumour.addresses if (here := self._translate(address))])

@@ -6,8 +6,11 @@ several times slower. That matters for messages and events: one exchange creates
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import TypeVar, dataclass_transform
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields
+from functools import cache
+from operator import attrgetter
+from typing import Any, TypeVar, dataclass_transform
 
 T = TypeVar("T")
 
@@ -16,3 +19,17 @@ T = TypeVar("T")
 def frozen(cls: type[T]) -> type[T]:
     """Make a hashable dataclass with slots; assigning to a field is a type error."""
     return dataclass(slots=True, unsafe_hash=True)(cls)
+
+
+def replaced(record: T, **changes: Any) -> T:
+    """A fast `dataclasses.replace`, for a `frozen` class of several fields."""
+    kind: Any = type(record)
+    copy: T = kind(*_values_of(kind)(record))
+    for name, value in changes.items():
+        setattr(copy, name, value)
+    return copy
+
+
+@cache
+def _values_of(kind: Any) -> Callable[[Any], tuple[Any, ...]]:
+    return attrgetter(*(one.name for one in fields(kind)))

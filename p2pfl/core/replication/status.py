@@ -20,6 +20,7 @@ import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -43,19 +44,22 @@ _CLOCK_MAX_S = 1e9
 _SKETCH_MAX = 1e6
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StatusEntry:
     """The latest known state of one node.
 
     Attributes:
         status: the message as received.
-        values: its content, validated by `wire.unpack_values`.
         written_at: when it was written, on the local clock.
     """
 
     status: NodeStatus
-    values: Mapping[str, Value]
     written_at: float
+
+    @cached_property
+    def values(self) -> Mapping[str, Value]:
+        """Its content, validated; most states are replaced before anybody reads them."""
+        return unpack_values(self.status.values)
 
     @property
     def version(self) -> tuple[int, int]:
@@ -111,7 +115,7 @@ class StatusGossip:
         clock_ms = round(1000 * self.shared_clock(now))
         packed = pack_values({"clock_ms": clock_ms, **values})
         status = NodeStatus(self._me, self._incarnation, version, 0.0, packed)
-        self._own = StatusEntry(status, unpack_values(packed), now)
+        self._own = StatusEntry(status, now)
 
     def piggyback(self, reader: str, now: float, *, brief: bool = False) -> tuple[NodeStatus, ...]:
         """Return the states for a message to `reader`; each call counts as a transmission.
@@ -159,16 +163,15 @@ class StatusGossip:
             version = status.incarnation, status.version
             if known and version <= known.version and written_at < known.written_at + _OVERRIDE_S:
                 continue
-            values = unpack_values(status.values)
             self._others.pop(node, None)
             if len(self._others) >= self._limit:
                 oldest = next(iter(self._others))
                 del self._others[oldest]
                 self._queue.pop(oldest, None)
-            self._others[node] = StatusEntry(status, values, written_at)
+            self._others[node] = StatusEntry(status, written_at)
             self._queue[node] = 0
             self._queue.move_to_end(node)
-            clock_ms = values.get("clock_ms")
+            clock_ms = unpack_values(status.values, only="clock_ms").get("clock_ms")
             if isinstance(clock_ms, int) and clock_ms / 1000 + status.ago_s <= _CLOCK_MAX_S:
                 self._ahead_s = max(self._ahead_s, clock_ms / 1000 - written_at)
 

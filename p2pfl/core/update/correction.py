@@ -222,7 +222,7 @@ class CorrectionUpdate:
     def measure(self, at: slice, x: Vector, previous: Vector) -> None:
         """Add a chunk's flow per cycle to the norm that `clip` limits."""
         flow, _ = self._flow(at, x, previous)
-        self._flow_squared += float(np.sum(_block_squares(flow) / self._span[_blocks(at)] ** 2))
+        self._flow_squared += float((_block_squares(flow) / self._span[_blocks(at)] ** 2).sum())
 
     def clip(self, update_norm: float) -> None:
         """Limit the measured flow (`JUMP`); `update_norm` is a training update's mean l2 norm."""
@@ -243,14 +243,18 @@ class CorrectionUpdate:
             least = _ROUNDING * _block_squares(excluded)
             excluded[:] = 0
         has_flow = _block_squares(flow) > least
-        kept = np.where(has_flow, np.float32(1 - LEAK), np.float32(1))
-        if not has_flow.all():
+        if has_flow.all():
+            gap += _GAP_SMOOTHING * (waited - gap)
+            waited[:] = 0
+            self.term[at] *= np.float32(1 - LEAK)
+        else:
+            kept = np.where(has_flow, np.float32(1 - LEAK), np.float32(1))
             overdue = np.where(has_flow, 0, waited - OVERDUE_GAPS * gap)
             kept[overdue > 0] = FADE
             kept[overdue > _FADED_CYCLES] = 0
-        gap += _GAP_SMOOTHING * np.where(has_flow, waited - gap, 0)
-        waited[has_flow] = 0
-        _scale_blocks(self.term[at], kept)
+            gap += _GAP_SMOOTHING * np.where(has_flow, waited - gap, 0)
+            waited[has_flow] = 0
+            _scale_blocks(self.term[at], kept)
         _scale_blocks(flow, np.divide(self._gain, self._span[blocks], dtype=np.float32))
         self.term[at] -= flow
 

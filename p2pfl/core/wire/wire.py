@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 from operator import attrgetter
 from typing import Any, TypeAlias, get_args
@@ -62,6 +62,7 @@ from p2pfl.core.wire.messages import (
     payload_of,
 )
 from p2pfl.errors import UnknownMessageError, VersionError, WireError
+from p2pfl.support.frozen import replaced
 from p2pfl.support.text import printable
 
 VERSION = 8
@@ -149,8 +150,8 @@ class Head:
         body = self.packet.body
         if not isinstance(body, _WithPayload) or body.payload is None:
             return self.packet
-        encoded = replace(body.payload, data=data)
-        return replace(self.packet, body=replace(body, payload=encoded))
+        encoded = replaced(body.payload, data=data)
+        return replaced(self.packet, body=replaced(body, payload=encoded))
 
 
 def name_of(body: Body) -> str:
@@ -345,17 +346,19 @@ def pack_values(values: Mapping[str, Value]) -> bytes:
     return bytes(data)
 
 
-def unpack_values(data: bytes) -> dict[str, Value]:
+def unpack_values(data: bytes, *, only: str = "") -> dict[str, Value]:
     """Parse untrusted status values into plain, finite and short ones; never raises.
 
-    Unknown keys are kept; invalid values become None.
+    Unknown keys are kept; invalid values become None. `only` names the one key that is wanted.
     """
     most = _MAX_STATUS_ITEMS
     try:
         found = msgpack.unpackb(data, raw=False, max_array_len=most, max_map_len=most)
     except (ValueError, RecursionError, msgpack.UnpackException):
         return {}
-    return _sanitize(found) if isinstance(found, dict) else {}
+    if not isinstance(found, dict):
+        return {}
+    return _sanitize({only: found.get(only)} if only else found)
 
 
 def _sanitize(values: Mapping[str, Any]) -> dict[str, Value]:
