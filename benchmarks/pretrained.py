@@ -2,11 +2,12 @@
 
 python benchmarks/pretrained.py                          minilm; downloads the model
 python benchmarks/pretrained.py --lockstep --runs swarm late early killed returns
-python benchmarks/pretrained.py --lockstep --members 4 --dirichlet 0.3 --steps 300
+python benchmarks/pretrained.py minilm2 --lockstep --members 4 --dirichlet 0.3
 python benchmarks/pretrained.py gpt2 resnet --json
 python benchmarks/pretrained.py minilm --runs alone swarm before --before ../p2pfl-0.2
 
 minilm   all-MiniLM-L6-v2 tells four packages of Python by their docstrings; a node knows two
+minilm2  its first two layers, on frozen embeddings: a quarter of the CPU time
 gpt2     distilgpt2 with LoRA continues those docstrings; a node knows two packages
 resnet   a head on a frozen resnet-50 reads digits; a node knows five
 
@@ -133,6 +134,14 @@ def minilm() -> Any:
     return AutoModelForSequenceClassification.from_pretrained(MINILM, num_labels=len(PACKAGES))
 
 
+def minilm2() -> Any:
+    model = AutoModelForSequenceClassification.from_pretrained(
+        MINILM, num_labels=len(PACKAGES), num_hidden_layers=2
+    )
+    model.bert.embeddings.requires_grad_(False)
+    return model
+
+
 def gpt2() -> Any:
     from peft import LoraConfig, get_peft_model
 
@@ -152,6 +161,7 @@ def resnet() -> Any:
 
 CASES = {
     "minilm": Case(minilm, labelled_sentences, 1e-4, 8, 60),
+    "minilm2": Case(minilm2, labelled_sentences, 1e-4, 8, 300),
     "gpt2": Case(gpt2, running_text, 2e-3, 4, 40),
     "resnet": Case(resnet, digit_images, 5e-3, 16, 80),
 }
@@ -293,12 +303,14 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
             trainer.add_callback(Kill(2 * steps // 3))
     began = time.process_time()
     began_thread = time.thread_time()
+    began_wall = time.monotonic()
     trainer.train(resume_from_checkpoint=checkpoint and str(checkpoint))
     cpu_s = time.process_time() - began
+    wall_s = time.monotonic() - began_wall
     trainer_s = time.thread_time() - began_thread - stopwatch.cpu_s
     sent = joined.swarm.status()["bytes_out"] if joined else 0
     scores = evaluate(trainer.model, [row for rows in classes for row in rows[::TEST_EVERY]])
-    costs = {"MB": sent / 1e6, "cpu_s": cpu_s, "cpu / trainer": cpu_s / trainer_s}
+    costs = {"MB": sent / 1e6, "wall_s": wall_s, "cpu_s": cpu_s, "cpu / trainer": cpu_s / trainer_s}
     return {
         "model": name,
         "run": run,

@@ -473,7 +473,8 @@ class Node:
                     tasks.create_task(self._until_stop(train), name="train")
                     tasks.create_task(self._discover(), name="watch")
                     tasks.create_task(self._upkeep(), name="upkeep")
-                    tasks.create_task(self.checkpointer.run(), name="checkpoints")
+                    if gossips:  # a member of a lockstep gets the model back from the others
+                        tasks.create_task(self.checkpointer.run(), name="checkpoints")
                     tasks.create_task(self._until_stop(self._deadline), name="deadline")
                     if self.rounds is not None:
                         tasks.create_task(self.rounds.run(), name="rounds")

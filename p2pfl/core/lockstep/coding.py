@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.parameters import CHUNK, Layout, Vector, chunks
@@ -22,6 +23,7 @@ from p2pfl.errors import LearnerError, WireError
 
 BLOCK = 128
 _BLOCK_BYTES = BLOCK // 2
+_BLOCK_STARTS = np.arange(0, CHUNK, BLOCK)
 _SCALE_MIN = 1e-30
 """Keeps products clear of the subnormal numbers, which some processors round to 0."""
 _SCALE_MAX = 1e12
@@ -47,8 +49,10 @@ def encode(layout: Layout, arrays: Iterable[Vector], start: Vector) -> Bytes:
     Raises:
         LearnerError: a value is not finite, or has moved absurdly far.
     """
-    scales = []
-    codes = []
+    data = np.empty(nbytes_max(layout), np.uint8)  # pages that stay untouched cost nothing
+    end = 4 * _block_count(layout)
+    scales = data[:end].view("<f4")
+    block = 0
     buffers = np.empty((2, CHUNK), np.float32)
     for array, begin in zip(arrays, layout.views(start).values(), strict=True):
         flat = begin.reshape(-1)
@@ -59,9 +63,12 @@ def encode(layout: Layout, arrays: Iterable[Vector], start: Vector) -> Bytes:
                 np.subtract(array[at], flat[at], out=delta[:count])
             delta[count:] = 0
             scale = _scales(delta, spare)
-            scales.append(scale.view(np.uint8))
-            codes.append(_codes(delta.reshape(-1, BLOCK), scale))
-    return np.concatenate([*scales, *codes])
+            scales[block : block + scale.size] = scale
+            block += scale.size
+            pairs = _pairs(delta.reshape(-1, BLOCK), scale, spare)
+            data[end : end + pairs.size] = pairs
+            end += pairs.size
+    return data[:end]
 
 
 def check(layout: Layout, data: Bytes) -> None:
@@ -106,36 +113,40 @@ def add(layout: Layout, x: Vector, updates: Sequence[Weighted]) -> Iterator[Vect
 
 def _scales(delta: Vector, spare: Vector) -> Vector:
     # magnitudes are ordered like their bits, NaN last, and integers are compared faster
-    bits = np.abs(delta, out=spare).view(np.int32).reshape(-1, BLOCK)
-    scale: Vector = bits.max(axis=1).view(np.float32) / np.float32(7)
+    bits = np.bitwise_and(delta.view(np.int32), 0x7FFFFFFF, out=spare.view(np.int32))
+    largest = np.maximum.reduceat(bits, _BLOCK_STARTS[: bits.size // BLOCK])
+    scale: Vector = largest.view(np.float32) / np.float32(7)
     if not (scale <= _SCALE_MAX).all():
         raise LearnerError("the loop's weights are not finite")
     scale[scale < _SCALE_MIN] = 0
-    return scale.astype("<f4", copy=False)
+    return scale
 
 
-def _codes(table: Vector, scale: Vector) -> Bytes:
+def _pairs(table: Vector, scale: Vector, spare: Vector) -> NDArray[np.uint16]:
+    """The low byte of each number has the codes of two values."""
     if not scale.all():
         rows = scale.nonzero()[0]
         table = table[rows]
         scale = scale[rows]
-    table *= (1 / scale)[:, None]
-    table += np.float32(8.5)
-    pairs = table.astype(np.uint8).reshape(-1).view("<u2")
-    codes: Bytes = (pairs | pairs >> 4).astype(np.uint8)
-    return codes
+    codes = spare[: table.size]
+    np.einsum("ij,i->ij", table, 1 / scale, out=codes.reshape(-1, BLOCK))
+    codes += np.float32(8.5)
+    pairs = codes.astype(np.uint8).view("<u2")
+    pairs |= pairs >> 4
+    return pairs
 
 
 def _add_part(part: Vector, scale: Vector, codes: Bytes, factor: float) -> None:
     pairs = codes.astype("<u2")
     pairs |= pairs << 4
     pairs &= 0x0F0F
-    values = (pairs.view(np.int8) - np.int8(8)).astype(np.float32).reshape(-1, BLOCK)
     rows = scale.nonzero()[0]
-    values *= (scale[rows] * np.float32(factor))[:, None]
+    flat = np.repeat(scale[rows] * np.float32(factor), BLOCK)
+    flat *= pairs.view(np.int8) - np.int8(8)
     if len(rows) == len(scale):
-        part += values.reshape(-1)[: part.size]
+        part += flat[: part.size]
         return
+    values = flat.reshape(-1, BLOCK)
     whole, rest = divmod(part.size, BLOCK)
     if rest and scale[-1]:
         part[-rest:] += values[-1, :rest]

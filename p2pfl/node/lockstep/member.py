@@ -189,7 +189,9 @@ class Member:
     async def run(self) -> None:
         """Work until cancelled."""
         while True:
-            if self.rounds is None or not await self._advance():
+            if not self._is_loop_waiting:
+                await self.links.changed.wait(None)
+            elif not await self._advance():
                 await self.links.changed.wait(TICK_S)
 
     @property
@@ -220,8 +222,6 @@ class Member:
         """Take the next step, if there is one."""
         rounds = self._rounds
         self._observe()
-        if not self._is_loop_waiting:
-            return False
         before = rounds.own
         self._check_blobs()
         action = rounds.next_action()
