@@ -90,6 +90,8 @@ OPTIMIZER = "optimizer:"
 """Prefix of the optimizer's moments; large ones are saved at shutdown only."""
 TIED, PROGRESS = "tied", "progress"
 """JSON entries: further names of the model's arrays; the position in the schedule and the data."""
+BLUEPRINT = "blueprint"
+"""JSON entry: how a loop's model of transformers is built."""
 
 
 def with_prefix(state: State, prefix: str) -> dict[str, NDArray[Any]]:

@@ -110,6 +110,7 @@ def export(
     from p2pfl.lan.storage import export as exporting
     from p2pfl.lan.storage import state_files
     from p2pfl.lan.storage.kept_models import choose_model
+    from p2pfl.ports import BLUEPRINT
 
     tuned: list[Personal] = []
 
@@ -141,6 +142,13 @@ def export(
             return replace(tuned[0].saved, provenance=replace(found.saved.provenance, score=None))
         return tuned[0].saved
 
+    def rebuild_loop(found: CheckpointFile) -> Checkpoint:
+        from p2pfl.learning.task.pretrained import save_rebuilt
+
+        classes = list(filter(None, found.about.get("classes", "").split(", ")))
+        save_rebuilt(found.saved.learner, exporting.whole_model(state_dir, found), classes, out)
+        return found.saved
+
     is_quick = not (mine or pretrained) and _size(state_dir) < _LARGE_BYTES
     with progress_note("exporting the model", quiet=quiet or is_quick):
         state_files.request_export(state_dir)
@@ -153,7 +161,8 @@ def export(
             raise ConfigError(f"{out} exists; give another name, or --overwrite for a folder")
         else:
             found = choose_model(state_dir, model)
-            saved = run_task(found)
+            is_described = BLUEPRINT in found.saved.learner and not (mine or task)
+            saved = rebuild_loop(found) if is_described else run_task(found)
             exporting.write_provenance(out, exporting.fine_tuned(found, saved) if mine else found)
     values, swarm, age = found.saved.weights.size, found.about["swarm"], steps_of(found.saved.age)
     facts = {"file": str(out), "parameters": values, "swarm": swarm, "age": age}

@@ -9,6 +9,7 @@ from typing import Any
 from lightning.pytorch import Callback
 
 from p2pfl.errors import ConfigError
+from p2pfl.integrations.loaders import rows_of
 from p2pfl.loop import Swarm, join
 
 
@@ -39,6 +40,8 @@ class SwarmCallback(Callback):
         options = self._options | resumed
         if options.get("members") and "steps" not in options:
             options["steps"] = _steps_left(trainer, module)
+        if options.get("members"):
+            options.setdefault("samples", rows_of(trainer.train_dataloader))
         self.swarm = join(self._name, module, trainer.optimizers, **options)
         save = trainer.save_checkpoint
 
@@ -67,7 +70,10 @@ class SwarmCallback(Callback):
             if name.endswith("loss") or 0 <= logged[name] <= 1:
                 logged["loss" if name.endswith("loss") else "accuracy"] = logged.pop(name)
         if self.swarm:
-            self.swarm.report(**logged)
+            limit = trainer.limit_val_batches  # an integer counts batches
+            is_counted = self._options.get("members") and isinstance(limit, float) and limit == 1
+            rows = rows_of(trainer.val_dataloaders) if is_counted else 0
+            self.swarm.report(test_rows=rows, **logged)
 
     def on_train_end(self, trainer: Any, *_: Any) -> None:
         if self.swarm:

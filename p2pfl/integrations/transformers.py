@@ -8,6 +8,7 @@ from typing import Any
 from transformers import TrainerCallback
 
 from p2pfl.errors import ConfigError
+from p2pfl.integrations.loaders import rows_of
 from p2pfl.loop import Swarm, join
 
 log = logging.getLogger(__name__)
@@ -40,7 +41,8 @@ class SwarmCallback(TrainerCallback):
         if options.get("members"):
             if state.global_step >= state.max_steps:
                 return  # resumed from the last checkpoint
-            options = {"steps": state.max_steps - state.global_step} | options
+            steps = state.max_steps - state.global_step
+            options = {"steps": steps, "samples": rows_of(given.get("train_dataloader"))} | options
         self.swarm = join(self._name, given["model"], given["optimizer"], **options)
         self._saved_apart.clear()
 
@@ -61,12 +63,13 @@ class SwarmCallback(TrainerCallback):
         if provenance.has_drifted or not provenance.contributors:
             self._saved_apart.add(state.global_step)
 
-    def on_log(self, args: Any, state: Any, control: Any, logs: Any, **_: Any) -> None:
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any, **given: Any) -> None:
         self._loss = logs.get("loss", self._loss)
         if self.swarm and "eval_loss" in logs:
             accuracy = logs.get("eval_accuracy")
             is_share = isinstance(accuracy, float) and 0 <= accuracy <= 1
-            self.swarm.report(accuracy if is_share else None, logs["eval_loss"])
+            rows = rows_of(given.get("eval_dataloader")) if self._options.get("members") else 0
+            self.swarm.report(accuracy if is_share else None, logs["eval_loss"], test_rows=rows)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if not self.swarm:

@@ -166,6 +166,7 @@ def join(
     def make_learner(given: Any, mechanism: Mechanism | None) -> LoopLearner:
         if not is_module(given):
             return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples, timing)
+        from p2pfl.learning.pytorch.blueprint import blueprint_of
         from p2pfl.learning.pytorch.second_moments import shared_moments
         from p2pfl.learning.pytorch.weights import ModuleWeights
         from p2pfl.loop.private import PrivateLoop
@@ -175,6 +176,7 @@ def join(
         if share is not None:  # the optimizer of a finite run is for its trainer to save
             learner = LoopLearner(weights, None, samples, timing)
             learner.moments = shared_moments(partial(as_list, optimizer), weights)
+            learner.notes = blueprint_of(given, (entry.name for entry in weights.layout.entries))
             return learner
         if mechanism is None:
             return LoopLearner(weights, optimizer, samples, timing)
@@ -446,8 +448,14 @@ class Swarm:
         else:
             self._lockstep.discard_changes()
 
-    def report(self, accuracy: Any = None, loss: Any = math.nan, **metrics: Any) -> None:
+    def report(
+        self, accuracy: Any = None, loss: Any = math.nan, *, test_rows: int = 0, **metrics: Any
+    ) -> None:
         """Show the results of the loop's own evaluation on the page, and keep them in the journal.
+
+        Args:
+            test_rows: how many samples were scored. With it, the figures of a lockstep's final
+                model appear in `p2pfl report`.
 
         Raises:
             ConfigError: the accuracy is not from 0 to 1.
@@ -456,7 +464,10 @@ class Swarm:
         if share is not None and not 0 <= share <= 1:
             raise ConfigError(f"swarm.report: accuracy is {share:g}, expected a share from 0 to 1")
         figures = {name: float(value) for name, value in metrics.items() if math.isfinite(value)}
-        thread, found = self._started(), Evaluation(float(loss), share, 0, figures)
+        thread, found = (
+            self._started(),
+            Evaluation(float(loss), share, max(int(test_rows), 0), figures),
+        )
         found = replace(found, chance=self._chance)
         if self._lockstep is not None:
             self._lockstep.report(found)

@@ -13,8 +13,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import ConfigError
+from p2pfl.learning.pytorch.blueprint import rebuild
 from p2pfl.learning.pytorch.settings import are_placeholders
 from p2pfl.learning.user_code import user_errors
+from p2pfl.ports import State
 
 if TYPE_CHECKING:
     from p2pfl.learning.task.factory import Prepared
@@ -44,16 +46,25 @@ def save_pretrained(parts: Prepared, out: Path) -> None:
             f"--pretrained needs a model of transformers or peft, and model() gives "
             f"{type(model).__name__}; export a .safetensors file instead"
         )
+    _save(model, parts.schema.classes, out, parts)
+
+
+def save_rebuilt(state: State, arrays: State, classes: Sequence[str], out: Path) -> None:
+    """Write the model of a training loop into the folder `out`; see `blueprint.rebuild`."""
+    _save(rebuild(state, arrays), classes, out, None)
+
+
+def _save(model: Any, classes: Sequence[str], out: Path, parts: Prepared | None) -> None:
     config = getattr(model, "config", None)
     with user_errors(f"writing {out}"):
         if not hasattr(config, "name_or_path"):  # another library's, or peft around plain torch
             model.save_pretrained(out)
             return
-        _name_classes(config, parts.schema.classes)
+        _name_classes(config, classes)
         model.save_pretrained(out)
         if hasattr(model, "unload") and not _is_published(model.get_base_model()):
             model.unload().save_pretrained(out)
-        _save_preprocessors(parts, out)
+        _save_preprocessors(config.name_or_path, parts, out)
 
 
 def _name_classes(config: Any, classes: Sequence[str]) -> None:
@@ -85,17 +96,13 @@ def _is_published(base: Any) -> bool:
     )
 
 
-def _save_preprocessors(parts: Prepared, out: Path) -> None:
-    found = _in_task_file(parts) or _of_base(parts.model.config.name_or_path)
+def _save_preprocessors(base: str, parts: Prepared | None, out: Path) -> None:
+    found = (_in_task_file(parts) if parts else []) or _of_base(base)
     for preprocessor in found:
         preprocessor.save_pretrained(out)
     if not found:
-        log.warning(
-            "%s has no tokenizer or processor, which pipeline() needs; make yours a global "
-            "variable of %s",
-            out,
-            parts.task.name,
-        )
+        fix = f"make yours a global variable of {parts.task.name}" if parts else "save yours there"
+        log.warning("%s has no tokenizer or processor, which pipeline() needs; %s", out, fix)
 
 
 def _in_task_file(parts: Prepared) -> list[Any]:

@@ -1,0 +1,70 @@
+"""Lockstep with pretrained models from the Hugging Face Hub, and a longer seeded search."""
+
+import json
+import subprocess
+import sys
+import uuid
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.cli.commands import output
+from tests.integration.test_lockstep import train_two, with_lora
+from tests.loop import lockstep_fuzz
+
+transformers = pytest.importorskip("transformers", reason="transformers is not installed")
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "fine_tune.py"
+GPT2 = "distilbert/distilgpt2"
+
+
+@pytest.mark.parametrize("seed", range(3, 60))
+def test_loss_kills_and_returns_end_in_one_model(seed):
+    lockstep_fuzz.play(seed)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning:peft")
+def test_lora_on_distilgpt2_learns_both_sentences_and_is_exported_as_an_adapter(tmp_path):
+    peft = pytest.importorskip("peft", reason="peft is not installed")
+    texts = [
+        "Kettles hum in the north of the kitchen",
+        "Sockets close when the event loop ends now",
+    ]
+    tokenizer = transformers.AutoTokenizer.from_pretrained(GPT2)
+    rows = torch.tensor([tokenizer(text).input_ids[:8] for text in texts])
+
+    def base():
+        return transformers.AutoModelForCausalLM.from_pretrained(GPT2)
+
+    model, _ = train_two(tmp_path, lambda: with_lora(base()), rows, rate=0.003)
+    output("export", tmp_path / "a", tmp_path / "out", "--pretrained")
+    assert not (tmp_path / "out" / "model.safetensors").exists()
+    loaded = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "out").eval()
+    torch.testing.assert_close(loaded(rows).logits, model(rows).logits)
+    before = base()
+    for row in rows[:, None]:
+        assert loaded(row, labels=row).loss < before(row, labels=row).loss - 0.5
+
+
+def test_the_example_learns_the_other_members_classes(tmp_path):
+    options = {
+        "swarm": f"fine-tune-{uuid.uuid4().hex[:8]}",
+        "interfaces": ["lo"],
+        "bind": "127.0.0.1",
+    }
+    halves = ("email", "asyncio"), ("logging", "unittest")
+    code = f"import runpy; train = runpy.run_path({str(EXAMPLE)!r})['train']; "
+    processes = [
+        subprocess.Popen(
+            [sys.executable, "-c", f"{code}train(*{mine}, state_dir='{mine[0]}', **{options})"],
+            cwd=tmp_path,
+        )
+        for mine in halves
+    ]
+    assert [process.wait() for process in processes] == [0, 0]
+    report = json.loads(output("report", tmp_path / "email", "--json"))
+    assert [site["scores"]["accuracy"] > 0.6 for site in report["sites"]] == [True, True]
+    output("export", tmp_path / "logging", tmp_path / "out", "--pretrained")
+    classify = transformers.pipeline("text-classification", str(tmp_path / "out"))
+    assert classify("Return the MIME header of the message.")[0]["label"] == "email"

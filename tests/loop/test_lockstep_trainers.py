@@ -1,0 +1,114 @@
+"""The trainers' callbacks in a lockstep with a plain loop, in virtual time."""
+
+import warnings
+
+import pytest
+import torch
+
+from p2pfl.errors import ConfigError
+from tests.loop.lockstep import RATE, loop
+from tests.loop.test_lockstep import EAST, NORTH, Slope
+
+pytestmark = pytest.mark.slow
+
+OPTIONS = {"members": 2, "name": "any", "quiet": True}
+ROWS = 40
+"""Ten steps of two batches of two."""
+
+
+def fit_transformers(folder, checkpoint=None):
+    from transformers import Trainer, TrainingArguments
+
+    from p2pfl.integrations.transformers import SwarmCallback
+
+    class Model(Slope):
+        def forward(self, x, labels):
+            return {"loss": super().forward(EAST), "logits": x}
+
+    arguments = TrainingArguments(
+        folder,
+        num_train_epochs=2,
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=2,
+        optim="sgd",
+        learning_rate=RATE,
+        lr_scheduler_type="constant",
+        eval_strategy="steps",
+        eval_steps=4,
+        save_steps=5,
+        use_cpu=True,
+        report_to=[],
+        disable_tqdm=True,
+    )
+    data = [{"x": 0.0, "labels": 0}] * ROWS
+    model, callback = Model(), SwarmCallback("loop", **OPTIONS)
+    trainer = Trainer(
+        model, arguments, train_dataset=data, eval_dataset=data[:6], callbacks=[callback]
+    )
+    trainer.train(resume_from_checkpoint=checkpoint and str(folder / f"checkpoint-{checkpoint}"))
+    return model, callback.swarm
+
+
+def fit_lightning(folder, **options):
+    warnings.filterwarnings("ignore", module="lightning")  # advice on workers, and its deprecations
+    import lightning
+
+    from p2pfl.integrations.lightning import SwarmCallback
+
+    class Model(Slope, lightning.LightningModule):
+        def training_step(self, batch):
+            return self(EAST)
+
+        def validation_step(self, batch):
+            self.log("val_loss", self(EAST), batch_size=len(batch))
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), RATE)
+
+    model, callback = Model(), SwarmCallback("loop", **OPTIONS)
+    usual = {"max_epochs": 2, "accumulate_grad_batches": 2, "default_root_dir": folder}
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+    trainer = lightning.Trainer(callbacks=[callback], **usual | quiet | options)
+    trainer.fit(model, *(torch.utils.data.DataLoader([0] * rows, 2) for rows in (ROWS, 6)))
+    return model, callback.swarm
+
+
+@pytest.mark.parametrize("fit", [fit_transformers, fit_lightning])
+def test_a_trainer_counts_its_optimizer_steps_and_signs_with_its_score(loops, tmp_path, fit):
+    library = fit.__name__.removeprefix("fit_")
+    pytest.importorskip(library, reason=f"{library} is not installed")
+    (model, swarm), peer = loops.together(a=lambda: fit(tmp_path), b=loop(NORTH, model=Slope))
+    assert torch.equal(model.w, peer.model.w)
+    assert model.w.tolist() == pytest.approx([20 * RATE] * 2, rel=0.02)
+    assert swarm.provenance.age == 40
+    receipt = next(one for one in peer.seal.receipts if one.name == "a")
+    assert (receipt.rows, receipt.test_rows) == (ROWS, 6)
+    assert receipt.loss == pytest.approx(-model.w[0].item())
+
+
+def test_a_trainer_that_resumes_brings_the_steps_that_it_has_left(loops, tmp_path):
+    pytest.importorskip("transformers", reason="transformers is not installed")
+
+    def trainer():
+        fit_transformers(tmp_path)
+        assert fit_transformers(tmp_path, 20)[1] is None  # it waits for nobody
+        return fit_transformers(tmp_path, 15)
+
+    def peer():
+        loop(NORTH, model=Slope)()
+        return loop(NORTH, 5, model=Slope)()
+
+    (model, swarm), other = loops.together(a=trainer, b=peer)
+    assert torch.equal(model.w, other.model.w)
+    assert model.w.tolist() == pytest.approx([20 * RATE] * 2, rel=0.02)
+    assert swarm.provenance.age == 15 + 5 + 5
+
+
+def test_lightning_without_an_end_is_refused(loops, tmp_path):
+    pytest.importorskip("lightning", reason="lightning is not installed")
+
+    def program():
+        with pytest.raises(ConfigError, match="give the trainer max_steps"):
+            fit_lightning(tmp_path, max_epochs=-1)
+
+    loops.together(a=program)
