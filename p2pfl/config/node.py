@@ -65,7 +65,7 @@ class NodeConfig(Frozen):
     seal: bool = Field(
         True,
         description="seal models with the other sites, so that all have the same result; "
-        "training loops never do",
+        "training loops do only with members=",
     )
     train: TrainConfig = TrainConfig()
     gossip: GossipConfig = GossipConfig()

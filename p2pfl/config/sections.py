@@ -424,7 +424,8 @@ class StopConfig(Frozen):
         ge=1,
         le=50,
         description="end the run with one sealed model, once so many sites with data have met "
-        "and more training brings no gain; the other stop conditions then end it for all",
+        "and more training brings no gain; the other stop conditions then end it for all. "
+        "Training loops train in lockstep instead, until their steps are taken",
     )
     wait_minutes: Positive = Field(
         30.0, description="how long a run with an end waits for a site that has gone"

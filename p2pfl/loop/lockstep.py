@@ -244,7 +244,14 @@ class LockstepLoop:
                 self._load()
         finally:
             rounds = self._member.rounds
-            if rounds and rounds.own.plan and not (self.steps_left or rounds.own.is_sealed):
+            is_in_run = rounds and rounds.own.plan and not rounds.own.is_sealed
+            if is_in_run and self.steps_left:
+                log.warning(
+                    "leaving the lockstep with %d steps to go; the others wait for a while, so "
+                    "start this program again to rejoin",
+                    self.steps_left,
+                )
+            elif is_in_run:
                 self._thread.call(self._member.leave)
 
     @property

@@ -93,6 +93,7 @@ if __name__ == "__main__":
     logging.disable(logging.WARNING)
     for number in range(*map(int, sys.argv[1:3])):
         try:
-            play(number)
+            ended = [name for name, outcome in play(number).items() if outcome]
+            sys.stdout.write(f"seed {number}: one model at {', '.join(ended)}\n")
         except Exception as error:
-            sys.stderr.write(f"seed {number}: {error!r}\n")
+            sys.stdout.write(f"seed {number}: FAILED with {error!r}\n")

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.lockstep import coding
+from p2pfl.errors import LockstepError
 from p2pfl.sim.threads import sleep
 from tests.loop import lockstep_fuzz
 from tests.loop.lockstep import (
@@ -25,7 +26,7 @@ SUM = [30 * RATE] * 2
 
 def run(loops, name, target, steps=30, **options):
     return loops.world.loop.create_task(
-        loops.run(name, loop(target, steps, model=Slope, **options))
+        loops.run(name, loop(target, steps, **{"model": Slope} | options))
     )
 
 
@@ -132,6 +133,7 @@ def test_a_member_whose_model_differs_by_one_bit_is_repaired(loops, caplog):
     ("spoil", "text"),
     [
         (lambda data: data[:-1], "update has 79 bytes, expected 80"),
+        (lambda data: np.tile(data, 9), "update has 720 bytes, expected at most 272"),
         (lambda data: np.full_like(data, 255), "update has a scale that is not from 0 to"),
     ],
 )
@@ -149,6 +151,17 @@ def test_an_invalid_update_is_left_out(loops, caplog, spoil, text):
     outcomes = loops.together(a=loop(EAST, model=Slope), b=loop(NORTH, model=Slope, after_step=lie))
     assert outcomes[0].model.w.tolist() == pytest.approx([20 * RATE, 0])
     assert f"what b sent is left out: {text}" in caplog.text
+
+
+def test_a_model_that_is_not_finite_is_not_taken(loops, caplog):
+    async def script():
+        run(loops, "b", NORTH, age=100, model=lambda: Slope(np.inf))
+        return await run(loops, "a", EAST, wait_minutes=0.1)
+
+    with pytest.raises(ExceptionGroup) as errors:
+        loops.play(script)
+    assert errors.group_contains(LockstepError)
+    assert "what b sent is left out: model has another size, or is not finite" in caplog.text
 
 
 def test_a_further_node_changes_nothing_though_it_claims_to_be_in_the_run(loops):

@@ -172,13 +172,20 @@ class Rounds:
 
     # --- a round ---------------------------------------------------------------------------------
 
+    def can_follow(self, leader: Note) -> bool:
+        """Whether adding its terms leads to its model."""
+        ours, theirs = self.own.position, leader.position
+        is_next = (theirs.round, theirs.base) == (ours.round + 1, ours.model)
+        is_usable = all(self._is_usable(term.update) for term in theirs.terms)
+        return leader.plan == self.own.plan and is_next and is_usable
+
     def needs(self) -> dict[bytes, Need]:
         """The blobs that this member works with."""
         holders = self.holders()
         terms = self.own.position.terms
         needs = {}
         if (leader := self.leader()) is not None:
-            if not self._can_follow(leader):
+            if not self.can_follow(leader):
                 return {leader.position.model: Need(self._model_bytes, leader.node)}
             terms = leader.position.terms
         for term in () if self.own.is_final else terms:
@@ -264,7 +271,7 @@ class Rounds:
 
     def _reach(self, leader: Note) -> Add | Take | None:
         theirs = leader.position
-        if self._can_follow(leader):
+        if self.can_follow(leader):
             self.state(wants=b"")
             is_here = all(self._holds(term.update) for term in theirs.terms)
             return Add(theirs.terms) if is_here else None
@@ -272,12 +279,6 @@ class Rounds:
             return Take(leader)
         self.state(wants=theirs.model)
         return None
-
-    def _can_follow(self, leader: Note) -> bool:
-        ours, theirs = self.own.position, leader.position
-        is_next = (theirs.round, theirs.base) == (ours.round + 1, ours.model)
-        is_usable = all(self._is_usable(term.update) for term in theirs.terms)
-        return leader.plan == self.own.plan and is_next and is_usable
 
     def _terms(self) -> tuple[Term, ...]:
         last = {term.seat: term.update for term in self.own.position.terms}

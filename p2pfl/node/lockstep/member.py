@@ -223,7 +223,7 @@ class Member:
         rounds = self._rounds
         self._observe()
         before = rounds.own
-        self._check_blobs()
+        self._check_updates()
         action = rounds.next_action()
         if isinstance(action, Add):
             await self._add(action.terms)
@@ -277,24 +277,28 @@ class Member:
 
     # --- the model -------------------------------------------------------------------------------
 
-    def _check_blobs(self) -> None:
-        """Check each update and model of a peer once, before it is used."""
-        rounds = self._rounds
+    def _check_updates(self) -> None:
+        """Check each update of a peer once, before it is used."""
+        rounds, layout = self._rounds, self.learner.layout
         leader = rounds.leader()
-        for digest, need in rounds.needs().items():
+        if leader is not None and not rounds.can_follow(leader):
+            return
+        most = coding.nbytes_max(layout)
+        for digest, (nbytes, source) in rounds.needs().items():
             data = self.links.blobs.get(digest)
-            if data is None or digest in self._checked:
-                continue
-            try:
-                if leader is None or digest != leader.position.model:
-                    coding.check(self.learner.layout, data)
-                    self._checked.add(digest)
-                elif data.size != self.state.x.nbytes or not is_finite(_weights(data)):
-                    raise WireError("model has another size, or a value that is not finite")
-            except WireError as error:
-                rounds.invalid.add(digest)
-                self.trust.record_fault(need.source, Reason.MALFORMED)
-                self._warn(f"what {self.peers.peer(need.source).name} sent is left out: {error}")
+            if nbytes > most and digest not in rounds.invalid:
+                self._reject(digest, source, f"update has {nbytes} bytes, expected at most {most}")
+            elif data is not None and digest not in self._checked:
+                self._checked.add(digest)
+                try:
+                    coding.check(layout, data)
+                except WireError as error:
+                    self._reject(digest, source, str(error))
+
+    def _reject(self, digest: bytes, source: str, why: str) -> None:
+        self._rounds.invalid.add(digest)
+        self.trust.record_fault(source, Reason.MALFORMED)
+        self._warn(f"what {self.peers.peer(source).name} sent is left out: {why}")
 
     async def _add(self, terms: tuple[Term, ...]) -> None:
         rounds, blobs, x = self._rounds, self.links.blobs, self.state.x
@@ -328,6 +332,9 @@ class Member:
         if position.model != before.position.model:
             data = self.links.blobs.get(position.model)
             assert data is not None
+            if data.size != self.state.x.nbytes or not is_finite(_weights(data)):
+                self._reject(position.model, note.node, "model has another size, or is not finite")
+                return
             self.state.take_over(_weights(data), position.age)
             self._warn(wording.repaired(before, note))
         rounds.on_taken(note)

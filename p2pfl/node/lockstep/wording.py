@@ -29,7 +29,8 @@ def waiting(rounds: Rounds, seats: Sequence[int], peers: PeerTable) -> str:
     own = rounds.own
     limit = f"{rounds.wait_s / 60:g} min at most"
     if (leader := rounds.leader()) is not None:
-        return f"waiting for the model of {leader.name}, round {leader.position.round}"
+        what = f"round {leader.position.round}" if leader.position.round else "the first weights"
+        return f"waiting for {leader.name} to pass on {what}, {limit}"
     if own.plan is None:
         return _gathering(rounds, peers, limit)
     holders = rounds.holders()
