@@ -36,6 +36,7 @@ nav:
   - Protection:
       - Keys and certificates: keys.md
       - Differential privacy: privacy.md
+      - Secure sums: sums.md
       - Byzantine robustness: robustness.md
       - Threat model: security.md
   - Experiments:

@@ -14,7 +14,8 @@ COMMANDS: Sections = {
     "Get started": "demo samples node finish init spec backbones invite",
     "Use the result": "report predict serve models export restore",
     "Watch and troubleshoot": "status stats page watch peers doctor",
-    "Access and privacy": "key id questions cert evidence peek",
+    "Access and privacy": "key id cert evidence peek",
+    "Secure sums (--roster)": "questions regress train",
     "Experiments": "run sweep replay record topology",
 }
 

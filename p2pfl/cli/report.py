@@ -40,14 +40,15 @@ def report(
     """Write a report on a sealed model, for readers who know no machine learning.
 
     MODEL is a node's name or state directory, or a file from `p2pfl export`. The weights and every
-    signature are checked; if a check fails, the report says so and the exit status is 1.
+    signature are checked; if a check fails, the report says so and the exit status is 1. A model
+    from `p2pfl train` gets a report too, with the scores of all sites together.
     """
     from p2pfl.core.results.provenance import SEALED
     from p2pfl.lan.storage.model_file import read_model
     from p2pfl.lan.storage.provenance_text import SEAL
     from p2pfl.report import wording
     from p2pfl.report.content import make_report
-    from p2pfl.report.page import render
+    from p2pfl.report.page import alerts, render
 
     if out is None and not as_json:
         out = Path("report.html")
@@ -69,7 +70,7 @@ def report(
         echo(f"wrote {out}: model {made.model_id}{signed}")
         for name, value, remark in wording.headline(made):
             echo(f"  {name}: {value}{f' ({remark})' if remark else ''}")
-    for alert in wording.alerts(made) if has_failed or not (quiet or as_json) else ():
+    for alert in alerts(made) if has_failed or not (quiet or as_json) else ():
         echo(
             one_line(f"{'p2pfl' if has_failed else 'note'}: {alert.title}. {alert.text}"), err=True
         )

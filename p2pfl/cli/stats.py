@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from p2pfl.cli import answers
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
-from p2pfl.cli.new_files import check_new, overwrite_option
+from p2pfl.cli.new_files import check_new
 from p2pfl.cli.options import json_option, running_node_argument
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, NetworkError, StateError
@@ -37,6 +38,7 @@ Examples:
   p2pfl stats 192.168.1.5:4000 --key-file swarm.key
   p2pfl stats north --column age
   p2pfl stats north --mistakes mistakes.html
+  p2pfl stats north --out table.html   of a node with --roster: by secure sums
 """
 )
 @running_node_argument
@@ -51,7 +53,8 @@ Examples:
     type=click.Path(path_type=Path),
     help="Write the site's rows that the model gets most wrong to this HTML file, instead.",
 )
-@overwrite_option
+@answers.question_option
+@answers.sheet_options
 @observer_options
 @json_option
 def stats(
@@ -60,6 +63,9 @@ def stats(
     columns: tuple[str, ...],
     is_whole: bool,
     mistakes: Path | None,
+    number: int | None,
+    out: Path | None,
+    as_tsv: bool,
     overwrite: bool,
     interfaces: tuple[str, ...],
     as_json: bool,
@@ -69,13 +75,22 @@ def stats(
 
     Any member has the figures of all sites. A site's own state directory also has the scores that
     it does not publish.
+
+    The state directory of a node with --roster asks all sites for their totals instead, and each
+    has to approve. --question, --out and --tsv are for such a node.
     """
+    from p2pfl.cli.asking import is_roster_node
     from p2pfl.cli.resolve import state_dir_of
     from p2pfl.cli.stats_text import report_lines
 
     if which is None and keys["cert"] is None and keys["state_dir"] is not None:
         which = keys["state_dir"]
     state_dir = None if which is None else state_dir_of(which, swarm)
+    if state_dir is not None and is_roster_node(state_dir) and mistakes is None:
+        _summed(state_dir, columns, number, answers.Output(out, as_tsv, as_json, overwrite))
+        return
+    if number is not None or out is not None or as_tsv:
+        raise ConfigError("--question, --out and --tsv need the state directory of a --roster node")
     if mistakes is not None:
         _write_mistakes(state_dir, mistakes, overwrite=overwrite, as_json=as_json)
         return
@@ -93,6 +108,25 @@ def stats(
     is_brief = sys.stdout.isatty() and not (is_whole or columns)
     for line in report_lines(report, is_brief=is_brief):
         echo(line)
+
+
+def _summed(
+    state_dir: Path, columns: Sequence[str], number: int | None, output: answers.Output
+) -> None:
+    """The statistics of all sites of a roster together."""
+    from p2pfl.cli.stats_text import bars
+    from p2pfl.core.sums.question import Question
+    from p2pfl.tables.sums.statistics import Statistics
+    from p2pfl.tables.sums.statistics_sheet import statistics_sheet
+
+    if number is None:
+        values = answers.asked(state_dir, Question("stats", {"columns": list(columns)}))
+    elif columns:
+        raise ConfigError("--question asks nothing; leave out --column")
+    else:
+        values = answers.earlier(state_dir, number, "stats")
+    found = answers.parsed(Statistics, values)
+    output.show(found, statistics_sheet(found), statistics_sheet(found, bars))
 
 
 def _write_mistakes(state_dir: Path | None, out: Path, *, overwrite: bool, as_json: bool) -> None:

@@ -167,17 +167,19 @@ def _number_cells(column: ColumnReport, figures: Figures) -> dict[str, str]:
     cells |= {f"{at}%": form(figures.quantiles.get(f"p{at}")) for at in PERCENTILES}
     ends = [*map(form, column.edges)] or column.levels
     title = f"{ends[0]} to {ends[-1]}" if ends else "histogram"
-    return cells | {title: _bars(figures.counts)}
+    return cells | {title: bars(figures.counts)}
 
 
-def _bars(counts: Sequence[int | None]) -> str:
+def bars(counts: Sequence[int | None]) -> str:
     """A histogram in one line; only an empty bin is blank."""
     is_unicode = (sys.stdout.encoding or "").lower().startswith("utf")
-    bars = _BARS if is_unicode else _PLAIN_BARS
+    signs = _BARS if is_unicode else _PLAIN_BARS
     rows = [max(count or 0, 0) for count in counts]
     most = max([1, *rows])
     return (
-        f"|{''.join(bars[-(-count * (len(bars) - 1) // most)] for count in rows)}|" if rows else ""
+        f"|{''.join(signs[-(-count * (len(signs) - 1) // most)] for count in rows)}|"
+        if rows
+        else ""
     )
 
 

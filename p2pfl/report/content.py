@@ -14,11 +14,15 @@ from p2pfl.core.results.seal import Candidate, Seal
 from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.lan.storage.model_file import SavedModel
 from p2pfl.lan.storage.provenance_text import SEAL, time_text
+from p2pfl.report.estimates import Estimate
 from p2pfl.report.pooling import Overall, pool
-from p2pfl.report.sites import Missing, Site, read_sites
-from p2pfl.report.verification import Verification, verify
+from p2pfl.report.sites import Missing, Site, all_together, read_sites
+from p2pfl.report.verification import Verification, verify, verify_digest
+from p2pfl.tables.model.network import Network
 from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.spec_file import spec_of_model
+from p2pfl.tables.sums import trained
+from p2pfl.tables.sums.trained import Training
 from p2pfl.tables.task.samples import is_sample
 
 FORMAT = "p2pfl-report-1"
@@ -75,7 +79,11 @@ class Run:
 
 @dataclass(frozen=True)
 class Report:
-    """A report. If the verification has failed, it has no figures: they may be of anything."""
+    """A report. If the verification has failed, it has no figures: they may be of anything.
+
+    Attributes:
+        training: of a model from `p2pfl train`; `sites` then has at most one entry, for them all.
+    """
 
     model_id: str
     made_at: str
@@ -86,12 +94,14 @@ class Report:
     sites: tuple[Site, ...]
     missing: tuple[Missing, ...]
     overall: Overall
+    training: Training | None = None
 
     def as_json(self) -> dict[str, Any]:
         """Plain values only."""
         values = asdict(self)
         for entry, site in zip(values["sites"], self.sites, strict=True):
             entry["figures"] = site.figures and site.figures.model_dump(mode="json")
+        values["training"] = self.training and self.training.model_dump(mode="json")
         return {"format": FORMAT, **values}
 
 
@@ -102,6 +112,8 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         ConfigError: the model has no seal, or is that of a member without data.
         StateError: its seal or its spec cannot be read.
     """
+    if trained.KEY in saved.about:
+        return _of_sums(saved, path, now)
     seal = _seal_of(saved, path)
     spec = spec_of_model(saved.about, path)
     verification = verify(saved, seal, spec)
@@ -118,6 +130,41 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         sites=tuple(sites),
         missing=tuple(missing),
         overall=pool(sites, spec),
+    )
+
+
+def _of_sums(saved: SavedModel, path: Path, now: float) -> Report:
+    spec = spec_of_model(saved.about, path)
+    try:
+        training = Training.model_validate_json(saved.about[trained.KEY])
+    except ValueError:
+        training = None
+    if spec is None or training is None:
+        raise StateError(
+            f"what {path} says of its training is damaged, or from a newer p2pfl; upgrade, or get "
+            "the model again from one of the sites"
+        )
+    verification = verify_digest(saved, spec, training.digest)
+    if verification.status == "failed":
+        training = training.model_copy(update={"scores": None, "noised_score": None})
+    sites = [all_together(training.scores)] if training.scores else []
+    overall = pool(sites, spec)
+    if noised := training.noised_score:
+        name = "accuracy" if noised.cap is None else "capped_mae"
+        scores = {name: Estimate(noised.value, *noised.interval)}
+        overall = Overall(noised.rows, scores, baseline=noised.baseline)
+    layout = Network(spec).layout.digest
+    return Report(
+        model_id=training.digest[: len(training.model_id)],
+        made_at=time_text(now),
+        made_by=f"p2pfl {__version__}",
+        verification=verification,
+        subject=_table(spec),
+        run=Run("", 0, "secure sums", len(training.sites), False, "", layout),
+        sites=tuple(sites),
+        missing=(),
+        overall=overall,
+        training=training,
     )
 
 

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from importlib.resources import files
 from xml.etree.ElementTree import Element, tostring  # nosec B405 # written, never parsed
 
 from p2pfl.lan.credentials.keys import group_digits
-from p2pfl.report import results, wording
+from p2pfl.report import results, summed, wording
 from p2pfl.report.content import Report
 from p2pfl.report.markup import Content, bullets, note, paragraph, section, table, tag
 from p2pfl.report.notation import day, names, quoted
 
 _POLICY = "default-src 'none'; style-src 'unsafe-inline'"
+_NOT_SHOWN = "What this report does not show"
 _SIGNATURES = {"valid": "valid", "invalid": "NOT VALID", "none": "none"}
 
 
@@ -33,36 +34,48 @@ def render(report: Report) -> str:
     return f"<!doctype html>\n{tostring(page, encoding='unicode', method='html')}\n"
 
 
+def alerts(report: Report) -> Iterator[wording.Alert]:
+    """What the page says before any figure."""
+    return wording.alerts(report) if report.training is None else summed.alerts(report)
+
+
 def _parts(report: Report) -> Iterator[Content]:
     has_failed = report.verification.status == "failed"
-    about = f"Model {report.model_id} · {day(report.run.sealed_at)}"
+    is_summed = report.training is not None
+    about = f"Model {report.model_id} · "
+    about += "trained by secure sums" if is_summed else day(report.run.sealed_at)
     if report.verification.status == "verified":
         about += " · all signatures valid"
     yield tag("header", tag("h1", wording.title(report)), tag("p", about, class_="about"))
-    for alert in wording.alerts(report):
+    for alert in alerts(report):
         kind = "alert failed" if has_failed else "alert"
         yield tag("p", tag("strong", f"{alert.title}. "), alert.text, class_=kind)
-    if not has_failed:
-        yield from _first_screen(report)
+    if is_summed and not has_failed:
+        yield from _first_screen(report, summed.summary(report))
+        yield from summed.sections(report)
+        yield section(_NOT_SHOWN, bullets(summed.limits(report)))
+        yield summed.protection(report)
+    elif not has_failed:
+        yield from _first_screen(report, wording.summary(report))
         yield from results.sections(report)
         yield _warnings(report)
-        yield section("What this report does not show", bullets(wording.limits(report)))
+        yield section(_NOT_SHOWN, bullets(wording.limits(report)))
         yield _protection(report)
-    yield _checks(report)
+    yield summed.checks(report) if is_summed else _checks(report)
     yield tag(
         "footer",
         f"Report on model {report.model_id}, made by {report.made_by}, {day(report.made_at)}.",
     )
 
 
-def _first_screen(report: Report) -> Iterator[Content]:
+def _first_screen(report: Report, summary: Mapping[str, str]) -> Iterator[Content]:
     headline = wording.headline(report)
     cards = [
         tag("div", tag("span", name), tag("b", value), tag("small", remark))
         for name, value, remark in headline
     ]
     yield tag("div", *cards, class_="cards") if cards else None
-    answers = wording.summary(report).items()
+    answers = summary.items()
     yield tag("dl", *(one for ask, say in answers for one in (tag("dt", ask), tag("dd", say))))
     if any(estimate.low is not None for estimate in report.overall.scores.values()):
         yield note(

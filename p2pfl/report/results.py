@@ -39,10 +39,15 @@ def sections(report: Report) -> Iterator[Element | None]:
     if not report.overall.calibration:
         yield _without_figures(report)
         return
-    yield _errors(report) if report.subject.kind == "quantity" else _mistakes(report)
-    yield _calibration(report)
+    yield from of_predictions(report)
     yield _subgroups(report)
     yield _importance(report)
+
+
+def of_predictions(report: Report) -> Iterator[Element | None]:
+    """The sections that need only the predictions for all test records together."""
+    yield _errors(report) if report.subject.kind == "quantity" else _mistakes(report)
+    yield _calibration(report)
 
 
 def _with_span(estimate: Estimate | None, style: Callable[[float], str]) -> Content:
@@ -166,7 +171,10 @@ def _mistakes(report: Report) -> Element:
     matrix = report.overall.confusion
     parts: list[Content] = []
     if matrix is None:
-        parts.append(paragraph("No site has enough test records of each kind to count them."))
+        why = "No site has enough test records of each kind to count them."
+        if report.training is not None:
+            why = "They are not counted: the classes are too many, or the test records too few."
+        parts.append(paragraph(why))
     else:
         parts += [paragraph(wording.recognition(report)), _matrix(report, matrix)]
         parts.append(note(_left_out_of(report, matrix)))

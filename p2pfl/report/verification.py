@@ -63,6 +63,20 @@ def verify(saved: SavedModel, seal: Seal, spec: Spec | None) -> Verification:
     return Verification("failed" if problems else status, tuple(problems), sealed, digest, unsealed)
 
 
+def verify_digest(saved: SavedModel, spec: Spec, stated: str) -> Verification:
+    """Check a model that has no seal against the digest that its own file states."""
+    layout = Network(spec).layout
+    try:
+        digest = model_digest(layout.digest, layout.flatten(saved.arrays)).hex()
+    except ConfigError as error:
+        problem = f"the file's weights cannot be checked: {error}"
+        return Verification("failed", (problem,), stated, "", 0)
+    if digest != stated or not digest.startswith(saved.about.get(MODEL_ID, "")):
+        problem = "the weights or the columns in the file are not those that were trained"
+        return Verification("failed", (problem,), stated, digest, 0)
+    return Verification("unsigned", (), stated, digest, 0)
+
+
 def signature_of(receipt: Receipt) -> Signature:
     """Whether the key from which the site's id derives has signed all that the receipt says."""
     if not receipt.proof:

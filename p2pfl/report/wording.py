@@ -24,6 +24,12 @@ _WHY_MISSING = {
     "absent": "it was away",
     "dropped": "it was away, and the others stopped waiting for it",
 }
+WHERE = "Where did it learn?"
+HOW_GOOD = "How good is it?"
+NOT_TESTED_ELSEWHERE = (
+    "The model was not tested at any other site, nor on later records. Test it on such records "
+    "before it informs decisions."
+)
 VERDICTS = {
     "better": "better together",
     "worse": "better alone",
@@ -38,6 +44,9 @@ class Alert:
 
     title: str
     text: str
+
+
+MADE_UP = Alert("Made-up data", "These are p2pfl's sample clinics. No patient is real.")
 
 
 def title(report: Report) -> str:
@@ -59,7 +68,7 @@ def alerts(report: Report) -> Iterator[Alert]:
         )
         return
     if report.subject.is_made_up:
-        yield Alert("Made-up data", "These are p2pfl's sample clinics. No patient is real.")
+        yield MADE_UP
     if verification.status == "unsigned":
         yield Alert(
             "Nothing is signed",
@@ -105,8 +114,8 @@ def summary(report: Report) -> dict[str, str]:
         return {}
     answers = {
         "What does it predict?": _purpose(report),
-        "Where did it learn?": _origin(report),
-        "How good is it?": " ".join(_quality(report)),
+        WHERE: _origin(report),
+        HOW_GOOD: " ".join(_quality(report)),
         "Did working together help?": _gain(report),
     }
     return {question: answer for question, answer in answers.items() if answer}
@@ -206,6 +215,8 @@ def _spread(report: Report) -> str:
         for site in report.sites
         if "accuracy" in site.scores and not site.has_public_test
     }
+    if not known:
+        return ""
     worst = min(known, key=known.__getitem__)
     best = max(known, key=known.__getitem__)
     if known[best] - known[worst] < _FAR_APART:
@@ -321,10 +332,7 @@ def limits(report: Report) -> Iterator[str]:
             "Of the models that arose in training, the one with the best result on these test "
             "records was kept. Its scores are therefore somewhat too good."
         )
-    yield (
-        "The model was not tested at any other site, nor on later records. Test it on such records "
-        "before it informs decisions."
-    )
+    yield NOT_TESTED_ELSEWHERE
     if ungrouped := [site.name for site in sites if site.figures and not site.figures.is_grouped]:
         where = "Test" if len(ungrouped) == len(sites) else f"At {names(ungrouped)}, test"
         yield (
@@ -336,17 +344,7 @@ def limits(report: Report) -> Iterator[str]:
             "Some records belong together, as those of one person do. They were set aside "
             "together, but the ranges count each by itself, and are therefore too narrow."
         )
-    if any(one.kind == "image" for one in report.subject.embedded):
-        yield (
-            "The model sees each image whole and at a low resolution, so it can miss small "
-            "details. It may also have learnt a site's camera or markings in place of what the "
-            "image shows. A good score is no medical or other approval."
-        )
-    if pretrained := _pretrained(report.subject):
-        yield (
-            f"The model needs {names(pretrained)}, which is not in its file and is pinned by a "
-            "hash. What that was trained on, and its biases, were not examined here."
-        )
+    yield from embedding_limits(report)
     if 0 < report.overall.test_rows < _FEW_TEST_ROWS:
         yield f"With only {report.overall.test_rows} test records, all figures are rough."
     if report.subject.kind == "task" and report.overall.scores:
@@ -376,6 +374,21 @@ def limits(report: Report) -> Iterator[str]:
         yield (
             f"The detailed figures of {names(unreadable)} cannot be read, and are left out. A "
             "newer p2pfl may read them."
+        )
+
+
+def embedding_limits(report: Report) -> Iterator[str]:
+    """Those of a model that reads images or texts."""
+    if any(one.kind == "image" for one in report.subject.embedded):
+        yield (
+            "The model sees each image whole and at a low resolution, so it can miss small "
+            "details. It may also have learnt a site's camera or markings in place of what the "
+            "image shows. A good score is no medical or other approval."
+        )
+    if pretrained := _pretrained(report.subject):
+        yield (
+            f"The model needs {names(pretrained)}, which is not in its file and is pinned by a "
+            "hash. What that was trained on, and its biases, were not examined here."
         )
 
 

@@ -35,6 +35,7 @@ from p2pfl.lan.storage.checkpoint_file import (
     read,
     read_about,
 )
+from p2pfl.lan.storage.protection import has_roster
 from p2pfl.ports import Checkpoint, StoredModel
 from p2pfl.support.atomic_write import TEMPORARY, atomic_write
 from p2pfl.support.system import make_folder
@@ -75,6 +76,11 @@ def _choose(state_dir: Path, choice: str | None) -> CheckpointFile:
     model = listing.find(name)
     if not listing.models or (model is not None and model.reason == LATEST):
         found = newest(state_dir, training=False)
+        if found is None and has_roster(state_dir):
+            raise ConfigError(
+                f"{state_dir} has a roster, and keeps no checkpoints; `p2pfl questions` lists its "
+                "trainings, and `p2pfl train --question N --out FILE` writes the model of one"
+            )
         if found is None:
             raise ConfigError(
                 f"{state_dir} holds no checkpoint; wait until its node has written the first, "

@@ -203,7 +203,9 @@ class QuestionsFolder:
                 with suppress(OSError):
                     file.unlink()
         if reply is None:
-            why = "has not replied; try again" if self.is_served() else "does not run; start it"
+            why = "does not run; start it with `p2pfl node ... --roster FILE`, then ask again"
+            if self.is_served():
+                why = "has not replied; try again"
             raise StateError(f"the node of {self.path.parent} {why}")
         return reply
 

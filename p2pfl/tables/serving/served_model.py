@@ -20,6 +20,7 @@ from p2pfl.lan.storage.checkpoint_file import MODELS
 from p2pfl.lan.storage.identity import JOURNAL
 from p2pfl.lan.storage.model_file import SavedModel, read_model
 from p2pfl.lan.storage.provenance_text import MODEL_ID
+from p2pfl.lan.storage.questions_folder import QUESTIONS
 from p2pfl.tables.cells.embedders import Embedders
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.predictor import Predictor, predictor_of
@@ -111,7 +112,11 @@ def _stamps(path: Path) -> set[tuple[Path, int, int, int]]:
     """What changes when a file that may hold or choose a model is written."""
     stamps = set()
     with suppress(OSError):
-        files = [*path.glob("*"), *path.glob(f"{MODELS}/*")] if path.is_dir() else [path]
+        files = (
+            [*path.glob("*"), *path.glob(f"{MODELS}/*"), *path.glob(f"{QUESTIONS}/*.question")]
+            if path.is_dir()
+            else [path]
+        )
         for file in files:
             if not file.name.startswith(JOURNAL):
                 with suppress(OSError):  # replaced meanwhile

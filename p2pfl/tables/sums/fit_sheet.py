@@ -61,6 +61,8 @@ def _figures(fit: Fit, term: Term) -> list[str]:
         for one in (term.odds_ratio, term.odds_ratio_low, term.odds_ratio_high)
     )
     decimals = max(_decimals(high - low), _decimals(low), 2)
+    while decimals < 4 and 1 in (round(low, decimals), round(high, decimals)):
+        decimals += 1  # whether the interval includes 1 is what a reader looks for
     return [*(_number(one, decimals) for one in (value, low, high)), p]
 
 
@@ -81,7 +83,7 @@ def _notes(fit: Fit) -> Iterator[str]:
     adjusted = [*["the other columns"] * is_adjusted, *["the site"] * fit.by_site]
     how = f"adjusted for {' and for '.join(adjusted)}" if adjusted else "not adjusted"
     if not fit.by_site:
-        how += "; differences between the sites are not taken into account (see --by-site)"
+        how += "; differences between the sites are not taken into account"
     if not fit.classes:
         within = " within the sites" if fit.by_site else ""
         yield (

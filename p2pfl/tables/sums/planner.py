@@ -16,9 +16,10 @@ from p2pfl.core.sums.question import Plan, Program, Question, Result, Roster, Su
 from p2pfl.errors import SumError
 from p2pfl.support.units import count_text, list_text
 from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.model import holdout
-from p2pfl.tables.model.learner import reading_of
+from p2pfl.tables.model.learner import READING, reading_of
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.sums import newton, statistics, training
@@ -35,6 +36,7 @@ from p2pfl.tables.sums.trained import training_lines
 T = TypeVar("T")
 
 _NAMES_MAX = 40
+_HOW_TO_SAVE = "`p2pfl train STATE_DIR --question N --out FILE` writes it to a file."
 
 
 def plan(question: Question, site: Site, roster: Roster) -> Plan:
@@ -78,7 +80,8 @@ def check(question: Question, spec: Spec) -> Stats | Regress | Train:
 
 
 def _described(arguments: Stats, spec: Spec) -> dict[str, ColumnSpec]:
-    return find_columns(spec, arguments.columns) or spec.features
+    names = [name for name in arguments.columns if name_key(name) != name_key(spec.label.name)]
+    return find_columns(spec, names) if arguments.columns else spec.features
 
 
 def _stats(arguments: Stats, site: Site, spec: Spec, roster: Roster) -> Plan:
@@ -178,8 +181,9 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster) -> Plan:
 
     def result(trained: training.Trained) -> Result:
         values = trained.training.model_dump(mode="json")
-        values["model"] = {**trained.contents(), "reading": reading}
-        return Result("\n".join(map(wrapped, training_lines(trained.training))), values)
+        values["model"] = {**trained.contents(), "entries": {READING: reading}}
+        lines = *training_lines(trained.training), _HOW_TO_SAVE
+        return Result("\n".join(map(wrapped, lines)), values)
 
     if arguments.epsilon is None:
         exact = partial(training.train, network, examples, roster, arguments.steps)

@@ -60,7 +60,9 @@ def exact_scores(spec: Spec, targets: Targets, predicted: Values, rows: int) -> 
             if counts.sum() >= CELL_ROWS
         ),
     )
-    return Scores(rows=rows, accuracy=right / rows, figures=figures)
+    second = bins[:, 1].sum() / rows
+    baseline = max(second, 1 - second) if classes == 2 else None
+    return Scores(rows=rows, accuracy=right / rows, baseline=baseline, figures=figures)
 
 
 def noised_score(

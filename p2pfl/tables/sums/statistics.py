@@ -28,8 +28,9 @@ from p2pfl.tables.sums.totals import (
     too_large,
 )
 
-_BINS_ASIDE = 32
-"""On each side of the mean, each of a tenth to a quarter of the deviation."""
+_BINS_ASIDE = 64
+_BINS_PER_DEVIATION = 25
+"""At most; so the bins reach 2.5 deviations from the mean, and the quartiles lie within 1.8."""
 
 
 class Histogram(Record):
@@ -149,9 +150,10 @@ def _summed_by_column(parts: Mapping[int, Values]) -> Summing[dict[int, Values]]
 
 def _bins(scale: Scale) -> tuple[int, float]:
     """The first bin's multiple of the width, and the width: 1, 2 or 5 times a power of ten."""
-    exponent = int(f"{scale.spread / 10:e}".partition("e")[2])
+    least = scale.spread / _BINS_PER_DEVIATION
+    exponent = int(f"{least:e}".partition("e")[2])
     widths = (float(f"{digit}e{exponent}") for digit in (1, 2, 5, 10))
-    width = next(width for width in widths if width >= scale.spread / 10)
+    width = next(width for width in widths if width >= least)
     return round(scale.centre / width) - _BINS_ASIDE, width
 
 

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from datetime import date, timedelta
 
+from p2pfl.support.units import list_text
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Dates
 from p2pfl.tables.sums.sheet import Sheet, and_list
@@ -13,6 +14,7 @@ from p2pfl.tables.sums.statistics import ColumnFigures, Histogram, Statistics
 
 _HEADER = ("column", "rows", "share", "missing", "mean", "SD", "25%", "median", "75%")
 _BARS_MAX = 16
+_NAMES_MAX = 40
 
 
 def statistics_sheet(
@@ -54,7 +56,7 @@ def _numbers(column: ColumnFigures) -> list[str]:
         return []
     if column.kind == Dates.kind:
         return [_day(column.mean), f"{column.deviation:.0f} days", *map(_day, column.quartiles)]
-    decimals = max(1 - math.floor(math.log10(column.histogram.width)), 0)
+    decimals = max(1 - math.floor(math.log10(2.5 * column.histogram.width)), 0)
     moments = (f"{one:z.{decimals}f}" for one in (column.mean, column.deviation))
     return [*moments, *(f"{one:z.15g}" for one in column.quartiles)]
 
@@ -75,11 +77,9 @@ def _coarse(histogram: Histogram) -> list[int]:
 
 
 def _notes(found: Statistics) -> Iterator[str]:
-    if any(column.histogram for column in found.columns):
-        yield (
-            "Counts, means and SDs are exact. Quartiles are rounded to a round step of at most a "
-            "quarter of the SD."
-        )
+    steps = [f"{one.name} {one.histogram.width:g}" for one in found.columns if one.histogram]
+    if steps:
+        yield f"Quartiles are rounded to multiples of: {list_text(steps, _NAMES_MAX)}."
     for column in found.columns:
         if column.withheld:
             yield f"No figures of {column.name}: {column.withheld}."

@@ -19,10 +19,15 @@ Z = 1.96
 
 
 class Scores(Record):
-    """On the held-out rows of all sites together, without noise."""
+    """On the held-out rows of all sites together, without noise.
+
+    Attributes:
+        baseline: of two classes, the share of the commoner one.
+    """
 
     rows: Rows
     accuracy: Share | None = None
+    baseline: Share | None = None
     figures: Figures
 
 
@@ -129,7 +134,8 @@ def _score(training: Training) -> str:
         low, high = noised.interval
         where = f"On about {noised.rows:,} held-out rows"
         if noised.cap is None:
-            return f"{where}: accuracy {noised.value:.3f} (95%: {low:.3f} to {high:.3f})."
+            accuracy = f"accuracy {noised.value:.3f} (95%: {low:.3f} to {high:.3f})"
+            return f"{where}: {accuracy}{_against(noised.baseline)}."
         return (
             f"{where}: mean absolute error {figure(noised.value)} (95%: {figure(low)} to "
             f"{figure(high)}), if none counts as more than {figure(noised.cap)}."
@@ -139,6 +145,10 @@ def _score(training: Training) -> str:
         return f"It has no score: {training.why_unscored}."
     where = f"On {scores.rows:,} held-out rows"
     if (errors := scores.figures.errors) is None:
-        return f"{where}: accuracy {scores.accuracy:.3f}."
+        return f"{where}: accuracy {scores.accuracy:.3f}{_against(scores.baseline)}."
     explained = f", R² {1 - (errors.rmse / errors.deviation) ** 2:.3f}" if errors.deviation else ""
     return f"{where}: mean absolute error {figure(errors.mae)}{explained}."
+
+
+def _against(baseline: float | None) -> str:
+    return "" if baseline is None else f"; the commoner class has {baseline:.3f}"

@@ -29,7 +29,7 @@ def test_figures_are_those_of_the_pooled_rows():
         assert column.deviation == pytest.approx(values.std(ddof=1), rel=1e-9)
         quartiles = np.quantile(values, [0.25, 0.5, 0.75], method="inverted_cdf")
         assert column.quartiles == pytest.approx(quartiles, abs=0.501 * column.histogram.width)
-        assert column.histogram.width <= column.deviation / 4
+        assert column.histogram.width <= column.deviation / 10
         assert sum(column.histogram.counts) == len(values)
     pain = found.columns[4]
     assert pain.levels == {one: sum(row["pain"] == one for row in rows) for one in pain.levels}
