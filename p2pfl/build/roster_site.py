@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.config import DeviceConfig, PrivacyConfig
+from p2pfl.config import DeviceConfig, PrivacyConfig, TableConfig
 from p2pfl.config.device import NO_TASK
 from p2pfl.core.privacy.budget import NO_HASHES, Hashes
 from p2pfl.core.replication.documents import RETIRED
@@ -151,7 +151,7 @@ class RosterSite:
             ledgers.save,
             others=ledgers.others,
             rows=self._hashes,
-            budget=budget and budget.budget,
+            budget=budget.budget if budget else None,
         )
         respondent = Respondent(
             me=me,
@@ -184,6 +184,7 @@ class RosterSite:
             epsilon=config.privacy.epsilon,
             delta=config.privacy.delta,
             limits=limits,
+            unheard=respondent.unheard(),
         )
         self._folder.save_status(self._status)
         self.sums = Sums(respondent, asyncio.to_thread, time.time)
@@ -268,6 +269,8 @@ def _check_options(config: DeviceConfig, access: Access) -> None:
         )
     if config.task != NO_TASK and not (is_table(config.task) or is_folder(config.task)):
         raise ConfigError(f"--roster is for a table or a folder of images, not {config.task}")
+    if config.task == NO_TASK and config.table != TableConfig():
+        raise ConfigError("the options for tables do nothing without one; add the table as task")
     if config.task == NO_TASK and config.privacy.is_on:
         raise ConfigError("node.sum is exact, and so of no use with epsilon; leave epsilon out")
     of_gossip = {

@@ -151,7 +151,7 @@ async def run_node(
         running = run_following(first, ready.follower, reopen, asyncio.to_thread)
         try:
             async with background(node=running) as (task,):
-                handle = RunningNode(first.node, task, ready.roster and ready.roster.sums)
+                handle = RunningNode(first.node, task, ready.roster.sums if ready.roster else None)
                 del first  # or it would outlive its replacement
                 yield handle
         except BaseExceptionGroup as group:

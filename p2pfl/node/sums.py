@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import numpy as np
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 _POLL_S = 0.1
 _RETRY_S = 5.0
-"""Without news, the respondent looks this often for a full disk that has room, or an old question."""
+"""Without news, it looks this often whether a full disk has room, or a question is too old."""
 _BUSY_S = 60.0
 """A question that has got on within this time is likely to do so again at once."""
 _BUSY_SYNC_S = 0.5
@@ -44,10 +44,15 @@ _STOPPED = "the node has stopped; an open question goes on when it runs again"
 class Overview:
     """A site's questions at one moment; see `Respondent`."""
 
-    records: Mapping[int, Record] = field(default_factory=dict)
-    waiting: Mapping[int, Waiting] = field(default_factory=dict)
-    notes: Sequence[str] = ()
-    unheard: Sequence[str] = ()
+    records: dict[int, Record]
+    waiting: dict[int, Waiting]
+    notes: list[str]
+    unheard: list[str]
+
+    @classmethod
+    def of(cls, site: Respondent) -> Overview:
+        """A copy of how they stand now."""
+        return cls(dict(site.records), dict(site.waiting), site.notes(), site.unheard())
 
 
 @dataclass(slots=True)
@@ -72,7 +77,7 @@ class Sums:
     """
 
     def __init__(self, respondent: Respondent, executor: Executor, wall_clock: Clock) -> None:
-        self.overview = Overview(dict(respondent.records))
+        self.overview = Overview.of(respondent)
         self._respondent = respondent
         self._executor = executor
         self._wall_clock = wall_clock
@@ -189,8 +194,7 @@ class Sums:
             except OSError as error:
                 returned = SumError(f"the state directory cannot be written: {error.strerror}")
             site.advance(documents, now)
-        overview = Overview(dict(site.records), site.waiting, site.notes(), site.unheard())
-        return returned, site.documents(), overview
+        return returned, site.documents(), Overview.of(site)
 
     def _sync_s(self, now: float) -> float:
         records = self.overview.records
@@ -213,7 +217,9 @@ def _checked(name: str, array: ArrayLike) -> Values:
     except (ValueError, TypeError):
         given = np.asarray(None)
     if given.dtype.kind not in "biuf":
-        raise SumError(f"the sum '{name}' needs real numbers, in an array or in lists of one length")
+        raise SumError(
+            f"the sum '{name}' needs real numbers, in an array or in lists of one length"
+        )
     values = given.astype(np.float64)
     encode(values.ravel())
     return values

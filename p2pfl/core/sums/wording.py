@@ -32,11 +32,12 @@ class Waiting(NamedTuple):
 def limits(me: str, roster: Roster, budget: Budget | None) -> list[str]:
     """Who sees what of a site, a sentence or two a line."""
     others = [name for site, name in roster.names.items() if site != me]
+    all_others = "both others" if len(others) == 2 else f"all {len(others)} others"
     return [
         f"with {names_text(others)}. The host and all others see the questions, who approves, and "
         "the sizes and times of answers, but no figure.",
         f"These sites see totals over all {len(roster.names)}. Sites that join forces see the "
-        f"total of the rest: all {len(others)} together see yours.",
+        f"total of the rest: {all_others} together see yours.",
         EXACT if budget is None else _guarantee(roster, budget),
     ]
 

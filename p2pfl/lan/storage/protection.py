@@ -323,10 +323,10 @@ def _roster_losses(before: PinnedRoster | None, start: RosterStart | None) -> li
     names = start.roster.names
     is_changed = before is not None and before.sites.keys() != names.keys()
     if earlier := [*start.others, *([before.sites] if before and is_changed else [])]:
-        had = "has rows that were summed under another roster" if start.others else "had a roster"
+        had = "has rows like some that were summed under" if start.others else "had"
         text = (
-            f"{had}, since which {roster_change(earlier[0], names)}: the difference of a total "
-            "under each roster is their data"
+            f"{had} another roster, since which {roster_change(earlier[0], names)}: the difference "
+            "between the totals of both would show their data"
         )
         losses.append(_Loss(text, remedy="give the earlier roster"))
     elif before is not None and start.roster.colluding < before.colluding:
