@@ -130,7 +130,7 @@ def test_other_rows_change_no_packet_but_for_the_sealed_answers(clinics):
 
 _ROUTES = ("/v1/status", "/v1/view", "/v1/data", "/metrics", "/", "/data")
 _VOLATILE = re.compile(
-    r'("(?:\w+_s|now|at|t|started_at)": ?|^\w*(?:uptime|process)\w*(?:\{.*\})? )'
+    r'("(?:\w+_s|at|started)": ?|^\w*(?:uptime|process)\w*(?:\{.*\})? )'
     r"[-+.\de]+",
     re.MULTILINE,
 )
@@ -166,8 +166,8 @@ async def test_other_rows_change_no_route_page_metric_document_or_mdns_record(cl
     write(clinics.folder / "north.csv", OTHER_ROWS)
     after = await served(clinics, backup)
     assert set(after["documents"]) <= set(DOCUMENTS)
-    for name, text in before.items():
-        assert after[name] == text, name
+    for name, found in before.items():
+        assert str(after[name]).split(",") == str(found).split(","), name
     assert (await served(clinics, backup, roster=None))["/v1/data"] != gossiped["/v1/data"]
 
 
