@@ -154,6 +154,8 @@ async def run_node(
                 handle = RunningNode(first.node, task, ready.roster.sums if ready.roster else None)
                 del first  # or it would outlive its replacement
                 yield handle
+                if ready.roster is not None:
+                    await ready.roster.sums.hand_over()
         except BaseExceptionGroup as group:
             if len(group.exceptions) > 1:
                 raise

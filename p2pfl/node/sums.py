@@ -37,6 +37,9 @@ _BUSY_S = 60.0
 """A question that has got on within this time is likely to do so again at once."""
 _BUSY_SYNC_S = 0.5
 _OPEN_SYNC_S = 3.0
+_HAND_OVER_S = 10.0
+_LAST_WORD_S = 1.5
+"""Lets the others learn that this site has ended, or they would wait for it in turn."""
 _STOPPED = "the node has stopped; an open question goes on when it runs again"
 
 
@@ -122,6 +125,19 @@ class Sums:
         await self._until(lambda: bool(self.overview.records[number].end))
         return self.overview.records[number]
 
+    async def hand_over(self) -> None:
+        """Wait a little, before the node stops, for the others to get its last answers.
+
+        The site that answers last has the total at once, while its own answer has not left yet.
+        """
+        since = self._wall_clock() - _BUSY_S
+        if not any(one.end and one.changed_at > since for one in self.overview.records.values()):
+            return
+        with suppress(TimeoutError, SumError):
+            async with asyncio.timeout(_HAND_OVER_S):
+                await self._until(lambda: not any(map(_is_owed, self.overview.records.values())))
+                await asyncio.sleep(_LAST_WORD_S)
+
     async def sum(self, name: str, array: ArrayLike) -> Values:
         """See `RunningNode.sum`."""
         values = _checked(name, array)
@@ -197,11 +213,16 @@ class Sums:
         return returned, site.documents(), Overview.of(site)
 
     def _sync_s(self, now: float) -> float:
-        records = self.overview.records
-        changed_at = [records[number].changed_at for number in self.overview.waiting]
+        records = self.overview.records.values()
+        changed_at = [one.changed_at for one in records if _is_owed(one) or not one.end]
         if not changed_at:
             return math.inf
         return _BUSY_SYNC_S if now - max(changed_at) < _BUSY_S else _OPEN_SYNC_S
+
+
+def _is_owed(record: Record) -> bool:
+    """Whether the question has ended here, and another site may still need our last answer."""
+    return bool(record.end and record.answers)
 
 
 def _checked(name: str, array: ArrayLike) -> Values:

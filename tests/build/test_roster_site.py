@@ -129,9 +129,10 @@ def test_other_rows_change_no_packet_but_for_the_sealed_answers(clinics):
 
 
 _ROUTES = ("/v1/status", "/v1/view", "/v1/data", "/metrics", "/", "/data")
-_VOLATILE = re.compile(
-    r'("(?:\w+_s|at|started)": ?|^\w*(?:uptime|process)\w*(?:\{.*\})? )'
-    r"[-+.\de]+",
+_CLOCKS = re.compile(
+    r'"(\w+_s|at|started)":[-+.\de]+'  # durations and times
+    r"|\[\d{10}[.\d]*(,null)+\],?"  # points of a curve that have only a time
+    r"|^\w*(uptime|process_|_seconds).*",
     re.MULTILINE,
 )
 
@@ -145,7 +146,7 @@ async def served(clinics, backup, **changes):
 
     def get(address, route):
         with urlopen(Request(f"https://{address}{route}"), context=context) as reply:
-            return _VOLATILE.sub(r"\1", reply.read().decode())
+            return _CLOCKS.sub("", reply.read().decode())
 
     async with run_node(ready) as node:
         if ready.roster:

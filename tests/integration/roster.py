@@ -89,7 +89,8 @@ def distance(found, tables, label, is_positive):
 
     terms = [term for term in found["terms"] if term["column"]]
     columns = [term["column"] for term in terms]
-    rows = pd.concat(map(pd.read_csv, tables))[[*columns, label]].dropna()
+    rows = pd.concat(pd.read_csv(table, na_values="?") for table in tables)
+    rows = rows[[*columns, label]].dropna()
     pooled = Logit(is_positive(rows[label]), add_constant(rows[columns])).fit(disp=0, tol=1e-12)
     expected = np.c_[pooled.params, pooled.conf_int()][1:]
     ours = [[term[key] / term["per"] for key in ("coefficient", "low", "high")] for term in terms]

@@ -208,6 +208,21 @@ def test_a_call_that_is_repeated_with_other_values_ends_its_sum_and_the_next_one
     calling(script)
 
 
+def test_the_site_that_answers_last_may_stop_as_soon_as_it_has_the_total():
+    async def script(swarm):
+        async def program(site):
+            await asyncio.sleep(15 * site.place)
+            total = await swarm.sums[site].sum("beds", site.place)
+            await swarm.sums[site].hand_over()
+            await swarm.world.stop(site)
+            return total
+
+        assert await asyncio.gather(*map(program, swarm.sites)) == [6] * 3
+        assert swarm.world.loop.time() < 45 + 10
+
+    calling(script)
+
+
 def test_wrong_values_are_one_sentence():
     async def script(swarm):
         sums = swarm.sums[swarm.sites[0]]
