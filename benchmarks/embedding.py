@@ -144,6 +144,7 @@ def save_small_backbones(folder: Path) -> None:
     import tokenizers
     import transformers
 
+    transformers.utils.logging.disable_progress_bar()
     small = {"hidden_size": 384, "num_hidden_layers": 1, "num_attention_heads": 1}
     config = transformers.Dinov2Config(image_size=32, patch_size=32, mlp_ratio=1, **small)
     transformers.Dinov2Model(config).save_pretrained(folder / "image")

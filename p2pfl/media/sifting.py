@@ -18,7 +18,9 @@ from p2pfl.media.images.folder import Scan
 from p2pfl.support.units import count_text, list_text
 
 _BROKEN_SHARE_MAX = 0.1
-_NEAR_COSINE = 0.98
+_NEAR_SHARE = 0.05
+"""Near copies are nearer than this share of the mean squared distance. A fixed cosine of 0.98
+finds about the same in ultrasound scans, but also a quarter of handwritten digits."""
 _BLOCK = 256
 
 
@@ -106,11 +108,14 @@ def near_copies(
         groups: (n,) equal for those that are held out together; 0 for none.
         vectors: (n, width) their embeddings.
     """
+    if not names:
+        return
+    near_cosine = 1 - _NEAR_SHARE * float(vectors.var(axis=0).sum())
     pairs = []
     for at in range(0, len(names), _BLOCK):
         cosines = np.tril(vectors[at : at + _BLOCK] @ vectors.T, at - 1)
         cosines[(groups[at : at + _BLOCK, None] == groups) & (groups != 0)] = 0
-        rows = np.flatnonzero(cosines.max(axis=1) > _NEAR_COSINE).tolist()
+        rows = np.flatnonzero(cosines.max(axis=1) > near_cosine).tolist()
         pairs += [f"{names[cosines[row].argmax()]} and {names[at + row]}" for row in rows]
     if pairs:
         yield (

@@ -183,6 +183,11 @@ def test_near_copies_are_noticed_unless_they_are_in_one_group():
     assert "found 1 pair of nearly equal images, such as c and d" in notice
 
 
+def test_images_that_are_all_alike_are_no_near_copies():
+    vectors = np.float32(np.eye(9)[0] * 0.995 + np.eye(9)[1:] * 0.1)
+    assert not list(near_copies("abcdefgh", np.zeros(8, np.uint64), vectors))
+
+
 def shown_progress(capsys, **options):
     now = 0
     with Progress("embedding", 100, clock=lambda: now, **options) as progress:
