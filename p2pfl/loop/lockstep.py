@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
@@ -17,6 +18,7 @@ from numbers import Integral
 from typing import TYPE_CHECKING, Any, cast
 
 from p2pfl.config import DeviceConfig
+from p2pfl.core.codecs import Bytes
 from p2pfl.core.lockstep import coding
 from p2pfl.core.lockstep.arithmetic import steps_of_round
 from p2pfl.core.lockstep.notes import MEMBERS_MAX, Note
@@ -126,8 +128,7 @@ class LockstepLoop:
         self._rates = 0.0
         self._began_at = 0.0
         self._loss: Any = math.nan
-        self._told = ""
-        self._told_at = -math.inf
+        self._told: dict[str, float] = {}
         self._has_surplus = False
 
     @property
@@ -279,7 +280,7 @@ class LockstepLoop:
         is_rounded = not self._weights.exact_size
         self._start = self._weights.read(self._start) if is_rounded else None
 
-    def _encode(self) -> Any:
+    def _encode(self) -> Bytes | None:
         start = self._thread.state.x if self._start is None else self._start
         try:
             data = coding.encode(self._weights.layout, self._arrays(), start)
@@ -306,6 +307,7 @@ class LockstepLoop:
             LockstepError: the node has failed.
         """
         member, began = self._member, self._clock()
+        before = ""
 
         async def poll() -> tuple[bool, str]:
             return await member.wait(_POLL_S), member.waiting_text()
@@ -316,11 +318,18 @@ class LockstepLoop:
                 return
             if not self._thread.is_running:
                 raise LockstepError("the node has failed, so the lockstep cannot go on")
-            now = self._clock()
-            is_news = text != self._told or now - self._told_at >= _REPEAT_S
-            if text and is_news and now - max(began, self._told_at) >= silent_s:
-                self._told, self._told_at = text, now
-                log.warning("%s", text)
+            if text and text == before and self._clock() - began >= silent_s:
+                self._tell(text)
+            before = text
+
+    def _tell(self, text: str) -> None:
+        """A slow member is waited for in every round, so that is said only now and then."""
+        now = self._clock()
+        self._told = {topic: at for topic, at in self._told.items() if now - at < _REPEAT_S}
+        topic = re.sub(r"round \d+", "", text)
+        if topic not in self._told:
+            self._told[topic] = now
+            log.warning("%s", text)
 
     def _say(self, text: str) -> None:
         if not self._quiet:

@@ -165,6 +165,8 @@ class NodeThread:
         self._runner.stop()
 
     async def _attend(self, node: Node) -> None:
+        if node.lockstep is not None:  # it has nothing to watch, and each waking costs the loop
+            await asyncio.Event().wait()
         while True:
             self._learner.has_peers = len(node.members.verified()) > 1
             self.is_finished |= _is_met(self._until, node)

@@ -190,6 +190,11 @@ def test_a_late_member_is_waited_for_and_the_other_says_so(loops, caplog):
     assert caplog.text.count("waiting for 1 more member, 30 min at most; here: a") == 2
 
 
+def test_a_slow_member_is_named_once_a_minute_and_not_in_every_round(loops, caplog):
+    loops.together(a=loop(EAST), b=loop(NORTH, after_step=lambda *_: sleep(2)))
+    assert caplog.messages == ["waiting for b in round 1 of 4, 30 min at most"]
+
+
 def test_who_does_not_count_is_named_with_the_reason_until_the_time_is_up(loops):
     def waiting(**options):
         def program():
