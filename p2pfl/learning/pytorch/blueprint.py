@@ -23,7 +23,7 @@ _VERSION = 1
 def blueprint_of(module: Any, shared: Iterable[str]) -> State:
     """The entry for a module; none unless one stock model in it has all `shared` tensors."""
     library = sys.modules.get("transformers")
-    layers = named_layers(module)
+    layers: Iterable[tuple[str, Any]] = named_layers(module)
     prefix, model = next((one for one in layers if _is_saveable(one[1])), ("", None))
     if library is None or model is None or not all(name.startswith(prefix) for name in shared):
         return {}

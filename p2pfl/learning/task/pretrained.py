@@ -55,7 +55,7 @@ def save_rebuilt(state: State, arrays: State, classes: Sequence[str], out: Path)
 
 
 def _save(model: Any, classes: Sequence[str], out: Path, parts: Prepared | None) -> None:
-    config = getattr(model, "config", None)
+    config: Any = getattr(model, "config", None)
     with user_errors(f"writing {out}"):
         if not hasattr(config, "name_or_path"):  # another library's, or peft around plain torch
             model.save_pretrained(out)
