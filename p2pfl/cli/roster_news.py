@@ -34,7 +34,11 @@ class RosterNews:
             texts += self._texts(record, overview.waiting.get(record.number))
         new = [text for text in texts if text not in self._told]
         self._told = set(texts)
-        return list(filter(None, [self._attendance.changes(status["members"], now), *new]))
+        names = self._sums.roster.names
+        members = [
+            {**one, "name": names.get(one["node"], one["name"])} for one in status["members"]
+        ]
+        return list(filter(None, [self._attendance.changes(members, now), *new]))
 
     def last_lines(self) -> list[str]:
         """What is left open when the node stops."""

@@ -76,11 +76,13 @@ class Sums:
         wall_clock: Unix seconds.
 
     Attributes:
+        roster: that of the respondent.
         overview: is replaced after every step; for this site's people only.
     """
 
     def __init__(self, respondent: Respondent, executor: Executor, wall_clock: Clock) -> None:
         self.overview = Overview.of(respondent)
+        self.roster = respondent.roster
         self._respondent = respondent
         self._executor = executor
         self._wall_clock = wall_clock

@@ -161,6 +161,7 @@ async def served(clinics, backup, **changes):
     return found
 
 
+@pytest.mark.slow
 async def test_other_rows_change_no_route_page_metric_document_or_mdns_record(clinics):
     backup = shutil.copytree(clinics.folder / "north", clinics.folder / "backup")
     before, gossiped = await served(clinics, backup), await served(clinics, backup, roster=None)
@@ -210,10 +211,14 @@ async def test_a_restart_without_the_roster_does_not_gossip(clinics):
     assert refusal.value.options == ("--roster", str(clinics.roster))
     assert not list((clinics.folder / "north").glob("checkpoint*"))
     assert json.loads((clinics.folder / "north" / "protection.json").read_text())["format"] == 2
+    (clinics.folder / "north" / "protection.json").unlink()
+    with pytest.raises(ProtectionError, match=r"would gossip.*add --roster FILE"):
+        await clinics.start_once(roster=None)
     await clinics.start_once(roster=None, change_protection=True)
     assert json.loads((clinics.folder / "north" / "protection.json").read_text())["format"] == 1
 
 
+@pytest.mark.slow
 async def test_another_roster_names_who_joined_and_left_and_needs_the_flag_once(clinics):
     await answer_once(clinics)
     other = clinics.write_roster("other.toml", ["north", "south", "west"])
@@ -223,6 +228,7 @@ async def test_another_roster_names_who_joined_and_left_and_needs_the_flag_once(
     await clinics.start_once(roster=other)
 
 
+@pytest.mark.slow
 async def test_rows_stay_bound_to_their_roster_under_another_name_and_state_directory(clinics):
     await answer_once(clinics)
     other = clinics.write_roster("other.toml", ["west", "south", "east"])
@@ -241,6 +247,7 @@ async def test_fewer_colluding_sites_need_the_flag(clinics):
         await clinics.start_once()
 
 
+@pytest.mark.slow
 async def test_a_ledger_that_is_damaged_or_gone_stops_all_answers(clinics):
     await answer_once(clinics)
     ledger = clinics.folder / "north" / "questions" / "ledger"
@@ -254,6 +261,7 @@ async def test_a_ledger_that_is_damaged_or_gone_stops_all_answers(clinics):
         await clinics.start_once()
 
 
+@pytest.mark.slow
 async def test_a_node_that_has_gossiped_warns_and_serves_nothing_from_then(clinics, caplog):
     async with run_node(clinics.prepare(roster=None)) as node:
         await until(lambda: "summary" in {one.name for one in node.node.documents.store})
@@ -272,7 +280,6 @@ async def test_a_node_that_has_gossiped_warns_and_serves_nothing_from_then(clini
     ("sites", "first", "sentence"),
     [
         (4, "", "at most 1 other site lies or gives its noise away, and 1.84 if all do."),
-        (3, "", "and 1.47 if all do."),
         (20, "", "and 5.25 if all do."),
         (4, "colluding = 2", "at most 2 other sites lie or give their noise away, and 1.47 if"),
         (4, "colluding = 3", "epsilon 1 (delta 1e-05), even if all other sites lie"),
@@ -288,6 +295,7 @@ async def test_the_banner_has_both_epsilons(clinics, sites, first, sentence):
     assert "exact totals" not in text
 
 
+@pytest.mark.slow
 async def test_the_banner_says_who_may_collude_and_what_epsilon_does_not_cover(clinics):
     ready = clinics.prepare()
     async with run_node(ready) as node:

@@ -43,6 +43,8 @@ async def test_a_question_is_listed_approved_shown_warned_of_and_declined(clinic
             await until(lambda name=name: has(name, 1, lambda record: record.rows))
         assert "question 1, from north: statistics of state, age" in news.lines({"members": []}, 0)
         assert news.lines({"members": []}, 1) == []
+        member = {"node": clinics.id_of("east"), "name": "pc", "is_met": True, "status": "alive"}
+        assert news.lines({"members": [member]}, 2) == ["east joined; now with east"]
         listing = await run(output, south)
         for text in (
             "statistics of state, age",

@@ -119,7 +119,7 @@ def test_crashes_and_loss_change_no_bit_of_the_result():
     crashing(4, seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_32_sites_with_crashes_and_loss_get_the_result_in_memory_bit_for_bit():
     crashing(32, seed=0)
 

@@ -198,9 +198,13 @@ class Accounts:
             )
 
     def _sharing(self) -> list[RosterLedger]:
-        """The ledgers of other nodes that have some of this site's rows."""
+        """The ledgers of other rosters' nodes that have some of this site's rows.
+
+        Another node of this roster is another site, whose rows can only look alike.
+        """
         rows = self._rows()
-        return [one for one in self._others() if np.isin(rows, one.hashes).any()]
+        others = (one for one in self._others() if one.sites.keys() != self.roster.names.keys())
+        return [one for one in others if np.isin(rows, one.hashes).any()]
 
     def _own(self) -> RosterLedger:
         return self.ledger or RosterLedger(sites=dict(self.roster.names))

@@ -365,6 +365,8 @@ class Respondent:
         """The question's program, at its present sum."""
         work = self._work[record.number]
         if work.session is None:
+            if record.answers:  # the node may have been restarted with a budget
+                self.accounts.charge(work.plan, record.number, keys[self.me])
             party = Party(self.me, self.roster, record.request.id, record.secret, keys)
             session = Session(party, self.roster, work.plan.start(), work.plan.noised_sums)
             for of_sum in range(record.sums):

@@ -32,6 +32,7 @@ from p2pfl.lan.storage import journal, privacy_mark
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.checkpoint_file import FROZEN
 from p2pfl.lan.storage.identity import JOURNAL
+from p2pfl.lan.storage.questions_folder import QUESTIONS
 from p2pfl.support.atomic_write import atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
 
@@ -138,6 +139,7 @@ _TRUSTING = _Loss(
     "was guarded against members that lie, and this start would trust them all",
     ("--fault-model", "byzantine"),
 )
+_GOSSIPING = "sent only secure sums, and this start would gossip models and statistics"
 _FORGETFUL = _Loss(
     "has answered questions, but its ledger of them is gone, so that no later one gets a warning",
     remedy="put back questions/ledger",
@@ -163,6 +165,8 @@ def protect(
     marks = _marks(path, before)
     losses = _access_losses(before, now, path) + _privacy_losses(before, now, config)
     losses += _roster_losses(before.roster, roster)
+    if stored is None and roster is None and (path / QUESTIONS).exists():
+        losses.append(_Loss(_GOSSIPING, remedy="add --roster FILE"))
     if before.is_robust and not now.is_robust:
         losses.append(_TRUSTING)
     is_private_gossip = budget is not None and not (before.roster or roster)
@@ -315,10 +319,7 @@ def _roster_losses(before: PinnedRoster | None, start: RosterStart | None) -> li
     if start is None:
         if before is None:
             return []
-        text = (
-            "sent only secure sums, and this start would gossip models and statistics in the clear"
-        )
-        return [_Loss(text, ("--roster", before.file))]
+        return [_Loss(_GOSSIPING, ("--roster", before.file))]
     losses = [_FORGETFUL] if start.lacks_ledger else []
     names = start.roster.names
     is_changed = before is not None and before.sites.keys() != names.keys()
@@ -442,8 +443,8 @@ def _read(path: Path) -> Protection | None:
         return None
     except (OSError, ValueError, TypeError, LookupError, RecursionError):
         raise StateError(
-            f"{file} is damaged; put back a copy of it, or delete it and start with the key and "
-            "epsilon that this node had"
+            f"{file} is damaged; put back a copy of it, or delete it and start with the key, "
+            "epsilon and roster that this node had"
         ) from None
     raise StateError(
         f"{file} has format {found}, and this p2pfl reads up to {ROSTER_FORMAT}; upgrade p2pfl"

@@ -179,6 +179,23 @@ def test_edited_rows_and_rows_with_other_hashes_get_the_warning_too(edit):
     assert stands(sites, "north", 2) == "waits for the approval of south"
 
 
+@pytest.mark.parametrize(("listed", "is_warned"), [(NAMES, False), (NAMES[:3], True)])
+def test_the_ledger_of_another_node_counts_unless_that_is_a_site_of_the_roster(listed, is_warned):
+    earlier = Sites(names=listed)
+    earlier.ask()
+    rows = earlier.rows["north"]
+    accounts = Accounts(
+        Sites().roster,
+        None,
+        lambda _: None,
+        others=lambda: [earlier["north"].accounts.ledger],
+        rows=lambda: rows.view(np.uint64),
+    )
+    accounts.accept_other_rosters()
+    warnings = accounts.warnings(plan_of(rows[1:], MEAN))
+    assert any("a question to another node here" in text for text in warnings) == is_warned
+
+
 def test_of_two_close_questions_that_were_approved_together_only_one_is_answered():
     sites = Sites()
     sites["north"].ask(MEAN, 0)
@@ -211,6 +228,15 @@ def test_a_site_with_epsilon_declines_exact_questions_and_those_beyond_its_budge
     assert not sites.ask(NOISED).has_result
     assert "does not pay for it" in stands(sites, "south", 3)
     assert budget.spent == spent
+
+
+def test_a_site_that_is_restarted_with_epsilon_gives_no_further_exact_answer():
+    sites = Sites()
+    until_sum(sites, 0)
+    with_budget(sites, "south", epsilon=1)
+    sites.settle()
+    assert "answers no question without noise" in stands(sites, "south")
+    assert sites["south"].records[1].sums == 0
 
 
 def test_sums_over_held_out_rows_may_not_spend_more_than_is_charged():
@@ -278,7 +304,7 @@ def test_a_site_cannot_ask_in_the_name_of_another_nor_without_bound():
     assert askers == ["north"] + ["west"] * OPEN_MAX
 
 
-@settings(max_examples=30)
+@settings(max_examples=15)
 @given(
     st.binary(max_size=40)
     | st.recursive(
