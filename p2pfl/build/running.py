@@ -65,8 +65,9 @@ class RunningNode:
 
         Every site calls this with the same name and shape; the call is its approval, and waits for
         the others. The n-th call with a name meets their n-th. After a timeout or a restart, a call
-        with the same values goes on waiting for the same total. Totals are exact and no privacy
-        guarantee: the difference of two shows what has changed between them.
+        with the same values gets the same total, unless the first call has returned. A loop that
+        may be restarted should put its round into the name, or it could meet the others' next one.
+        Totals are exact and no privacy guarantee: the difference of two shows what has changed.
 
         Args:
             name: every member of the swarm can read it.

@@ -64,7 +64,7 @@ class _Call:
 
     values: bytes
     number: asyncio.Future[int]
-    totals: list[Values]
+    total: asyncio.Future[Values] | None = None
 
 
 class Sums:
@@ -146,19 +146,20 @@ class Sums:
         own = digest(values.tobytes())
         call = self._calls.get(name)
         if call is None or call.values != own:
-            totals: list[Values] = []
-            plan = calls.plan(name, values.ravel(), totals.append)
-            number = self._enqueue(lambda site, now: site.call(name, plan, own, now))
-            call = self._calls[name] = _Call(own, number, totals)
+            number = self._enqueue(lambda site, now: site.call(name, values.ravel(), now))
+            call = self._calls[name] = _Call(own, number)
         try:
             record = await self.ended(await self._outcome(call.number))
             if not record.has_result:
                 raise SumError(f"the sum '{name}' has no result: {record.reason}")
+            if call.total is None:
+                call.total = self._enqueue(lambda site, _: site.take_total(record.number))
+            total = await self._outcome(call.total)
         except P2pflError:
             self._forget(name, call)
             raise
         self._forget(name, call)  # but not when cancelled: the next call waits on
-        return call.totals[-1].reshape(values.shape)
+        return total.reshape(values.shape)
 
     def _forget(self, name: str, call: _Call) -> None:
         if self._calls.get(name) is call:

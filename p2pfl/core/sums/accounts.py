@@ -2,8 +2,8 @@
 
 The difference of two exact totals is the data of the sites or rows that are in only one of them. So
 rows are bound to one roster, and a person has to accept a question that sums a column over almost
-the rows of an earlier one. All is saved before a question's first answer leaves, and counts from
-then on, whether or not the question gets a result.
+the rows of an earlier one, or that this site drops out of, or comes into. All is saved before a
+question's first answer leaves, and counts from then on, whether or not the question gets a result.
 
 So et al., "Securing Secure Aggregation: Mitigating Multi-Round Privacy Leakage in Federated
 Learning", arXiv:2106.03328.
@@ -74,6 +74,7 @@ class Accounts:
         budget: of a site with epsilon.
 
     Attributes:
+        rows: as given.
         changes: grows with every charge.
     """
 
@@ -93,7 +94,7 @@ class Accounts:
         self.changes = 0
         self._save = save
         self._others = others
-        self._rows = rows
+        self.rows = rows
 
     def other_rosters(self) -> list[Mapping[str, str]]:
         """The sites of each other roster to which some of the rows are bound."""
@@ -145,7 +146,7 @@ class Accounts:
             self._check_budget(self.budget, plan, key)
             self.budget.take_shared(self._noise(plan, key))
         ledger = self._own()
-        present = np.concatenate([self._rows(), *(rows for _, rows in _row_sets(plan))])
+        present = np.concatenate([self.rows(), *(rows for _, rows in _row_sets(plan))])
         hashes = np.concatenate([ledger.hashes, np.setdiff1d(present, ledger.hashes)])
         shown = list(ledger.shown)
         for columns, rows in () if plan.releases else _row_sets(plan):
@@ -178,23 +179,34 @@ class Accounts:
         return SharedNoise(key, dict(plan.releases), self.roster.honest, self.roster.colluding)
 
     def _differences(self, plan: Plan) -> Iterator[str]:
-        """A warning for the earlier question whose rows are closest, without being the same."""
-        found = []
+        """A warning for the earlier question whose rows are closest, and for one of this site."""
+        of_rows, of_site = [], []
         for ledger in filter(None, (self.ledger, *self._sharing())):
             for columns, rows in _row_sets(plan):
                 is_used = np.isin(ledger.hashes, rows)
                 for shown in ledger.shown:
-                    common = sorted({*columns} & {*shown.columns})
-                    count = _difference(len(rows), is_used, shown) if common else 0
-                    if 0 < count < FEW_ROWS:
-                        found.append((count, ledger is not self.ledger, shown.question, common))
-        if found:
-            count, is_foreign, number, common = min(found)
-            earlier = "a question to another node here" if is_foreign else f"question {number}"
+                    if not (common := sorted({*columns} & {*shown.columns})):
+                        continue
+                    name = f"question {shown.question}"
+                    if ledger is not self.ledger:
+                        name = "a question to another node here"
+                    summed = f"{name} has summed {list_text(common)} over"
+                    before, changed = _compared(len(rows), is_used, shown)
+                    if 0 < changed < FEW_ROWS:
+                        of_rows.append((changed, summed))
+                    elif (before < FEW_ROWS) != (len(rows) < FEW_ROWS):
+                        of_site.append((before, len(rows), summed))
+        if of_rows:
+            changed, summed = min(of_rows)
             yield (
-                f"{earlier} has summed {list_text(common)} over the same rows of this site but for "
-                f"{count}: the difference of the totals can show the values of "
-                f"{count_text(count, 'row')}"
+                f"{summed} the same rows of this site but for {changed}: the difference of the "
+                "totals can show the values of single rows"
+            )
+        if of_site:
+            before, now, summed = min(of_site)
+            yield (
+                f"{summed} {count_text(before, 'row')} of this site, and this one takes {now:,}: "
+                "the difference of the totals can show this site's own figures"
             )
 
     def _sharing(self) -> list[RosterLedger]:
@@ -202,7 +214,7 @@ class Accounts:
 
         Another node of this roster is another site, whose rows can only look alike.
         """
-        rows = self._rows()
+        rows = self.rows()
         others = (one for one in self._others() if one.sites.keys() != self.roster.names.keys())
         return [one for one in others if np.isin(rows, one.hashes).any()]
 
@@ -233,16 +245,16 @@ def _row_sets(plan: Plan) -> list[tuple[tuple[str, ...], Hashes]]:
     return [(tuple(names), np.frombuffer(rows, np.uint64)) for rows, names in columns.items()]
 
 
-def _difference(rows: int, is_used: NDArray[np.bool_], shown: Shown) -> int:
-    """The number of rows that are in only one of two sets.
+def _compared(rows: int, is_used: NDArray[np.bool_], shown: Shown) -> tuple[int, int]:
+    """The size of an earlier set of rows, and how many additions, removals or edits give a new one.
 
     Args:
         rows: the size of the new set.
         is_used: for each row of the ledger, whether it is in the new set.
     """
     was_used = np.unpackbits(np.frombuffer(shown.rows, np.uint8), count=len(is_used)).astype(bool)
-    earlier = int(was_used.sum())
+    before = int(was_used.sum())
     common = int((was_used & is_used).sum())
-    if not common:  # another spec gives the same rows other hashes
-        return abs(rows - earlier)
-    return rows + earlier - 2 * common
+    if not common and min(rows, before) >= FEW_ROWS:  # another spec gives rows other hashes
+        common = min(rows, before)
+    return before, max(rows, before) - common

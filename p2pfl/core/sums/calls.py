@@ -6,7 +6,7 @@ has no asker and no nonce, and all sites arrive at the same one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from p2pfl.core.sums.archive import Record
 from p2pfl.core.sums.messages import Request, arguments_text
@@ -15,6 +15,10 @@ from p2pfl.errors import SumError
 
 PROGRAM = "sum"
 NAME_MAX = 200
+TOTAL = "total"
+"""In the result of a call, until its caller has taken it."""
+TAKEN = Result("the total has gone to the program that called node.sum", {})
+_TURN_MAX = 2**53
 
 
 def is_call(request: Request) -> bool:
@@ -22,30 +26,33 @@ def is_call(request: Request) -> bool:
     return request.program == PROGRAM
 
 
-def plan(name: str, values: Values, on_total: Callable[[Values], None]) -> Plan:
-    """One sum of (d,) values; its total is handed over, and not stored."""
+def plan(name: str, values: Values) -> Plan:
+    """One sum of (d,) values."""
 
     def program() -> Program:
-        on_total((yield values))
-        return Result("the total has gone to the program that called node.sum", {})
+        total = yield values
+        return Result(
+            "the total waits for the program that called node.sum", {TOTAL: total.tolist()}
+        )
 
     return Plan((_title(name),), {}, program)
 
 
-def next_request(roster: bytes, name: str, records: Iterable[Record]) -> Request:
-    """The question that a call joins: the first open one after all that have ended."""
-    ended = 0
+def turns(roster: bytes, name: str, records: Iterable[Record]) -> tuple[Record | None, Request]:
+    """The last sum of a name that has ended, and the one that a call joins after that."""
+    ended: dict[int, Record] = {}
     opened = []
     for record in records:
         called, turn = _parsed(record.request)
         if called == name and record.request.roster == roster:
             if record.end:
-                ended = max(ended, turn)
+                ended[turn] = record
             else:
                 opened.append(turn)
-    turn = min((turn for turn in opened if turn > ended), default=ended + 1)
+    last = max(ended, default=0)
+    turn = min((turn for turn in opened if turn > last), default=last + 1)
     arguments = arguments_text(Question(PROGRAM, {"name": name, "turn": turn}))
-    return Request(roster, "", "", PROGRAM, arguments, b"")
+    return ended.get(last), Request(roster, "", "", PROGRAM, arguments, b"")
 
 
 def title(request: Request) -> str:
@@ -65,6 +72,6 @@ def _parsed(request: Request) -> tuple[str, int]:
     except SumError:
         return "", 0
     match arguments:
-        case {"name": str(name), "turn": int(turn)}:
+        case {"name": str(name), "turn": int(turn)} if 0 < turn < _TURN_MAX:
             return name[:NAME_MAX], turn
     return "", 0

@@ -7,21 +7,24 @@ K_ij is the X25519 secret of sites i and j. Then, for the sums t = 0, 1, ...:
     m_ij    = ChaCha20(KDF(K_ij, T_t, "mask", i, j))                        for i < j
     y_i     = round(2^28 x_i) + sum of m_ij, j > i  -  sum of m_ji, j < i   mod 2^64
     c_i     = KDF(s_i, T_t, "seal")
-    answer  = AEAD(KDF(K_ij, T_t, "wrap", i, j), c_i) for each j, then AEAD(c_i, y_i)
+    n_i     = KDF(s_i, T_t, "nonce", SHA-256(y_i)), 12 bytes
+    answer  = AEAD(KDF(K_ij, T_t, "wrap", i, j), 0, c_i) for each j, n_i, AEAD(c_i, n_i, y_i)
     total   = sum of all y_i mod 2^64, in which the masks cancel
     T_(t+1) = SHA-256(T_t, total)
 
-KDF is HKDF-SHA256 with the transcript as its salt. AEAD is ChaCha20-Poly1305; each of its keys
-seals one message, so its nonce is zero. The masks hide a site's vector from the other sites, and
-the seal hides the total from everybody else. Sites that were shown different questions, keys or
-totals have different transcripts: their answers do not open, and their masks do not cancel. The
-ids are in every pair's key, or a site could make two masks cancel by copying another's public key.
+KDF is HKDF-SHA256 with the transcript as its salt. AEAD(key, nonce, message) is ChaCha20-Poly1305.
+The masks hide a site's vector from the other sites, and the seal hides the total from everybody
+else. Sites that were shown different questions, keys or totals have different transcripts: their
+answers do not open, and their masks do not cancel. The ids are in every pair's key, or a site could
+make two masks cancel by copying another's public key.
 
 The caller has to ensure two things:
 
 1. Keys and answers are authentic. They travel in signed documents (`messages.py`).
 2. At most one answer leaves for each transcript, since two would share their masks. An answer is
-   saved before it leaves, and never computed again (`respondent.py`).
+   saved before it leaves, and never computed again (`respondent.py`). A restored backup defeats
+   that. The seal's nonce and the noise depend on the vector, so that even then no key stream and no
+   noise covers two vectors; the other sites, who hold the seal's key, would see their difference.
 
 Nothing verifies a site's vector. The protocol has no proof, and has had no outside review.
 
@@ -54,7 +57,9 @@ LIMIT = 2.0**30
 """Of one site's values; 32 of them stay below 2^63 units, so a total cannot wrap around."""
 
 _DOMAIN = "p2pfl-sum-1"
-_NONCE = bytes(12)
+_NONCE_BYTES = 12
+_WRAP_NONCE = bytes(_NONCE_BYTES)
+"""A wrap key only ever seals one seal key."""
 _TAG_BYTES = 16
 _WRAP_BYTES = SECRET_BYTES + _TAG_BYTES
 _WORD = np.dtype("<u8")
@@ -94,9 +99,9 @@ class Party:
             except ValueError:  # another length, or a point of low order
                 raise SumError(f"{roster.names[site]} has published an invalid key") from None
 
-    def noise_source(self) -> RandomBytes:
-        """Secret random bytes for this site's noise in the present sum."""
-        return _stream(self._key(self._secret, "noise"))
+    def noise_source(self, values: Values) -> RandomBytes:
+        """Secret random bytes for the noise of this (d,) vector in the present sum."""
+        return _stream(self._key(self._secret, "noise", digest(values.tobytes())))
 
     def answer(self, values: Values) -> bytes:
         """Mask and seal this site's (d,) vector for the present sum.
@@ -111,8 +116,10 @@ class Party:
             mask = self.mask(site, len(masked))
             masked = masked + mask if self._me < site else masked - mask
             wrap_key = self._key(self._shared[site], "wrap", self._me, site)
-            wraps.append(_encrypt(wrap_key, seal_key))
-        return b"".join(wraps) + _encrypt(seal_key, masked.astype(_WORD).tobytes())
+            wraps.append(_encrypt(wrap_key, _WRAP_NONCE, seal_key))
+        message = masked.astype(_WORD).tobytes()
+        nonce = self._key(self._secret, "nonce", digest(message))[:_NONCE_BYTES]
+        return b"".join(wraps) + nonce + _encrypt(seal_key, nonce, message)
 
     def mask(self, site: str, size: int) -> NDArray[np.uint64]:
         """(size,) the mask that this site shares with another in the present sum."""
@@ -126,14 +133,16 @@ class Party:
             SumError: it is no such answer.
         """
         readers = self._others(site)
+        seal = answer[len(readers) * _WRAP_BYTES :]
+        nonce, sealed = seal[:_NONCE_BYTES], seal[_NONCE_BYTES:]
         try:
             if site == self._me:
                 seal_key = self._key(self._secret, "seal")
             else:
                 start = readers.index(self._me) * _WRAP_BYTES
                 wrap_key = self._key(self._shared[site], "wrap", site, self._me)
-                seal_key = _decrypt(wrap_key, answer[start : start + _WRAP_BYTES])
-            return np.frombuffer(_decrypt(seal_key, answer[len(readers) * _WRAP_BYTES :]), _WORD)
+                seal_key = _decrypt(wrap_key, _WRAP_NONCE, answer[start : start + _WRAP_BYTES])
+            return np.frombuffer(_decrypt(seal_key, nonce, sealed), _WORD)
         except (InvalidTag, ValueError):
             raise SumError(
                 f"the answer of {self._roster.names[site]} does not open: it is damaged, belongs "
@@ -162,7 +171,7 @@ class Party:
     def _others(self, site: str) -> list[str]:
         return [other for other in self._roster.ids if other != site]
 
-    def _key(self, secret: bytes, *purpose: str) -> bytes:
+    def _key(self, secret: bytes, *purpose: str | bytes) -> bytes:
         return _derive(secret, self._transcript, *purpose)
 
 
@@ -194,7 +203,7 @@ def _private_key(secret: bytes) -> X25519PrivateKey:
     return X25519PrivateKey.from_private_bytes(_derive(secret, None, "x25519"))
 
 
-def _derive(secret: bytes, salt: bytes | None, *purpose: str) -> bytes:
+def _derive(secret: bytes, salt: bytes | None, *purpose: str | bytes) -> bytes:
     return HKDF(SHA256(), SECRET_BYTES, salt, msgpack.packb((_DOMAIN, *purpose))).derive(secret)
 
 
@@ -203,9 +212,9 @@ def _stream(key: bytes) -> RandomBytes:
     return lambda size: encryptor.update(bytes(size))
 
 
-def _encrypt(key: bytes, message: bytes) -> bytes:
-    return ChaCha20Poly1305(key).encrypt(_NONCE, message, None)
+def _encrypt(key: bytes, nonce: bytes, message: bytes) -> bytes:
+    return ChaCha20Poly1305(key).encrypt(nonce, message, None)
 
 
-def _decrypt(key: bytes, sealed: bytes) -> bytes:
-    return ChaCha20Poly1305(key).decrypt(_NONCE, sealed, None)
+def _decrypt(key: bytes, nonce: bytes, sealed: bytes) -> bytes:
+    return ChaCha20Poly1305(key).decrypt(nonce, sealed, None)

@@ -21,6 +21,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from p2pfl.core.privacy.budget import Hashes
 from p2pfl.core.privacy.gaussian import RandomBytes
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.sums import calls, messages, wording
@@ -28,7 +29,7 @@ from p2pfl.core.sums.accounts import Accounts
 from p2pfl.core.sums.archive import Archive, Record
 from p2pfl.core.sums.messages import OPEN_MAX, Answer, Inbox, Notice, Request, Stance
 from p2pfl.core.sums.protocol import SECRET_BYTES, Party, digest, public_key
-from p2pfl.core.sums.question import Plan, Planner, Question, Result
+from p2pfl.core.sums.question import Plan, Planner, Question, Result, Values
 from p2pfl.core.sums.session import Session
 from p2pfl.core.sums.wording import Waiting, names_text
 from p2pfl.errors import StateError, SumError
@@ -130,7 +131,7 @@ class Respondent:
         request = Request(
             self._roster_digest, self._spec, self.me, question.program, arguments, nonce
         )
-        work = _work_on(self._plan(request))
+        work = self._work_on(request)
         self.accounts.warnings(work.plan, self._key_in(request))
         record = self._open_like(request) or self._add_own(request, now)
         self._work.setdefault(record.number, work)
@@ -138,21 +139,33 @@ class Respondent:
             self._consent(record, now)
         return record.number
 
-    def call(self, name: str, plan: Plan, values: bytes, now: float) -> int:
-        """Join the next sum of this name, as `node.sum` does; return its number.
+    def call(self, name: str, values: Values, now: float) -> int:
+        """Join the next sum of this name with (d,) values, as `node.sum` does; return its number.
 
-        Args:
-            values: a digest of what is summed.
+        If nobody has taken the total of the last one, and that had these values, it is that one.
         """
+        plan = calls.plan(name, values)
+        own = digest(values.tobytes())
         self.accounts.warnings(plan)
-        request = calls.next_request(self._roster_digest, name, self.records.values())
+        last, request = calls.turns(self._roster_digest, name, self.records.values())
+        is_repeated = last is not None and last.has_result and last.rows == own
+        if last and is_repeated and calls.TOTAL in self._archive.result(last.number).values:
+            return last.number
         record = self._open_like(request) or self._add_own(request, now)
-        self._work[record.number] = _Work(plan, values)
+        self._work[record.number] = _Work(plan, own)
         try:
             self._consent(self._checked(record), now)
         except SumError as error:
             self._end(record.number, "left", str(error), now)
         return record.number
+
+    def take_total(self, number: int) -> Values:
+        """The total of a call that has its result; it is not kept any longer."""
+        values = self._archive.result(number).values
+        if calls.TOTAL not in values:
+            raise SumError("another call with the same name has taken the total")
+        self._archive.save_result(number, calls.TAKEN)
+        return np.array(values[calls.TOTAL], np.float64)
 
     def approve(self, number: int, now: float, *, accepts: Iterable[str] = ()) -> None:
         """Consent to a question.
@@ -260,10 +273,13 @@ class Respondent:
         self._known.add(request.id)
         return record
 
-    def _plan(self, request: Request) -> Plan:
+    def _work_on(self, request: Request) -> _Work:
+        """Its digest covers the whole table, since a program may count the rows that it skips."""
         if request.spec != self._spec:
             raise SumError("the site that asks has another spec; give all sites the same file")
-        return self._planner(request.question())
+        plan = self._planner(request.question())
+        used = sorted((one_line(column), _digest_of(rows)) for column, rows in plan.rows.items())
+        return _Work(plan, digest(_digest_of(self.accounts.rows()), used))
 
     def _checked(self, record: Record) -> Record:
         """The record with its present words, rows and warnings.
@@ -272,7 +288,7 @@ class Respondent:
             SumError: it cannot be answered.
         """
         if record.number not in self._work:
-            self._work[record.number] = _work_on(self._plan(record.request))
+            self._work[record.number] = self._work_on(record.request)
         work = self._work[record.number]
         if record.secret and record.rows != work.rows:
             what = "values" if calls.is_call(record.request) else "rows"
@@ -325,6 +341,8 @@ class Respondent:
             self._end(record.number, "left", f"its program has failed: {error!r}", now)
 
     def _go_on(self, record: Record, stances: dict[str, Stance], now: float) -> None:
+        if not record.answers and any(one.kind == "done" for one in stances.values()):
+            raise SumError("the others have finished it with answers that this site has forgotten")
         if self._approves_all and not record.warnings:
             record = self._consent(record, now)
         if not record.is_approved:
@@ -332,6 +350,9 @@ class Respondent:
         keys = {site: one.key for site, one in stances.items() if one.kind == "consents"}
         if not record.answers:
             if len(keys) < len(self._others):
+                return
+            self._work[record.number].checked = None  # other nodes may have summed the rows since
+            if not (record := self._checked(record)).is_approved:
                 return
             record = self._first_answer(record, keys | {self.me: public_key(record.secret)}, now)
         while not record.end:
@@ -479,11 +500,8 @@ class Respondent:
         return ""
 
 
-def _work_on(plan: Plan) -> _Work:
-    rows = [
-        (one_line(name), digest(np.sort(hashes).tobytes())) for name, hashes in plan.rows.items()
-    ]
-    return _Work(plan, digest(sorted(rows)))
+def _digest_of(rows: Hashes) -> bytes:
+    return digest(np.sort(rows).tobytes())
 
 
 def _stance(record: Record) -> Stance:

@@ -64,7 +64,7 @@ class Session:
         values = np.array(self.pending.vector, np.float64)
         encode(values)  # refuses what noise cannot be added to
         share = self.pending.sigma / math.sqrt(self._honest)
-        draw = partial(normal, random_bytes=self.party.noise_source())
+        draw = partial(normal, random_bytes=self.party.noise_source(values))
         add_noise(values, self.pending.sensitivity, share, draw)
         return self.party.answer(values)
 

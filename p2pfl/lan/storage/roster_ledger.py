@@ -34,11 +34,12 @@ class LedgerFiles:
         self._copy = _copy_of(node)
 
     def own(self) -> RosterLedger | None:
-        """That of this node; None if it has none."""
-        for path in (self._folder.path / LEDGER, self._copy):
-            if path is not None and path.exists():
-                return _read(path)
-        return None
+        """That of this node; None if it has none. After a restored backup, the copy knows more."""
+        paths = self._folder.path / LEDGER, self._copy
+        found = [_read(path) for path in paths if path is not None and path.exists()]
+        return max(
+            found, key=lambda one: (len(one.shown), len(one.rows), one.is_exact), default=None
+        )
 
     def others(self) -> list[RosterLedger]:
         """Those of the other nodes."""

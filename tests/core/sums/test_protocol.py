@@ -142,9 +142,17 @@ def test_each_sum_has_masks_and_noise_of_its_own_though_the_totals_are_equal():
     party = made(SECRETS)["a"]
     seen = set()
     for _ in range(3):
-        seen |= {party.mask("b", 4).tobytes(), party.noise_source()(32)}
+        seen |= {party.mask("b", 4).tobytes(), party.noise_source(ZEROS)(32)}
         party.advance(bytes(8))
     assert len(seen) == 6
+
+
+def test_two_answers_to_one_sum_share_no_key_stream_and_no_noise():
+    party = made(SECRETS)["a"]
+    first, second = (np.frombuffer(party.answer(ZEROS + x)[-8 * SIZE :], "u1") for x in (0, 1))
+    assert is_uniform(first ^ second)
+    assert party.noise_source(ZEROS)(32) == party.noise_source(ZEROS.copy())(32)
+    assert party.noise_source(ZEROS)(32) != party.noise_source(ZEROS + 1)(32)
 
 
 @pytest.mark.parametrize("key", [b"", bytes(31), bytes(32), b"\1" + bytes(31)])

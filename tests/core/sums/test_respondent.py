@@ -15,7 +15,7 @@ from p2pfl.core.privacy.budget import Budget
 from p2pfl.core.sums import lockstep, messages
 from p2pfl.core.sums.accounts import Accounts
 from p2pfl.core.sums.archive import Archive
-from p2pfl.core.sums.messages import NOTICE, OPEN_MAX, Answer, Notice
+from p2pfl.core.sums.messages import NOTICE, OPEN_MAX, Answer, Notice, Stance
 from p2pfl.core.sums.question import VALUES_MAX, Plan, Question, Result, Roster
 from p2pfl.core.sums.respondent import PATIENCE_S
 from p2pfl.core.sums.wording import standing
@@ -169,13 +169,15 @@ def test_a_column_over_almost_the_same_rows_waits_for_a_person_at_every_site(sec
     assert sites["north"].records[2].has_result
 
 
-@pytest.mark.parametrize("edit", [lambda rows: np.r_[rows[1:], 0.5], lambda rows: rows[2:] + 1])
+@pytest.mark.parametrize(
+    "edit", [lambda rows: np.r_[rows[9:], rows[:9] + 1], lambda rows: rows[9:] + 1]
+)
 def test_edited_rows_and_rows_with_other_hashes_get_the_warning_too(edit):
     sites = Sites()
     sites.ask()
     sites.rows["south"] = edit(sites.rows["south"])
     sites.ask()
-    assert "but for 2" in sites["south"].records[2].warnings[0]
+    assert "but for 9" in sites["south"].records[2].warnings[0]
     assert stands(sites, "north", 2) == "waits for the approval of south"
 
 
@@ -194,6 +196,80 @@ def test_the_ledger_of_another_node_counts_unless_that_is_a_site_of_the_roster(l
     accounts.accept_other_rosters()
     warnings = accounts.warnings(plan_of(rows[1:], MEAN))
     assert any("a question to another node here" in text for text in warnings) == is_warned
+
+
+@pytest.mark.parametrize("sizes", [(30, 0), (4, 30)])
+def test_a_site_that_drops_out_of_a_column_or_comes_into_it_is_warned(sizes):
+    sites = Sites()
+    rows = sites.rows["south"]
+    for size in sizes:
+        sites.rows["south"] = rows[:size]
+        sites.ask()
+    (warning,) = sites["south"].records[2].warnings
+    assert f"over {sizes[0]} rows of this site, and this one takes {sizes[1]}" in warning
+    assert "this site's own figures" in warning
+    assert stands(sites, "north", 2) == "waits for the approval of south"
+
+
+def test_a_row_that_a_question_skips_ends_it_too_when_it_changes():
+    sites = Sites(approving=["south"])
+    table = np.arange(5, dtype=np.uint64)
+    sites["south"].accounts.rows = lambda: table
+    sites.ask()
+    table = np.arange(6, dtype=np.uint64)
+    sites["south"].on_rows_changed()
+    sites.settle()
+    assert "rows of this site have changed" in stands(sites, "south")
+
+
+def test_rows_that_another_roster_has_summed_since_the_approval_are_not_answered():
+    sites = Sites(approving=["south", "east"])
+    others = []
+    rows = sites.rows["south"].view(np.uint64)
+    accounts = Accounts(sites.roster, None, id, others=lambda: others, rows=lambda: rows)
+    sites.start("south", accounts=accounts)
+    sites.ask()
+    elsewhere = Sites(names=NAMES[:3])
+    elsewhere.ask()
+    others.append(elsewhere["south"].accounts.ledger)
+    sites["west"].approve(1, 0)
+    sites.settle()
+    assert "summed under another roster" in stands(sites, "south")
+    assert sites["south"].records[1].keys == {}
+
+
+def test_a_backup_of_a_question_that_the_others_have_finished_ends_it():
+    sites = Sites(approving=["south", "east"])
+    sites.ask()
+    backup = sites.disks["south"].copy()
+    sites["west"].approve(1, 0)
+    sites.settle()
+    sites.disks["south"] = backup
+    sites.start("south")
+    sites.settle()
+    assert "answers that this site has forgotten" in stands(sites, "south")
+
+
+def test_the_total_of_a_call_outlasts_a_restart_until_it_is_taken():
+    sites = Sites()
+    for name in NAMES:
+        sites[name].call("beds", np.ones(1), 0)
+    sites.settle()
+    sites.start("south")
+    assert sites["south"].call("beds", np.ones(1), 0) == 1
+    assert sites["south"].take_total(1) == 4
+    assert sites["south"].call("beds", np.ones(1), 0) == 2
+    assert sites["north"].call("beds", np.zeros(1), 0) == 2
+
+
+def test_a_turn_beyond_all_bounds_does_not_break_later_calls():
+    sites = Sites()
+    request = sites["west"].records[sites["west"].call("beds", np.ones(1), 0)].request
+    huge = request._replace(arguments=request.arguments.replace(":1}", f":{'9' * 4300}}}"))
+    notice = Notice(request.roster, "spec", (huge,), (Stance(huge.id, "left"),))
+    sites.published["west", NOTICE] = messages.pack_notice(notice)
+    sites.step("south")
+    assert sites["south"].records[sites["south"].call("beds", np.ones(1), 0)].request == request
 
 
 def test_of_two_close_questions_that_were_approved_together_only_one_is_answered():
@@ -397,5 +473,5 @@ def test_questions_that_do_not_fit_in_one_document_take_turns():
         sites[name].ask(Question("large", {"by": name}), 0)
     sites.settle()
     assert [sites.result(number=number) for number in (1, 2, 3)] == [{"last": 3}] * 3
-    largest = Answer(bytes(32), 999, bytes(31 * 48 + 8 * VALUES_MAX + 16))
+    largest = Answer(bytes(32), 999, bytes(31 * 48 + 12 + 8 * VALUES_MAX + 16))
     assert 480_000 < len(messages.pack_answers([largest] * 3)) < 500_000

@@ -125,6 +125,18 @@ def test_the_privacy_ledger_and_its_report_keep_both_epsilons(tmp_path, monkeypa
     assert msgpack.unpackb((tmp_path / "rows.ledger").read_bytes()[64:])["format"] == 3
 
 
+def test_the_copy_of_the_ledger_remembers_what_a_backup_has_forgotten(tmp_path, monkeypatch):
+    victim = Victim(tmp_path, monkeypatch, is_private=False)
+    ledger = victim.state / "questions" / "ledger"
+    with victim.stack:
+        victim.sites.ask()
+        backup = ledger.read_bytes()
+        victim.sites.ask(Question("mean", {"skip": 15}))
+        ledger.write_bytes(backup)
+        victim.start()
+        assert [one.question for one in victim.sites["south"].accounts.ledger.shown] == [1, 2]
+
+
 def test_a_node_that_has_stopped_writes_nothing_more(tmp_path):
     folder = QuestionsFolder(tmp_path)
     folder.open()
