@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
 from p2pfl.media.embedder import Embedded
-from p2pfl.media.images.folder import Scan
+from p2pfl.media.images.folder import Scan, is_like_a_split
 from p2pfl.support.units import count_text, list_text
 
 _BROKEN_SHARE_MAX = 0.1
@@ -89,13 +89,23 @@ def _equal_rows(embedded: Embedded) -> list[list[int]]:
 
 
 def unused_notices(scan: Scan) -> Iterator[str]:
-    """Say what a folder holds besides the images of its classes."""
+    """Say what a folder holds besides the images of its classes, and what may be no class."""
     if scan.others:
         count = count_text(len(scan.others), "file")
         yield f"skipped {count} of other kinds than images: {list_text(scan.others, 3)}"
     if loose := [file.name for file in scan.files if not file.label]:
         count = count_text(len(loose), "image")
         yield f"left out {count} outside the folders of classes: {list_text(loose, 3)}"
+    groups = defaultdict(set)
+    for file in scan.files:
+        if file.label and not file.split:
+            groups[file.label].add(file.group)
+    for label, below in groups.items():
+        if None not in below and len(below) > 1 and (len(groups) == 1 or is_like_a_split(label)):
+            yield (
+                f"'{label}' is taken as a class; if the folders in it are the classes "
+                f"({list_text(sorted(map(str, below)), 3)}), give the node that folder"
+            )
 
 
 def near_copies(

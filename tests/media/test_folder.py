@@ -48,10 +48,33 @@ def test_top_folders_are_splits(tmp_path):
 
 
 @pytest.mark.parametrize(
+    ("train", "other", "expected"),
+    [
+        ("training_set", "test_set/cat", ("held_out", "cat")),
+        ("TrainData", "ValData/cat", ("held_out", "cat")),
+        ("seg_train/seg_train", "seg_test/seg_test/cat", ("held_out", "cat")),
+        ("train", "new", (None, None)),
+    ],
+)
+def test_splits_are_known_as_data_sets_name_them(tmp_path, train, other, expected):
+    found = places(tree(tmp_path, f"{train}/cat/1.png", f"{train}/dog/2.png", f"{other}/3.png"))
+    assert found[f"{train}/dog/2.png"] == ("train", "dog", None)
+    assert found[f"{other}/3.png"][:2] == expected
+
+
+@pytest.mark.parametrize(("top", "others"), [("images", ()), ("train", ("spare/a/3.png",))])
+def test_a_class_that_may_hold_the_classes_is_noticed(tmp_path, top, others):
+    tree(tmp_path, f"{top}/cat/1.png", f"{top}/dog/2.png", *others)
+    (notice,) = unused_notices(scan_folder(tmp_path))
+    assert notice.startswith(f"'{top}' is taken as a class; if the folders in it are the classes")
+
+
+@pytest.mark.parametrize(
     "names",
     [
         ("train/trip/1.png", "bus/2.png"),
         ("valid/1.png",),
+        ("valid/a/1.png", "valid/b/2.png", "invalid/3.png"),
         ("valid/a/1.png", "invalid/a/2.png"),
         ("training_shoes/a/1.png", "test_tubes/a/2.png"),
     ],

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections import deque
-from collections.abc import Iterator, Sequence
+import re
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,15 +32,9 @@ _ENDINGS = (
     *(".heic", ".heif", ".ppm", ".pgm", ".pbm", ".jp2", ".j2k", ".dcm", ".dicom", ".ima"),
 )
 _LITTER = {"__macosx", "@eadir", "$recycle.bin", "thumbs.db", "desktop.ini", "dicomdir", "icon\r"}
-_SPLITS: dict[str, Split] = {
-    "train": "train",
-    "training": "train",
-    "val": "held_out",
-    "valid": "held_out",
-    "validation": "held_out",
-    "test": "held_out",
-    "testing": "held_out",
-}
+_SPLIT = re.compile(
+    r"(.*?)(?:(training|train)|validation|valid|val|testing|test)(.*)", re.IGNORECASE
+)
 
 
 @dataclass(frozen=True)
@@ -81,6 +76,12 @@ def is_image_name(text: str) -> bool:
     return text.rstrip().lower().endswith(_ENDINGS)
 
 
+def is_like_a_split(name: str) -> bool:
+    """Whether a word of a folder's name is `train`, `test` or the like."""
+    matches = map(_SPLIT.fullmatch, re.split(r"[\W\d_]", name))
+    return any(found and not found[1] and not found[3] for found in matches)
+
+
 def has_images(folder: Path) -> bool:
     """Whether this is a folder with an image somewhere below it."""
     return os.path.isdir(folder) and any(_is_image(folder, parts) for parts in _walk(folder))
@@ -100,8 +101,8 @@ def scan_folder(folder: Path) -> Scan:
     others: list[_Parts] = []
     for parts in sorted(_walk(folder), key=_name):
         (images if _is_image(folder, parts) else others).append(parts)
-    has_splits = _has_splits(images)
-    files = tuple(_placed(folder, parts, has_splits) for parts in images)
+    splits = _splits(images)
+    files = tuple(_placed(folder, parts, splits) for parts in images)
     return Scan(files, tuple(map(_name, others)), _stamp(files))
 
 
@@ -159,19 +160,36 @@ def _is_image(root: Path, parts: _Parts) -> bool:
     return False
 
 
-def _has_splits(images: Sequence[_Parts]) -> bool:
-    """Whether the top folders are splits; `train` beside `bus` is a class."""
-    splits = {_SPLITS.get(parts[0].lower()) for parts in images if len(parts) > 1}
-    has_classes = any(len(parts) > 2 and parts[0].lower() in _SPLITS for parts in images)
-    return has_classes and (None not in splits or splits >= {"train", "held_out"})
+def _splits(images: Sequence[_Parts]) -> dict[str, Split]:
+    """The top folders that are splits, if any; `train` beside `bus` is a class."""
+    below: dict[str, set[str | None]] = defaultdict(set)
+    for top, *rest in images:
+        if rest:
+            below[top].add(rest[0] if len(rest) > 1 else None)
+    families: dict[str, dict[str, Split]] = defaultdict(dict)
+    for top in below:
+        if found := _SPLIT.fullmatch(top):
+            families[f"{found[1]}{found[3]}".lower()][top] = "train" if found[2] else "held_out"
+    for addition, splits in families.items():
+        folders = set().union(*(below[top] for top in splits))
+        others = set().union(*(below[top] for top in below if top not in splits))
+        is_pair = len(set(splits.values())) == 2  # such as seg_train and seg_test
+        has_classes = None not in folders and len(folders) > 1
+        is_beside_new_images = "train" in splits.values() and has_classes and others == {None}
+        is_plain = not addition and (not others or is_beside_new_images)
+        if folders != {None} and (is_pair or is_plain):
+            return splits
+    return {}
 
 
-def _placed(root: Path, parts: _Parts, has_splits: bool) -> ImageFile:
+def _placed(root: Path, parts: _Parts, splits: Mapping[str, Split]) -> ImageFile:
     folders = [_name((part,)) for part in parts[:-1]]
-    split = None
-    if has_splits and folders:
-        split = _SPLITS.get(folders[0].lower())
-        folders = folders[1:] if split else []
+    split = splits.get(parts[0])
+    if split:
+        is_doubled = folders[:1] == folders[1:2]  # as an archive unpacks: train/train/cat
+        folders = folders[2 if is_doubled and len(folders) > 2 else 1 :]
+    elif splits:
+        folders = []
     label, group, *_ = *folders, None, None
     return ImageFile(root.joinpath(*parts), _name(parts), label, group, split)
 
