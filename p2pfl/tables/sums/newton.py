@@ -1,13 +1,12 @@
 """Linear and logistic regression from sums: least squares in one sum, and Newton's method.
 
-With `by_site` each site has an intercept of its own. It fits that at home and centres its terms
-(the profile likelihood), so that intercept is in no sum. Otherwise the common intercept is the last
+With `by_site` each site has an intercept of its own. It eliminates that by centring its terms
+(a Schur complement), so that intercept is in no sum. Otherwise the common intercept is the last
 term.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -20,12 +19,13 @@ from p2pfl.tables.sums.sheet import and_list
 from p2pfl.tables.sums.terms import Factor, Quantity, term_blocks
 from p2pfl.tables.sums.totals import summed
 
-STEPS_MAX = 15
+STEPS_MAX = 20
+"""An event in one of a million rows needs about as many."""
 _TOLERANCE = 5e-7
 """Of a step, in log odds per deviation; the covariance is that of one step earlier."""
+_WEIGHT_TOLERANCE = 1e-3
 _SINGULAR = 1e-11
 """An eigenvalue of the information per row below this counts as zero."""
-_INTERCEPT_STEPS = 100
 
 
 @dataclass(frozen=True, eq=False)
@@ -63,7 +63,10 @@ def least_squares(problem: Problem) -> Summing[tuple[Values, Values, float]]:
     y = problem.y
     if problem.by_site and len(y):
         y = y - y.mean()
-    gradient, information, squares = yield from _sums(problem, y, np.ones(len(y)), float(y @ y))
+    ones = np.ones(len(y))
+    gradient, information, squares = yield from _sums(
+        problem, y, ones, _centre(problem, ones), float(y @ y)
+    )
     inverse = _inverse(problem, information)
     coefficients = inverse @ gradient
     residual = squares - float(coefficients @ gradient)
@@ -75,24 +78,30 @@ def least_squares(problem: Problem) -> Summing[tuple[Values, Values, float]]:
     return coefficients, inverse * residual / problem.freedom, 1 - residual / squares
 
 
-def logistic(problem: Problem, events: float) -> Summing[tuple[Values, Values]]:
+def logistic(problem: Problem, secret: float) -> Summing[tuple[Values, Values]]:
     """The coefficients with the largest likelihood, and their covariance.
+
+    It starts near log odds of zero, where the curvature is largest. From the share of a rare event,
+    the first step would overshoot for a strong risk factor.
+
+    Args:
+        secret: from 0 to 1; shifts the start of this site's own intercept. If all began at zero,
+            the first totals would be plain fractions of each site's counts.
 
     Raises:
         SumError: terms depend on each other or separate the classes, or the steps do not converge.
     """
     coefficients = np.zeros(problem.size)
-    if problem.by_site:
-        # at zero, the weights would add up to a fraction that gives each site's events away
-        coefficients += 0.25 / problem.size
-    else:
-        coefficients[-1] = math.log(events / (problem.rows - events))
     step = coefficients
+    own_intercept = secret - 0.5 if problem.by_site else 0.0
+    earlier_weight = 0.0
     for count in range(STEPS_MAX):
-        chances = _chances(problem, coefficients)
+        chances = _sigmoid(_log_odds(problem, coefficients) + own_intercept)
+        errors = problem.y - chances
         weights = chances * (1 - chances)
+        centre = _centre(problem, weights)
         gradient, information, weight = yield from _sums(
-            problem, problem.y - chances, weights, weights.sum()
+            problem, errors, weights, centre, weights.sum()
         )
         # a row weighs 1/4 at most; further sums would be over the few that are still in doubt
         if count and (4 * weight < CELL_ROWS or _null_vector(problem, information) is not None):
@@ -103,8 +112,15 @@ def logistic(problem: Problem, events: float) -> Summing[tuple[Values, Values]]:
         covariance = _inverse(problem, information)
         step = covariance @ gradient
         coefficients = coefficients + step
-        if np.abs(step).max() < _TOLERANCE:
+        if problem.by_site and weights.any():
+            own_intercept += errors.sum() / weights.sum() - centre @ step
+        # only the weights tell whether the sites' own intercepts still move
+        is_at_rest = (
+            not problem.by_site or abs(weight - earlier_weight) < _WEIGHT_TOLERANCE * weight
+        )
+        if is_at_rest and np.abs(step).max() < _TOLERANCE:
             return coefficients, covariance
+        earlier_weight = weight
     raise SumError(
         f"the fit has not converged in {STEPS_MAX} steps, most likely since some rows are "
         f"separated by {_leading(problem, step)}; leave out a column, or correct extreme values"
@@ -112,15 +128,11 @@ def logistic(problem: Problem, events: float) -> Summing[tuple[Values, Values]]:
 
 
 def _sums(
-    problem: Problem, errors: Values, weights: Values, extra: float
+    problem: Problem, errors: Values, weights: Values, centre: Values, extra: float
 ) -> Summing[tuple[Values, Values, float]]:
     """The totals of X'errors, of X'WX and of one more number."""
     size = problem.size
     rows = len(errors)
-    centre = np.zeros(size)
-    if problem.by_site and weights.any():
-        for at, x in term_blocks(problem.columns, rows):
-            centre += weights[at] @ x / weights.sum()
     gradient = np.zeros(size)
     information = np.zeros((size, size))
     for at, x in term_blocks(problem.columns, rows):
@@ -133,32 +145,21 @@ def _sums(
     return totals[0], information, float(totals[2])
 
 
-def _chances(problem: Problem, coefficients: Values) -> Values:
-    """(n,) of an event."""
-    log_odds = np.zeros(len(problem.y))
+def _centre(problem: Problem, weights: Values) -> Values:
+    """With `by_site`, the weighted mean of this site's terms; else zeros."""
+    centre = np.zeros(problem.size)
+    if problem.by_site and weights.any():
+        for at, x in term_blocks(problem.columns, len(weights)):
+            centre += weights[at] @ x / weights.sum()
+    return centre
+
+
+def _log_odds(problem: Problem, coefficients: Values) -> Values:
+    """(n,) without a site's own intercept."""
+    log_odds = np.full(len(problem.y), 0.0 if problem.by_site else coefficients[-1])
     for at, x in term_blocks(problem.columns, len(log_odds)):
-        log_odds[at] = x @ coefficients[: x.shape[1]]
-    if not problem.by_site:
-        return _sigmoid(log_odds + coefficients[-1])
-    return _sigmoid(log_odds + _own_intercept(log_odds, problem.y))
-
-
-def _own_intercept(log_odds: Values, y: Values) -> float:
-    """The one at which the chances add up to the events: Newton's method within a bracket."""
-    if not len(y):
-        return 0.0
-    base = math.log(y.mean() / (1 - y.mean()))
-    low, high = base - log_odds.max(), base - log_odds.min()
-    intercept = float(base - log_odds.mean())
-    for _ in range(_INTERCEPT_STEPS):
-        chances = _sigmoid(log_odds + intercept)
-        lacking = y.sum() - chances.sum()
-        step = lacking / max(chances @ (1 - chances), 1e-300)
-        if abs(step) < 1e-12:
-            break
-        low, high = (intercept, high) if lacking > 0 else (low, intercept)
-        intercept = intercept + step if low < intercept + step < high else (low + high) / 2
-    return intercept
+        log_odds[at] += x @ coefficients[: x.shape[1]]
+    return log_odds
 
 
 def _sigmoid(log_odds: Values) -> Values:

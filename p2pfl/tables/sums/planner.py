@@ -7,16 +7,18 @@ depends on rows is decided later, from totals, and alike at every site.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
 import numpy as np
 
+from p2pfl.core.privacy.budget import Hashes
 from p2pfl.core.sums.question import Plan, Program, Question, Result, Roster, Summing
 from p2pfl.errors import SumError
 from p2pfl.support.units import count_text, list_text
 from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.table import name_key
+from p2pfl.tables.columns.table import Table, name_key
 from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.model import holdout
 from p2pfl.tables.model.learner import READING, reading_of
@@ -95,6 +97,7 @@ def _stats(arguments: Stats, site: Site, spec: Spec, roster: Roster) -> Plan:
         one.name: hashes[~column.is_missing] if column.is_missing.any() else hashes
         for one, column in zip(specs, columns, strict=True)
     }
+    rows |= _counted(table)
     words = (
         f"statistics of {_names(specs) if arguments.columns else 'all columns'}",
         "Totals show, of each column by itself: how many values there are, the rows of each "
@@ -116,8 +119,7 @@ def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster) -> Plan
     columns = find_columns(spec, arguments.columns)
     further = find_columns(spec, arguments.complete)
     cases = complete_cases(table, spec, columns, further, by_site=arguments.by_site)
-    hashes = holdout.row_hashes(table, with_label=True)[cases.used]
-    rows = {one.name: hashes for one in (cases.label, *cases.columns)}
+    rows = {one.name: cases.hashes for one in (cases.label, *cases.columns)} | _counted(table)
 
     def words() -> Iterator[str]:
         model = "odds ratios for" if spec.classes else "a linear fit of"
@@ -133,9 +135,9 @@ def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster) -> Plan
         if arguments.by_site:
             yield (
                 "Each site centres its terms on its own means. Among few sites, such totals can "
-                "give away a single site's counts, such as its rows of a level."
+                "give away a single site's counts, such as its rows or events of a level."
             )
-        yield f"This site adds {len(cases.used):,} of its {count_text(table.rows, 'row')}."
+        yield f"This site adds {len(cases.hashes):,} of its {count_text(table.rows, 'row')}."
 
     def result(fit: Fit) -> Result:
         return Result(fit_sheet(fit).text(), fit.model_dump(mode="json"))
@@ -152,6 +154,7 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster) -> Plan:
     hashes = holdout.row_hashes(examples.table, with_label=True)
     rows = dict.fromkeys([spec.label.name, *spec.kinds], hashes[examples.train])
     rows[f"{spec.label.name} (held out)"] = hashes[examples.held_out]
+    rows |= _counted(examples.table)
     reading = reading_of(site.config)
 
     def words() -> Iterator[str]:
@@ -197,6 +200,11 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster) -> Plan:
         releases=noise.releases,
         releases_apart={(1.0, noise.whole): 1},
     )
+
+
+def _counted(table: Table) -> dict[str, Hashes]:
+    """All rows by their label alone, so that edits of other cells do not hide an added row."""
+    return {"the count of rows": holdout.row_hashes(replace(table, features={}), with_label=True)}
 
 
 def _names(columns: list[ColumnSpec]) -> str:

@@ -42,7 +42,8 @@ def regression(cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool)
     problem = newton.Problem(columns, y, by_site, rows.used, sites_with_rows)
     terms, to_own_units = _terms(problem, counts[1:], events[1:])
     if isinstance(label, Factor):
-        coefficients, covariance = yield from newton.logistic(problem, counts[0][1])
+        secret = int(cases.hashes.sum()) / 2**64
+        coefficients, covariance = yield from newton.logistic(problem, secret)
         explained = None
     else:
         coefficients, covariance, explained = yield from newton.least_squares(problem)
@@ -66,7 +67,7 @@ def regression(cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool)
 
 def _count_rows(cases: Cases) -> Summing[tuple[RowCounts, int]]:
     """Those of all sites, and the number of sites that have any."""
-    own = len(cases.used)
+    own = len(cases.hashes)
     totals = yield from summed(
         [own >= CELL_ROWS, own > 0, own, cases.in_all, cases.one_class],
         list(cases.missing.values()),

@@ -66,9 +66,13 @@ def exact_scores(spec: Spec, targets: Targets, predicted: Values, rows: int) -> 
 
 
 def noised_score(
-    spec: Spec, targets: Targets, predicted: Values, sigma: float
+    spec: Spec, targets: Targets, predicted: Values, sigma: float, excess: float
 ) -> Summing[NoisedScore | None]:
-    """From one sum, in which each row has a norm of `CLIP`; None if the noise drowns the rows."""
+    """From one sum, in which each row has a norm of `CLIP`; None if the noise drowns the rows.
+
+    Args:
+        excess: the total has so many times the noise of `sigma`, since colluding sites add theirs.
+    """
     if isinstance(spec.label, NumberLabel):
         cap = _ERROR_CAP * spec.label.deviation
         errors = np.abs(predicted - spec.label.mean - spec.label.deviation * targets.astype(float))
@@ -80,11 +84,12 @@ def noised_score(
         np.add.at(own, (targets.astype(int) % len(own), is_wrong.astype(int)), 1)
     total = (yield Noised(CLIP * own.ravel(), 1.0, sigma)).reshape(own.shape) / CLIP
     rows = float(total.sum())
-    if rows < _SIGNAL_MIN * sigma * math.sqrt(total.size):
+    deviation = excess * sigma / CLIP
+    if rows < _SIGNAL_MIN * deviation * math.sqrt(total.size):
         return None
     # the first column's share; a mean of values from 0 to 1 varies no more than a count does
     share = float(np.clip(total[:, 0].sum() / rows, 0, 1))
-    noise = len(own) * (share**2 + (1 - share) ** 2) * (sigma / CLIP / rows) ** 2
+    noise = len(own) * (share**2 + (1 - share) ** 2) * (deviation / rows) ** 2
     score = NoisedScore(
         rows=round(rows), value=share, error=math.sqrt(share * (1 - share) / rows + noise)
     )

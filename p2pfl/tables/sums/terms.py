@@ -16,6 +16,7 @@ from p2pfl.tables.columns.table import Categories, Column, Dates, Numbers, Table
 from p2pfl.tables.kinds.category import CategorySpec
 from p2pfl.tables.kinds.number import NumberSpec
 from p2pfl.tables.kinds.protocol import ColumnSpec
+from p2pfl.tables.model import holdout
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.sums.totals import Scale
 
@@ -91,14 +92,14 @@ class Cases:
     """The rows of a site that a regression uses, and counts of the others.
 
     Attributes:
-        used: (n,) their places in the table.
+        hashes: (n,) of the whole rows.
         label: of two classes, the second is the event.
         missing, unlisted: by column, the table's rows without a value, and those with a level that
             the spec lacks.
         one_class: complete rows that a site's own intercept explains fully.
     """
 
-    used: NDArray[np.intp]
+    hashes: holdout.Hashes
     columns: Sequence[Quantity | Factor]
     label: Quantity | Factor
     in_all: int
@@ -155,7 +156,8 @@ def complete_cases(
         one_class, used = len(used), used[:0]
         label = replace(label, codes=used)
     variables = [_variable(one, column.take(used)) for one, column in needed[: len(columns)]]
-    return Cases(used, variables, label, table.rows, missing, unlisted, one_class)
+    hashes = holdout.row_hashes(table, with_label=True)[used]
+    return Cases(hashes, variables, label, table.rows, missing, unlisted, one_class)
 
 
 def column_of(table: Table, key: str, spec: ColumnSpec) -> Column:

@@ -6,6 +6,7 @@ the whole epsilon: a row's own hash puts it on one side (parallel composition).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -123,7 +124,9 @@ def train_privately(
 ) -> Summing[Trained]:
     """With the sums of `noise.releases`, and one of `noise.whole` over the held-out rows."""
     descent = yield from descend_privately(network, examples, noise)
-    score = yield from noised_score(network.spec, *_tested(network, descent, examples), noise.whole)
+    excess = math.sqrt(len(roster.names) / roster.honest)
+    tested = _tested(network, descent, examples)
+    score = yield from noised_score(network.spec, *tested, noise.whole, excess)
     # the others' shares of the noise are known to them, and this site's own is left
     alone = epsilon({(1.0, noise.whole): roster.honest}, noise.delta)
     privacy = Privacy(
@@ -131,7 +134,7 @@ def train_privately(
         epsilon_alone=round_up(alone),
         delta=noise.delta,
         colluding=roster.colluding,
-        rows_noise=noise.on_rows * (len(roster.names) / roster.honest) ** 0.5,
+        rows_noise=noise.on_rows * excess,
     )
     return _trained(network, descent, roster, privacy=privacy, noised_score=score)
 

@@ -105,11 +105,43 @@ def test_by_site_among_three_can_give_the_counts_of_the_other_two_sites():
     assert "can give away a single site's counts" in plans(question, members)[0].words[2]
 
 
-def test_the_first_weights_of_odds_by_site_are_no_fraction_of_the_sites_events():
+def test_the_first_weights_of_odds_by_site_depend_on_more_than_counts():
     totals = answer(Regress(columns=("age",), by_site=True), sites(tables())).totals
-    shares = [np.mean([row["state"] == "ill" for row in one]) for one in tables()]
-    at_zero = sum(len(one) * p * (1 - p) for one, p in zip(tables(), shares, strict=True))
-    assert 0.1 < at_zero - totals[3][-1] / gain_for(420) < 5
+    assert 0.1 < 420 / 4 - totals[3][-1] / gain_for(420) < 0.07 * 420 / 4
+
+
+def test_two_fits_give_the_figures_of_a_site_that_lacks_a_column():
+    rows = [[row | {"extra": row["age"] % 7} for row in table] for table in tables()]
+    rows[3] = [row | {"extra": ""} for row in rows[3]]
+    members = sites(rows, spec_of(more=[EXTRA]))
+    questions = Regress(columns=("age",)), Regress(columns=("age", "extra"))
+    first, second = (answer(question, members).result.values for question in questions)
+    assert first["events"] - second["events"] == sum(row["state"] == "ill" for row in rows[3])
+    assert [len(plans(question, members)[3].rows["age"]) for question in questions] == [120, 0]
+
+
+def test_a_question_before_and_after_one_site_adds_rows_gives_their_totals():
+    rows = tables()
+    before = column_totals(answer(Stats(), sites([rows[0][30:], *rows[1:]])), "age")
+    after = column_totals(answer(Stats(), sites(rows)), "age")
+    assert after - before == pytest.approx([30, sum(row["age"] for row in rows[0][:30])])
+
+
+def test_edits_of_other_cells_do_not_hide_an_added_row_from_the_plans():
+    rows = tables()
+    edited = [[row | {"pulse": 61} for row in rows[0]] + rows[1][:1], *rows[1:]]
+    before, after = (plans(Stats(columns=("age",)), sites(one))[0].rows for one in (rows, edited))
+    assert min(len(np.setxor1d(before[key], after[key])) for key in before) == 1
+
+
+def test_a_site_that_lies_about_the_count_of_sites_lifts_the_guard():
+    rows = [[row | {"extra": ""} for row in table] for table in tables()]
+    rows[0][0]["extra"] = 83
+    members = sites(rows, spec_of(more=[EXTRA]))
+    programs = [one.start() for one in plans(Stats(columns=("extra",)), members)]
+    total = np.sum([next(program) for program in programs], axis=0) + np.array([0, 3, 0, 0, 0, 0])
+    first, *_ = np.sum([program.send(total) for program in programs], axis=0)
+    assert 50 + 25 * first == pytest.approx(83)
 
 
 def test_a_site_that_lies_reads_rows_of_a_logistic_fit():

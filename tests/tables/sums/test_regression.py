@@ -62,6 +62,25 @@ def test_a_poor_range_in_the_spec_costs_no_precision(ends):
     np.testing.assert_allclose(figures(fit), pooled(tables()), rtol=0, atol=1e-6)
 
 
+@pytest.mark.parametrize("by_site", [False, True])
+@pytest.mark.parametrize(
+    "cells",
+    [(48, 950, 20, 50), (19, 950, 10, 50), (18, 900, 30, 100), (12, 1990, 5, 10), (9, 900, 1, 100)],
+)
+def test_a_rare_event_gets_the_odds_ratio_of_its_fourfold_table(cells, by_site):
+    """A site's events and rows without and with the risk factor, which may be strong, or nil."""
+    table = [
+        {"smoker": smoker, "state": "ill" if at < events else "well"}
+        for smoker, (events, rows) in enumerate([cells[:2], cells[2:]])
+        for at in range(rows)
+    ]
+    spec = spec_of().model_copy(update={"columns": spec_of().columns[2:3]})
+    term = fit_of([table] * 3, spec, ("smoker",), by_site=by_site).terms[0]
+    counts = 3 * np.array([cells[0], cells[1] - cells[0], cells[2], cells[3] - cells[2]])
+    assert term.coefficient == pytest.approx(np.log(counts) @ [-1, 1, 1, -1], abs=1e-7)
+    assert term.standard_error == pytest.approx(np.sqrt((1 / counts).sum()), abs=5e-7)
+
+
 def test_another_reference_and_unit_are_those_of_a_new_fit():
     fit = fit_of(tables()).restated({"PAIN": "Strong"}, {"age": 10})
     expected = pooled(tables(), levels=("none", "mild"))
@@ -140,7 +159,7 @@ def test_by_site_leaves_out_a_site_with_one_class():
         ),
         (
             lambda at, row: 5 * (row["state"] == "ill" and row["smoker"]),
-            "has not converged in 15 steps, most likely since some rows are separated by 'smoker'",
+            "has not converged in 20 steps, most likely since some rows are separated by 'smoker'",
             3 + newton.STEPS_MAX,
         ),
     ],

@@ -5,11 +5,13 @@ import numpy as np
 import pytest
 
 from p2pfl.core.privacy.privacy import epsilon
+from p2pfl.core.sums import lockstep
 from p2pfl.core.sums.question import Noised
 from p2pfl.tables.model.learner import CLASS_PRIOR
 from p2pfl.tables.model.scores import evaluate
 from p2pfl.tables.sums.arguments import Train
 from p2pfl.tables.sums.planner import plan
+from p2pfl.tables.sums.scoring import noised_score
 from p2pfl.tables.sums.trained import Training
 from p2pfl.tables.sums.training import examples_of, network_of
 from tests.tables.sums.hospitals import (
@@ -109,6 +111,18 @@ def test_private_training_learns_and_its_interval_holds_the_true_score(label):
     else:
         assert truth.accuracy > 0.68
         assert low < truth.accuracy < high
+
+
+def test_the_interval_of_a_private_score_has_the_noise_of_all_sites():
+    targets = np.arange(2000) % 2
+    predicted = np.eye(2)[targets ^ (np.arange(2000) % 5 == 0)]
+    covered = []
+    for seed in range(100):
+        parts = zip(np.split(targets, 4), np.split(predicted, 4), strict=True)
+        programs = [noised_score(spec_of(), *part, sigma=30, excess=2) for part in parts]
+        low, high = lockstep.run(programs, colluding=3, seed=seed).result.interval
+        covered.append(low < 0.8 < high)
+    assert sum(covered) >= 90
 
 
 def test_a_private_model_without_held_out_rows_has_no_score():
