@@ -51,7 +51,7 @@ from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json,
 EVALUATION_VALUES = 1 << 15
 """Evaluation batches exceed those of training only while inputs and outputs are this small."""
 _SMALL_MODEL_VALUES, _SMALL_MODEL_ROWS = 1 << 18, 256
-"""The same for a small model, whose time goes into calls, and the rows beyond which none does."""
+"""The same for a small perceptron, whose time goes into calls; and its largest such batch."""
 _MOMENTS = "the optimizer's state", 'use optimizer = "sgd", which has none, or freeze more layers'
 _CYCLE_WAIT_S = 5.0
 """How long a checkpoint waits for the end of a cycle, to copy an accelerator's moments."""
@@ -352,6 +352,17 @@ class TorchLearner(Learner):
 def _evaluation_rows(module: nn.Module, row_values: int) -> int:
     """The samples to evaluate at once, if each has so many inputs and outputs."""
     rows = EVALUATION_VALUES // max(row_values, 64)
-    if sum(parameter.numel() for parameter in module.parameters()) > LARGE_VALUES:
+    if not _is_small_perceptron(module, row_values):
         return rows
     return max(rows, min(_SMALL_MODEL_VALUES // max(row_values, 1), _SMALL_MODEL_ROWS))
+
+
+def _is_small_perceptron(module: nn.Module, row_values: int) -> bool:
+    """Only where layers take whole samples do few parameters mean few activations."""
+    layers = [layer for layer in module.modules() if list(layer.parameters(recurse=False))]
+    return (
+        all(isinstance(layer, nn.Linear | nn.BatchNorm1d | nn.LayerNorm) for layer in layers)
+        and isinstance(layers[0], nn.Linear)
+        and 2 * layers[0].in_features >= row_values
+        and sum(parameter.numel() for parameter in module.parameters()) <= LARGE_VALUES
+    )

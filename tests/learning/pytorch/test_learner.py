@@ -490,12 +490,22 @@ def test_a_mistake_is_one_sentence(mistake, message):
     assert message in str(caught.value)
 
 
-@pytest.mark.parametrize(("hidden", "rows"), [(4, 256), (2000, 41)])
-def test_only_a_small_model_is_evaluated_in_large_batches(hidden, rows):
+@pytest.mark.parametrize(
+    ("layers", "rows"),
+    [
+        (lambda: [nn.Linear(784, 4)], 256),
+        (lambda: [nn.Linear(784, 2000)], 41),
+        (lambda: [nn.Unflatten(1, (1, 784)), nn.Conv1d(1, 2, 1)], 41),
+        (lambda: [nn.Unflatten(1, (784, 1)), nn.Linear(1, 2)], 41),
+    ],
+    ids=["small", "large", "convolution", "sequence"],
+)
+def test_only_a_small_perceptron_is_evaluated_in_large_batches(layers, rows):
     seen = []
 
     def model():
-        made = nn.Sequential(nn.Linear(784, hidden), nn.Linear(hidden, 10))
+        first = nn.Sequential(*layers(), nn.Flatten())
+        made = nn.Sequential(first, nn.Linear(first(torch.ones(1, 784)).shape[1], 10))
         made.register_forward_pre_hook(lambda _, inputs: seen.append(len(inputs[0])))
         return made
 
