@@ -194,7 +194,7 @@ class Replica:
             return
         self.age = min(self.age + steps, AGE_MAX)
         self.own_steps += steps
-        self.cycle_steps = whole = cycle_steps or steps
+        self.cycle_steps = whole = max(cycle_steps or 0, steps)
         self._absences.on_cycle(whole, has_moved=update_norm > 0, share=steps / whole)
         if self.filter.has_scale:
             self.distances.record_norm(norm)

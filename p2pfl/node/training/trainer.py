@@ -293,8 +293,11 @@ class Trainer:
         if first is None:
             return None
         self.after_half()
+        left = steps - max(first.steps, steps // 2)
+        if left <= 0:  # a user's learner may take whole epochs
+            return first
         await asyncio.sleep(self._pace.pause(self.clock() - began, share=0.5))
-        second = await self._train(steps - first.steps, steps, is_second_half=True)
+        second = await self._train(left, steps, is_second_half=True)
         return None if second is None else first.followed_by(second)
 
     async def _train(

@@ -1,7 +1,7 @@
 """The length of a cycle, and its two halves."""
 
 import asyncio
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import pytest
@@ -94,3 +94,14 @@ async def test_waiting_for_the_processor_does_not_shorten_cycles(swarm, queued_s
     node.trainer.queued_s = lambda: queued_s * len(learner.asked)
     await asyncio.sleep(5)
     assert learner.asked[-1] == steps
+
+
+@virtual(latency_s=0.001)
+async def test_a_learner_that_takes_whole_epochs_takes_one_a_cycle(swarm):
+    node, learner = start_two(swarm)
+    counted = learner.step
+    learner.step = lambda *given: replace(counted(*given), steps=25)
+    await asyncio.sleep(2)
+    assert min(learner.asked) >= 1
+    assert node.state.own_steps == 25 * node.trainer.cycles
+    assert node.state.cycle_steps == 25
