@@ -114,6 +114,20 @@ def test_odd_names_are_printable_and_equal_across_systems(tmp_path):
     assert all(file.name.isprintable() and file.path.exists() for file in files)
 
 
+def test_a_class_that_cannot_be_read_is_an_error(tmp_path, monkeypatch):
+    def scandir(path, real=os.scandir):
+        if path.name in ("dog", "lost+found"):
+            raise PermissionError(13, "Permission denied")
+        return real(path)
+
+    tree(tmp_path, "cat/1.png", "lost+found/1.png")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", scandir)
+        assert list(places(tmp_path)) == ["cat/1.png"]
+        with pytest.raises(ConfigError, match=r"cannot read the folder .*dog: Permission denied"):
+            scan_folder(tree(tmp_path, "dog/2.png"))
+
+
 def test_the_stamp_follows_the_images_and_nothing_else(tmp_path):
     stamps = [scan_folder(tree(tmp_path, "a/1.png")).stamp]
     assert scan_folder(tree(tmp_path, "a/log.txt")).stamp == stamps[0]

@@ -31,7 +31,10 @@ _ENDINGS = (
     *(".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".tif", ".tiff", ".bmp", ".gif", ".webp", ".avif"),
     *(".heic", ".heif", ".ppm", ".pgm", ".pbm", ".jp2", ".j2k", ".dcm", ".dicom", ".ima"),
 )
-_LITTER = {"__macosx", "@eadir", "$recycle.bin", "thumbs.db", "desktop.ini", "dicomdir", "icon\r"}
+_LITTER = {
+    *("__macosx", "icon\r", "@eadir", "lost+found", "dicomdir"),
+    *("$recycle.bin", "system volume information", "thumbs.db", "desktop.ini"),
+}
 _SPLIT = re.compile(
     r"(.*?)(?:(training|train)|validation|valid|val|testing|test)(.*)", re.IGNORECASE
 )
@@ -62,7 +65,7 @@ class Scan:
 
     Attributes:
         files: its images, by name.
-        others: the names of other files, and of folders that cannot be read.
+        others: the names of its other files.
         stamp: changes when an image is added, removed, moved or written.
     """
 
@@ -84,19 +87,18 @@ def is_like_a_split(name: str) -> bool:
 
 def has_images(folder: Path) -> bool:
     """Whether this is a folder with an image somewhere below it."""
-    return os.path.isdir(folder) and any(_is_image(folder, parts) for parts in _walk(folder))
+    try:
+        return any(_is_image(folder, parts) for parts in _walk(folder))
+    except ConfigError:
+        return False
 
 
 def scan_folder(folder: Path) -> Scan:
     """List a folder.
 
     Raises:
-        ConfigError: it cannot be read.
+        ConfigError: it, or a folder below it, cannot be read; a whole class might be missing.
     """
-    try:
-        os.scandir(folder).close()
-    except OSError as error:
-        raise ConfigError(f"cannot read the folder {folder}: {error.strerror}") from None
     images: list[_Parts] = []
     others: list[_Parts] = []
     for parts in sorted(_walk(folder), key=_name):
@@ -135,9 +137,10 @@ def _walk(root: Path) -> Iterator[_Parts]:
         try:
             with os.scandir(real) as listing:
                 entries = sorted(listing, key=lambda entry: entry.name)
-        except OSError:
-            yield parts
-            continue
+        except OSError as error:
+            raise ConfigError(
+                f"cannot read the folder {root.joinpath(*parts)}: {error.strerror}; mend or move it"
+            ) from None
         for entry in entries:
             if entry.name.startswith(".") or entry.name.lower() in _LITTER:
                 continue
@@ -151,7 +154,7 @@ def _walk(root: Path) -> Iterator[_Parts]:
 
 def _is_image(root: Path, parts: _Parts) -> bool:
     """By its ending, or else by its content: scanners write DICOM files without an ending."""
-    if parts and is_image_name(parts[-1]):
+    if is_image_name(parts[-1]):
         return True
     path = root.joinpath(*parts)
     if os.path.isfile(path):
