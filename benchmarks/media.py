@@ -315,7 +315,7 @@ def private(sets: dict[str, DataSet], seeds: Sequence[int]) -> Iterator[dict[str
             with tempfile.NamedTemporaryFile("w", suffix=".toml", encoding="utf-8") as spec:
                 spec.write(spec_text(fit_spec(one.summary for one in sites).for_privacy()))
                 spec.flush()
-                privacy = {"epsilon": epsilon, "hours": 0.008}
+                privacy = {"epsilon": epsilon, "hours": 0.01}
                 with swarm(data, parts, seed, spec=spec.name, privacy=privacy) as found:
                     together.append(scored(found.run(), test))
             alone += [regression([one], test) for one in sites]
