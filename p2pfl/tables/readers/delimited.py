@@ -184,7 +184,9 @@ class _Records:
             for row in reader:
                 if reader.line_num > len(lines):
                     break
-                if reader.line_num > done + 1 and self._holds_rows(row):
+                if reader.line_num > done + 1 and self._holds_rows(
+                    row, lines[done : reader.line_num]
+                ):
                     raise self.unclosed(rows_before + len(rows))
                 rows.append(row)
                 done = reader.line_num
@@ -204,12 +206,19 @@ class _Records:
             "close it or take it out"
         )
 
-    def _holds_rows(self, row: Sequence[str]) -> bool:
-        """Whether a cell has swallowed rows: each of its line breaks comes with a row's cells."""
+    def _holds_rows(self, row: Sequence[str], lines: Sequence[str]) -> bool:
+        """Whether a cell has swallowed rows: each of its line breaks comes with a row's cells.
+
+        The commas of prose have a blank after them; they count only if those of its row have too.
+        """
         if len(row) < 4 or self._separator == " ":
             return False  # a sentence may well have so few
+        spaced = f"{self._separator} "
+        in_cells = sum(cell.count(spaced) for cell in row)
+        is_spaced = sum(line.count(spaced) for line in lines) > in_cells
         return any(
             cell.count(self._separator) == cell.count("\n") * (len(row) - 1)
+            and (is_spaced or 2 * cell.count(spaced) < cell.count(self._separator))
             for cell in row
             if "\n" in cell
         )

@@ -143,6 +143,13 @@ def test_a_failed_reload_names_files_in_the_log_and_not_in_the_public_fault(tmp_
     assert one.samples
 
 
+def test_a_text_of_several_lines_may_have_as_many_commas_as_a_row(tmp_path):
+    rows = [row | {"a": 1, "b": 2} for row in tickets(40)]
+    rows[5]["body"] = "well, it is late, again\nso, please refund"
+    table = site(write(tmp_path / "a.csv", rows), kind="body=text", **HASHED).table
+    assert table.features["body"].cells()[5] == rows[5]["body"]
+
+
 def test_an_empty_text_is_missing():
     rows = [*tickets(40), {"body": " ", "team": "login"}]
     one = site(rows, **HASHED)
