@@ -110,7 +110,6 @@ def _label_codings(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
         here = f"is coded {_levels(own)}"
         there = _levels(usual)
         fix = "Write the classes alike in all files."
-        is_one_of_two = len(own) == len(set(codings)) == 2  # as yes/no and 0/1
         if own == {"positive"}:
             fix = "If it has negative cases, add its spelling of them to --negative at every site."
         elif smaller < larger and len(smaller) == 2:
@@ -122,9 +121,10 @@ def _label_codings(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
             )
         elif smaller < larger:
             fix = "If the other classes just do not occur, all is well; else write them alike."
-        elif len(own & usual) > 2 or (own.isdisjoint(usual) and not is_one_of_two):
-            here = f"has the classes {_levels(own - usual)} here"
-            there = _levels(usual - own)
+        elif len(own & usual) > 2 or own.isdisjoint(usual):
+            if own & usual:
+                here = f"has the classes {_levels(own - usual)} here"
+                there = _levels(usual - own)
             fix = "If these are different classes, all is well; else write them alike."
         name = labels[site].name
         text = f"the label {_quoted(name)} {here}, but {there} at {others}"

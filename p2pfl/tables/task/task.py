@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import shlex
 from collections.abc import Sequence
 from dataclasses import replace
@@ -34,8 +35,10 @@ from p2pfl.tables.task.resuming import earlier_spec
 
 log = logging.getLogger(__name__)
 
-_PRIVATE_GAIN_FROM = 3000
-"""A site's images or texts times its epsilon; see `benchmarks/media.py private`."""
+_USELESS_BELOW = 50
+"""A private site's images or texts of a class, times its epsilon; see `benchmarks/media.py`."""
+_DOUBTFUL_BELOW = 3000
+"""The same of all classes together."""
 
 
 class TableTask:
@@ -104,7 +107,7 @@ class TableTask:
         """
         learner = self.learner(self.follower.spec, mechanism)
         if mechanism is not None and self.latest.spec.backbones:
-            _warn_of_few_rows(self.latest.samples, mechanism.budget.config.epsilon or 0)
+            _warn_of_few_rows(self.latest, mechanism.budget.config.epsilon or 0)
         return learner
 
     def learner(self, spec: Spec, mechanism: Mechanism | None = None) -> Learner:
@@ -256,13 +259,21 @@ def _warn_of_unused(own: Summary, spec: Spec) -> None:
             )
 
 
-def _warn_of_few_rows(rows: int, epsilon: float) -> None:
+def _warn_of_few_rows(learner: TableLearner, epsilon: float) -> None:
     """For the terminal only, since it tells the count."""
-    if rows * epsilon < _PRIVATE_GAIN_FROM:
+    rows = learner.samples
+    needed = math.ceil(_USELESS_BELOW * len(learner.spec.classes) / epsilon)
+    if rows < needed:
         log.warning(
-            "privacy: %s rows are too few to gain anything at epsilon %g: expect a model no better "
-            "than this site's alone without noise; a gain takes about %s rows at each site",
-            *(f"{rows:,}", epsilon, f"{round(_PRIVATE_GAIN_FROM / epsilon, -1):,.0f}"),
+            "privacy: %s rows are too few to gain anything at epsilon %g: expect a worse model "
+            "than this site's alone without noise; bring well over %s, or raise epsilon",
+            *(f"{rows:,}", epsilon, f"{needed:,}"),
+        )
+    elif rows * epsilon < _DOUBTFUL_BELOW:
+        log.warning(
+            "privacy: %s rows may be too few to gain anything at epsilon %g: noise can take all "
+            "that the other sites add; `p2pfl stats` on this node compares with training alone",
+            *(f"{rows:,}", epsilon),
         )
 
 

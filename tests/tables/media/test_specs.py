@@ -1,6 +1,7 @@
 """Embedded columns in summaries, specs, the agreement on them, and private training."""
 
 import asyncio
+import re
 
 import numpy as np
 import pytest
@@ -136,14 +137,14 @@ def test_the_private_rate_follows_the_noisy_count_and_not_the_rows():
     assert rate(200, budget) == rate(300, budget) < rate(300, Budget(budget.config))
 
 
-@pytest.mark.parametrize(("epsilon", "is_told"), [(3, True), (10, False)])
-def test_a_private_site_says_when_its_rows_are_too_few(tmp_path, caplog, epsilon, is_told):
+@pytest.mark.parametrize(("epsilon", "told"), [(0.2, ["are"]), (3, ["may be"]), (10, [])])
+def test_a_private_site_says_when_its_rows_are_too_few(tmp_path, caplog, epsilon, told):
     path = tmp_path / "spec.toml"
     path.write_text(spec_text(fit_spec([site(tickets(40), **TEAM).summary])))
     options = {"task": write(tmp_path / "a.csv", tickets(500)), "spec": path, "epsilon": epsilon}
     config = config_from_options(options, where="test")
     TableTask(config, 0, None).first_learner(Mechanism(Budget(config.privacy)))
-    assert ("too few to gain anything" in caplog.text) == is_told
+    assert re.findall("rows (.*) too few to gain anything", caplog.text) == told
 
 
 @pytest.mark.slow
