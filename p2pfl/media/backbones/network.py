@@ -135,7 +135,7 @@ def _accelerator() -> torch.device | None:
 
 
 def _load_model(folder: Path, kind: str, name: str) -> Any:
-    model, report = transformers.AutoModel.from_pretrained(  # nosec B615 (a folder, by its hashes)
+    model, report = transformers.AutoModel.from_pretrained(  # nosec B615
         folder,
         local_files_only=True,
         trust_remote_code=False,
