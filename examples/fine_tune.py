@@ -33,7 +33,7 @@ def sentences(package):
     return sorted({one.__doc__.split("\n")[0] for one in things if callable(one) and one.__doc__})
 
 
-def train(*mine, swarm="fine-tune", **options):
+def train(*mine, members=2, steps=60, **options):
     set_seed(0)  # the new head is then the same everywhere, and need not be sent
     tokenizer = AutoTokenizer.from_pretrained(BASE)
     labels = dict(enumerate(PACKAGES))
@@ -45,10 +45,10 @@ def train(*mine, swarm="fine-tune", **options):
         own += [row for at, row in enumerate(rows) if at % 4 and package in mine]
 
     arguments = TrainingArguments(
-        max_steps=60,
+        max_steps=steps,
         learning_rate=1e-4,
         eval_strategy="steps",
-        eval_steps=30,
+        eval_steps=steps,
         save_strategy="no",
     )
     Trainer(
@@ -58,7 +58,7 @@ def train(*mine, swarm="fine-tune", **options):
         eval_dataset=test,
         processing_class=tokenizer,
         compute_metrics=lambda got: {"accuracy": (got[0].argmax(1) == got[1]).mean().item()},
-        callbacks=[SwarmCallback(swarm, members=2, name=mine[0], **options)],
+        callbacks=[SwarmCallback("fine-tune", members=members, name=mine[0], **options)],
     ).train()
 
 

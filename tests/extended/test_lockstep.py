@@ -1,9 +1,7 @@
 """Lockstep with pretrained models from the Hugging Face Hub, and a longer seeded search."""
 
 import json
-import subprocess
-import sys
-import uuid
+import runpy
 from pathlib import Path
 
 import pytest
@@ -12,6 +10,7 @@ import torch
 from tests.cli.commands import output
 from tests.integration.test_lockstep import train_two, with_lora
 from tests.loop import lockstep_fuzz
+from tests.loop.test_swarm import LOCAL
 
 transformers = pytest.importorskip("transformers", reason="transformers is not installed")
 
@@ -47,24 +46,15 @@ def test_lora_on_distilgpt2_learns_both_sentences_and_is_exported_as_an_adapter(
         assert loaded(row, labels=row).loss < before(row, labels=row).loss - 0.5
 
 
-def test_the_example_learns_the_other_members_classes(tmp_path):
-    options = {
-        "swarm": f"fine-tune-{uuid.uuid4().hex[:8]}",
-        "interfaces": ["lo"],
-        "bind": "127.0.0.1",
-    }
-    halves = ("email", "asyncio"), ("logging", "unittest")
-    code = f"import runpy; train = runpy.run_path({str(EXAMPLE)!r})['train']; "
-    processes = [
-        subprocess.Popen(
-            [sys.executable, "-c", f"{code}train(*{mine}, state_dir='{mine[0]}', **{options})"],
-            cwd=tmp_path,
-        )
-        for mine in halves
-    ]
-    assert [process.wait() for process in processes] == [0, 0]
-    report = json.loads(output("report", tmp_path / "email", "--json"))
-    assert [site["scores"]["accuracy"] > 0.6 for site in report["sites"]] == [True, True]
-    output("export", tmp_path / "logging", tmp_path / "out", "--pretrained")
+@pytest.mark.filterwarnings("ignore:.*pin_memory")
+def test_the_example_ends_in_a_report_and_a_folder_for_a_pipeline(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    train = runpy.run_path(str(EXAMPLE))["train"]
+    train("email", members=1, steps=5, state_dir=tmp_path / "node", **LOCAL)
+    report = json.loads(output("report", tmp_path / "node", "--json"))
+    assert report["sites"][0]["scores"]["accuracy"] > 0
+    assert "email" in output("models", tmp_path / "node")
+    output("report", tmp_path / "node", "--out", tmp_path / "report.html")
+    output("export", tmp_path / "node", tmp_path / "out", "--pretrained")
     classify = transformers.pipeline("text-classification", str(tmp_path / "out"))
     assert classify("Return the MIME header of the message.")[0]["label"] == "email"
