@@ -21,8 +21,8 @@ PARSED: Mapping[str, str] = {
     r"p2pfl (node .*(--no-data|invitation\.txt)|doctor --join|invite --swarm clinics)": "needs a "
     "public host; tests/integration/test_sites.py",
     r"p2pfl stats --swarm heart": "needs four hospitals; tests/tables/analytics/test_nodes.py",
-    r"p2pfl (backbones|node (digits|scans)/|predict north-state)": "needs a model hub; "
-    "tests/extended/test_backbones.py",
+    r"p2pfl (backbones|node (digits/|scans/|tickets\.csv)|predict north-state)": "needs a model "
+    "hub; tests/extended/test_backbones.py",
     r"p2pfl samples .* --images": "needs the extra `media`; tests/cli/test_samples.py",
     r"p2pfl (regress|train|questions|stats north --out) ": "needs a roster; tests/cli/test_sums.py",
     r"p2pfl (report|predict) summed\.safetensors": "of such a training",
