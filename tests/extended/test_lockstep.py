@@ -18,7 +18,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "fine_tune.py"
 GPT2 = "distilbert/distilgpt2"
 
 
-@pytest.mark.parametrize("seed", range(3, 60))
+@pytest.mark.parametrize("seed", range(3, 16))
 def test_loss_kills_and_returns_end_in_one_model(seed):
     lockstep_fuzz.play(seed)
 

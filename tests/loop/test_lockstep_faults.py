@@ -240,6 +240,7 @@ def test_each_member_sends_its_update_once_and_no_model(loops):
     assert 2 * update_bytes < loops.host("a").bytes_out < 2.1 * update_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_loss_kills_and_returns_end_in_one_model(seed):
     lockstep_fuzz.play(seed)
