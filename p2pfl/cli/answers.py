@@ -34,6 +34,7 @@ question_option = click.option(
     metavar="N",
     help="Ask nothing, and take the result of this one of `p2pfl questions`.",
 )
+quiet_option = click.option("--quiet", is_flag=True, help="Do not say for whom it waits.")
 sheet_options = combine(
     click.option(
         "--out",
@@ -82,7 +83,7 @@ class Output:
             echo(f"wrote {self.out}", err=True)
 
 
-def asked(state_dir: Path, question: Question) -> Mapping[str, Any]:
+def asked(state_dir: Path, question: Question, *, quiet: bool = False) -> Mapping[str, Any]:
     """Ask the sites, wait, and return the values of the result.
 
     Raises:
@@ -93,10 +94,11 @@ def asked(state_dir: Path, question: Question) -> Mapping[str, Any]:
     from p2pfl.tables.sums.planner import check
 
     check(question, asking.spec_of(state_dir))
-    number = asking.ask(state_dir, question)
+    number = asking.ask(state_dir, question, quiet=quiet)
     result = asking.result_of(state_dir, number)
     command = f"p2pfl {question.program} {shlex.quote(str(state_dir))} --question {number}"
-    echo(f"question {number} is answered; `{command}` gives the result again", err=True)
+    if not quiet:
+        echo(f"question {number} is answered; `{command}` gives the result again", err=True)
     return result.values
 
 

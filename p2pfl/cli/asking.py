@@ -96,7 +96,7 @@ def result_of(state_dir: Path, number: int) -> Result:
     return folder_of(state_dir).archive.result(number)
 
 
-def ask(state_dir: Path, question: Question) -> int:
+def ask(state_dir: Path, question: Question, *, quiet: bool = False) -> int:
     """Ask, wait for the end, and return the number for `result_of`; progress is on standard error.
 
     Asking is this site's approval, unless there is a warning. The same question is not asked twice
@@ -109,7 +109,7 @@ def ask(state_dir: Path, question: Question) -> int:
     asking = Command(verb="ask", program=question.program, arguments=dict(question.arguments))
     number = send(state_dir, asking)
     try:
-        _wait(state_dir, number)
+        _wait(state_dir, number, quiet=quiet)
     except KeyboardInterrupt:
         echo(
             f"\nquestion {number} stays open; `{command_for(state_dir)} --show {number}` prints "
@@ -138,7 +138,7 @@ def command_for(state_dir: Path) -> str:
     return f"p2pfl questions {shlex.quote(str(state_dir))}"
 
 
-def _wait(state_dir: Path, number: int) -> None:
+def _wait(state_dir: Path, number: int, *, quiet: bool) -> None:
     folder = folder_of(state_dir)
     told: list[str] = []
     while not (record := folder.archive.record(number)).end:
@@ -149,10 +149,8 @@ def _wait(state_dir: Path, number: int) -> None:
         waiting = status.waiting.get(number)
         lines = [f"the node of {state_dir} does not run; the question goes on when it does"]
         if folder.is_served():
-            lines = [
-                f"question {number} {wording.progress(record, waiting, time.time())}",
-                *status.notes,
-            ]
+            progress = f"question {number} {wording.progress(record, waiting, time.time())}"
+            lines = list(status.notes) if quiet else [progress, *status.notes]
         for line in lines:
             if line not in told:
                 echo(line, err=True)

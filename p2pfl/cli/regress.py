@@ -49,6 +49,7 @@ Examples:
 @answers.question_option
 @answers.sheet_options
 @json_option
+@answers.quiet_option
 def regress(
     state_dir: Path,
     columns: tuple[str, ...],
@@ -57,6 +58,7 @@ def regress(
     references: tuple[str, ...],
     increases: tuple[str, ...],
     number: int | None,
+    quiet: bool,
     **outputs: Any,
 ) -> None:
     """Fit the spec's label to these columns, over the rows of all sites of a roster.
@@ -80,7 +82,7 @@ def regress(
         _check_named([*levels, *sizes], columns)
         complete = [] if rows_of is None else _needed_by(state_dir, rows_of)
         arguments = {"columns": list(columns), "by_site": by_site, "complete": complete}
-        values = answers.asked(state_dir, Question("regress", arguments))
+        values = answers.asked(state_dir, Question("regress", arguments), quiet=quiet)
     else:
         raise ConfigError("name the columns to fit, as in `p2pfl regress north age sex`")
     fit = answers.parsed(Fit, values).restated(levels, sizes)

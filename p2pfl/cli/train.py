@@ -44,6 +44,7 @@ Examples:
 @click.option("--out", type=click.Path(path_type=Path), help="Also write it as .safetensors.")
 @overwrite_option
 @json_option
+@answers.quiet_option
 def train(
     state_dir: Path,
     epsilon: float | None,
@@ -52,6 +53,7 @@ def train(
     out: Path | None,
     overwrite: bool,
     as_json: bool,
+    quiet: bool,
 ) -> None:
     """Train a model on the rows of all sites of a roster, by secure sums.
 
@@ -69,7 +71,7 @@ def train(
             raise ConfigError(f"--out {out}: the model is written as .safetensors")
         check_new(out, overwrite=overwrite)
     if number is None:
-        values = answers.asked(state_dir, _question(state_dir, epsilon, steps))
+        values = answers.asked(state_dir, _question(state_dir, epsilon, steps), quiet=quiet)
     elif epsilon is None and steps is None:
         values = answers.earlier(state_dir, number, "train")
     else:

@@ -32,6 +32,9 @@ FLAGS = {
     "topology list": BOTH,
     "export": BOTH,
     "init": BOTH,
+    "backbones": BOTH,
+    "regress": BOTH,
+    "train": BOTH,
     # runs until it is stopped; `status --json` asks it
     "node": {QUIET},
     "serve": {QUIET},
@@ -52,6 +55,7 @@ FLAGS = {
     "peek": {JSON},
     "models": {JSON},
     "stats": {JSON},
+    "questions": {JSON},
     "predict": BOTH,
     "report": BOTH,
     "restore": BOTH,

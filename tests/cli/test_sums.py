@@ -44,7 +44,7 @@ async def test_sites_get_tables_and_a_model_and_keep_them_when_their_nodes_stop(
         assert "`p2pfl regress north --question 1` gives the result again" in table
         assert "ward = east" in table and "reference" in table
         smaller = await asyncio.to_thread(
-            printed, "regress", "north", "ward", "--rows-of", 1, "--json"
+            output, "regress", "north", "ward", "--rows-of", 1, "--json", "--quiet"
         )
         assert "no model yet" in await asyncio.to_thread(refusal, "predict", "north", "north.csv")
         asked = ("train", "north", "--steps", 6, "--out", "model.safetensors", "--json")

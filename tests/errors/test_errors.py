@@ -10,6 +10,7 @@ from p2pfl.errors import (
     CodeError,
     ConfigError,
     LearnerError,
+    LockstepError,
     NetworkError,
     P2pflError,
     PeerError,
@@ -20,6 +21,7 @@ from p2pfl.errors import (
     PeerUntimely,
     ProtectionError,
     StateError,
+    SumError,
     TaskError,
     UnknownMessageError,
     VersionError,
@@ -56,6 +58,8 @@ def test_a_peers_fault_is_never_taken_for_ours():
         ProtectionError,
         LearnerError,
         NetworkError,
+        SumError,
+        LockstepError,
     }
     unreachable = {PeerUnreachable, PeerGone, PeerForeign, PeerUntimely}
     theirs = unreachable | {PeerError, PeerTimeout, WireError, VersionError, UnknownMessageError}
