@@ -29,7 +29,7 @@ import pandas as pd
 from _report import finish, progress, table
 
 from p2pfl.config import TableConfig
-from p2pfl.core.sums import lockstep
+from p2pfl.core.sums import in_memory
 from p2pfl.core.sums.question import Result, Roster
 from p2pfl.lan.storage.model_file import summed_model
 from p2pfl.learning import datasets
@@ -75,12 +75,12 @@ FITS = {
 
 def ask(
     arguments: Arguments, sites: Sequence[Site], seed: int = 0, colluding: int = 1
-) -> tuple[lockstep.Outcome[Result], dict[str, Any]]:
+) -> tuple[in_memory.Outcome[Result], dict[str, Any]]:
     """The outcome, and what it has cost a site."""
     roster = Roster({str(at): str(at) for at in range(len(sites))}, colluding)
     began = time.process_time()
     programs = [plan(arguments.question(), site, roster).start() for site in sites]
-    outcome = lockstep.run(programs, colluding, seed)
+    outcome = in_memory.run(programs, colluding, seed)
     seconds = (time.process_time() - began) / len(sites)
     return outcome, {
         "sums": len(outcome.totals),

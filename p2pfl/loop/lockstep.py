@@ -20,13 +20,14 @@ from typing import TYPE_CHECKING, Any, cast
 from p2pfl.config import DeviceConfig
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.lockstep import coding
-from p2pfl.core.lockstep.arithmetic import steps_of_round
+from p2pfl.core.lockstep.arithmetic import is_lopsided, steps_of_round
 from p2pfl.core.lockstep.notes import MEMBERS_MAX, Note
 from p2pfl.core.parameters import SQRT, Vector
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.errors import ConfigError, LearnerError, LockstepError
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.thread import NodeThread
+from p2pfl.node.lockstep import wording
 from p2pfl.node.lockstep.member import Member
 from p2pfl.ports import Evaluation
 
@@ -49,18 +50,23 @@ class Share:
     members: int
     steps: int
     round_steps: int
+    add_updates: bool
     optimizers: Sequence[Any]
 
 
-def share_of(members: Any, steps: Any, round_steps: Any, optimizers: Sequence[Any]) -> Share | None:
+def share_of(
+    members: Any, steps: Any, round_steps: Any, add_updates: Any, optimizers: Sequence[Any]
+) -> Share | None:
     """Check these arguments of `join`; None if they ask for no lockstep.
 
     Raises:
         ConfigError: one is wrong or missing.
     """
     if members is None:
-        if steps is not None or round_steps is not None:
-            raise ConfigError("join: steps and round_steps are for a lockstep; give members= too")
+        if (steps, round_steps, add_updates) != (None, None, None):
+            raise ConfigError(
+                "join: steps, round_steps and add_updates are for a lockstep; give members= too"
+            )
         return None
     for name, value in {"members": members, "steps": steps, "round_steps": round_steps}.items():
         is_count = isinstance(value, Integral) and 1 <= int(value) <= _STEPS_MAX
@@ -76,7 +82,15 @@ def share_of(members: Any, steps: Any, round_steps: Any, optimizers: Sequence[An
         )
     if steps is None:
         raise ConfigError("join: members= needs steps=, the optimizer steps that this loop takes")
-    return Share(int(members), int(steps), int(round_steps or 0), optimizers)
+    if add_updates is None:
+        add_updates = all(map(_is_like_adam, optimizers))
+    elif not isinstance(add_updates, bool):
+        raise ConfigError(f"join: add_updates is {add_updates!r}, expected True, False or None")
+    return Share(int(members), int(steps), int(round_steps or 0), add_updates, optimizers)
+
+
+def _is_like_adam(optimizer: Any) -> bool:
+    return all("betas" in group for group in optimizer.param_groups)
 
 
 def lockstep_config(config: DeviceConfig, share: Share, result: str | None) -> DeviceConfig:
@@ -130,6 +144,7 @@ class LockstepLoop:
         self._loss: Any = math.nan
         self._told: dict[str, float] = {}
         self._has_surplus = False
+        self._is_apart = False
 
     @property
     def is_over(self) -> bool:
@@ -159,13 +174,16 @@ class LockstepLoop:
                 self._hooks.enter_context(optimizer.register_step_pre_hook(count_rate))
         share = self._share
         kinds = " + ".join(type(one).__name__ for one in self._optimizers)
-        self._thread.call(partial(self._member.begin, share.steps, share.round_steps, kinds))
+        own = share.steps, share.round_steps, kinds, share.add_updates
+        self._thread.call(partial(self._member.begin, *own))
         self._wait(silent_s=_POLL_S)
         if self._member.has_given_up:
             raise LockstepError(
                 f"the lockstep has not begun: {self._member.waiting_text()}. Start all members "
                 "within that time, or raise wait_minutes"
             )
+        if (plan := self._own.plan) is not None and is_lopsided(plan):
+            log.warning("%s", wording.lopsided(plan))
         self._weights.hold()
         self._say(self._member.describe()["text"])
         self._next_round()
@@ -178,6 +196,7 @@ class LockstepLoop:
             if not self._has_surplus:
                 log.warning("the lockstep is over: further steps do not enter its result")
             self._has_surplus = True
+            self._is_apart = True
             return
         self.steps_left -= 1
         self._steps += 1
@@ -206,16 +225,20 @@ class LockstepLoop:
 
     def report(self, found: Evaluation) -> None:
         """Record an evaluation."""
-        self._thread.call(partial(self._member.report, found))
+        self._thread.call(
+            partial(self._member.report, found, is_of_common_model=not self._is_apart)
+        )
 
     def finish(self) -> None:
         """Take no more steps, and wait for the end of the run and its seal."""
         if self._own.is_done:
             return
         if self.steps_left and not self.is_over:
+            dropped = f", and its {self._steps} of this round are dropped" if self._steps else ""
             log.warning(
-                "this loop ends %d steps early; its last update stands in for the rest",
+                "this loop ends %d steps early%s; if others go on, its last update stands in",
                 self.steps_left,
+                dropped,
             )
         self.steps_left = self._steps = 0
         self._thread.call(self._member.finish)
@@ -253,6 +276,7 @@ class LockstepLoop:
                     self.steps_left,
                 )
             elif is_in_run:
+                log.warning("leaving the lockstep before its seal: this node gets no sealed model")
                 self._thread.call(self._member.leave)
 
     @property
@@ -277,6 +301,7 @@ class LockstepLoop:
 
     def _load(self) -> None:
         self._weights.write(self._thread.state.x)
+        self._is_apart = False
         is_rounded = not self._weights.exact_size
         self._start = self._weights.read(self._start) if is_rounded else None
 

@@ -70,6 +70,7 @@ def join(
     members: int | None = None,
     steps: int | None = None,
     round_steps: int | None = None,
+    add_updates: bool | None = None,
     quiet: bool = False,
     **options: Any,
 ) -> Swarm:
@@ -109,6 +110,7 @@ def join(
         members: how many loops train in lockstep; `wait_minutes` limits each wait for them.
         steps: the optimizer steps that this loop will take in the lockstep, from now on.
         round_steps: those of a round; by default 5, and 10 for two members from 200 steps on.
+        add_updates: False averages them; by default only those of Adam and its kin are added.
         quiet: do not print the node's address and what it shares.
 
     Raises:
@@ -137,7 +139,7 @@ def join(
             )
     config = config_from_options({"swarm": swarm, **options}, _DEFAULTS, where="join")
     members = config.stop.members if members is None else members
-    share = share_of(members, steps, round_steps, as_list(optimizer))
+    share = share_of(members, steps, round_steps, add_updates, as_list(optimizer))
     if share is not None:
         config = lockstep_config(config, share, result)
     if config.throttle.needs_monitor:
@@ -484,9 +486,11 @@ class Swarm:
     def close(self, *, sync: bool = True) -> None:
         """Save a checkpoint and leave the swarm; the model gets its `result`, unless not `sync`.
 
-        In a lockstep it first waits for the sealed model, unless an exception is being handled.
+        In a lockstep it first waits for the sealed model, unless an error is being handled.
         """
-        self._close(sync=sync, stays=sys.exception() is None)
+        error = sys.exception()
+        exits_well = isinstance(error, SystemExit) and not error.code and self.is_over
+        self._close(sync=sync, stays=error is None or exits_well)
 
     def _close(self, *, sync: bool, stays: bool) -> None:
         was_closed, self._is_closed = self._is_closed, True

@@ -126,7 +126,7 @@ def _purpose(report: Report) -> str:
     classes = names([*map(quoted, subject.classes)], 8)
     if subject.kind == "task":
         among = f" It chooses among {classes}." if classes else ""
-        return f"What the sites' own program, their task file, defines.{among}"
+        return f"What the sites' own program defines.{among}"
     what = f"Which of {classes} a record's {quoted(subject.label)} is"
     if subject.kind == "two classes":
         first, second = map(quoted, subject.classes)
@@ -177,7 +177,7 @@ def _quality(report: Report) -> Iterator[str]:
         yield _why_unscored(report)
         return
     if report.subject.kind == "task":
-        yield "Each site scored it on the test data that its task file names."
+        yield "Each site scored it on the test data that its program names."
     else:
         rows = count_text(overall.test_rows, "record")
         yield f"It was tested on {rows} that the sites had set aside and never trained on."
@@ -349,7 +349,7 @@ def limits(report: Report) -> Iterator[str]:
         yield f"With only {report.overall.test_rows} test records, all figures are rough."
     if report.subject.kind == "task" and report.overall.scores:
         yield (
-            "Whether the test data are apart from the training data is up to the task file. Sites "
+            "Whether the test data are apart from the training data is up to the program. Sites "
             "may share the same test data, so the overall range is that of the largest site."
         )
     if len({site.facts.get("task") for site in sites}) > 1:

@@ -53,7 +53,8 @@ def loop(target, steps=20, *, model=Point, optimizer=None, after_step=None, stop
     def program():
         module = model()
         stepper = (optimizer or (lambda values: torch.optim.SGD(values, RATE)))(module.parameters())
-        with join(module, stepper, **{"members": 2, "steps": steps} | options) as swarm:
+        usual = {"members": 2, "steps": steps, "add_updates": True}
+        with join(module, stepper, **usual | options) as swarm:
             for step in range(steps if stops is None else stops):
                 stepper.zero_grad()
                 loss = module(target)

@@ -1,6 +1,8 @@
 """What loops in lockstep learn, and what `join(members=...)` accepts; in virtual time."""
 
 import asyncio
+import sys
+from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -33,6 +35,65 @@ def test_all_steps_of_all_members_add_up_to_one_sealed_model():
         assert not outcome.seal.defect(loops.world.signer("any").is_signed)
         assert outcome.swarm.provenance.age == 40
         assert host.disk.listing().default == "sealed"
+
+
+def test_by_default_sgd_is_averaged_since_its_sum_diverges(loops):
+    def sgd(values):
+        return torch.optim.SGD(values, 0.2)
+
+    options = {"members": 3, "optimizer": sgd, "add_updates": None}
+    outcomes = loops.together(**{name: loop(EAST, **options) for name in "abc"})
+    assert outcomes[0].model.w.tolist() == pytest.approx(EAST, abs=0.01)
+
+
+def test_by_default_adam_is_added(loops):
+    options = {
+        "model": Slope,
+        "optimizer": lambda p: torch.optim.Adam(p, RATE),
+        "add_updates": None,
+    }
+    outcomes = loops.together(a=loop(EAST, **options), b=loop(EAST, **options))
+    assert outcomes[0].model.w.tolist() == pytest.approx([40 * RATE, 0], rel=0.05)
+
+
+def test_very_unequal_steps_get_a_warning(loops, caplog):
+    loops.together(a=loop(EAST, 30), b=loop(NORTH, 2))
+    assert caplog.text.count("b has 2 steps and a 30, yet both pull equally") == 2
+
+
+def test_a_loop_too_many_is_named_by_all_and_learns_why_it_has_no_run(loops, caplog):
+    def third():
+        sleep(2)
+        with pytest.raises(LockstepError) as error:
+            loop(EAST, wait_minutes=0.5)()
+        return str(error.value)
+
+    slowly = {"after_step": lambda *_: sleep(0.5)}
+    *_, text = loops.together(a=loop(EAST, **slowly), b=loop(NORTH, **slowly), c=third)
+    assert caplog.text.count("this run has members=2 without c,") == 2
+    assert "a (its run has begun without this node)" in text
+
+
+def test_a_program_that_exits_well_after_its_last_step_signs(loops):
+    def leave(step, *_):
+        if step == 20:
+            sys.exit(0)
+
+    def exiting():
+        with suppress(SystemExit):
+            loop(NORTH, after_step=leave)()
+
+    outcome, _ = loops.together(a=loop(EAST), b=exiting)
+    assert outcome.signers == ["a", "b"]
+
+
+def test_a_score_after_surplus_steps_is_not_signed(loops):
+    def report(step, _, swarm):
+        if step == 25:
+            swarm.report(accuracy=0.9)
+
+    first, _ = loops.together(a=loop(EAST, stops=25, after_step=report), b=loop(NORTH))
+    assert [one.scores for one in first.seal.receipts] == [(), ()]
 
 
 def test_members_pull_equally_whatever_their_steps_and_rates(loops):
@@ -225,6 +286,7 @@ def test_who_does_not_count_is_named_with_the_reason_until_the_time_is_up(loops)
         ({"steps": 0}, "steps is 0, expected a count >= 1"),
         ({"steps": 2.5}, "steps is 2.5, expected a count >= 1"),
         ({"round_steps": -1}, "round_steps is -1"),
+        ({"add_updates": "yes"}, "add_updates is 'yes'"),
         ({"members": None}, "give members= too"),
         ({"members": 0}, "members"),
         ({"members": 17}, "expected at most 16"),

@@ -89,12 +89,13 @@ def test_a_member_that_stalls_beyond_the_limit_is_left_out_and_comes_back(loops,
     assert outcomes[0].signers == ["a", "b"]
 
 
-def test_a_member_that_stops_early_is_not_waited_for_and_gets_the_final_model(loops):
+def test_a_member_that_stops_early_is_not_waited_for_and_gets_the_final_model(loops, caplog):
     outcomes = loops.together(
         a=loop(EAST, 30, model=Slope), b=loop(NORTH, 30, model=Slope, stops=12)
     )
     assert_one_model(outcomes)
     assert outcomes[1].model.w.tolist() == pytest.approx(SUM)
+    assert "ends 18 steps early, and its 2 of this round are dropped" in caplog.text
     assert outcomes[0].signers == ["a", "b"]
     assert loops.world.loop.now_s < 5
 

@@ -11,7 +11,7 @@ from tests.loop.test_lockstep import EAST, NORTH, Slope
 
 pytestmark = pytest.mark.slow
 
-OPTIONS = {"members": 2, "name": "any", "quiet": True}
+OPTIONS = {"members": 2, "name": "any", "quiet": True, "add_updates": True}
 ROWS = 40
 """Ten steps of two batches of two."""
 

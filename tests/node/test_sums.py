@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.replication.documents import LIFETIME_S
-from p2pfl.core.sums import lockstep
+from p2pfl.core.sums import in_memory
 from p2pfl.core.sums.archive import Archive
 from p2pfl.core.sums.question import Roster
 from p2pfl.core.wire.introduction import NO_MODEL
@@ -74,7 +74,7 @@ class Swarm:
 
     def check(self, script):
         self.world.play(script)
-        expected = lockstep.run([spread(rows) for rows in self.rows.values()]).result.values
+        expected = in_memory.run([spread(rows) for rows in self.rows.values()]).result.values
         assert self.results() == [expected] * len(self.sites)
         assert not self.world.deaths
 

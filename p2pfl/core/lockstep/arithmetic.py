@@ -7,6 +7,9 @@ u_i is member i's update, and e_i the sum of its learning rates in the round. Wi
 is the plain sum, so that nobody's steps are divided by n. The factor gives all members the same
 pull, whatever their steps (Wang et al., "FedNova", arXiv:2007.07481): a short fine-tuning on skewed
 data collapses if one pulls slightly harder. Running statistics are averaged.
+
+The sum acts like n times the learning rate. Adam bears that, since its rate bounds its steps, but
+SGD at a usual rate diverges. So a run may average instead, with g = 1.
 """
 
 from __future__ import annotations
@@ -37,16 +40,23 @@ def make_plan(notes: Sequence[Note]) -> Plan:
     return Plan(max(note.run for note in notes), rounds, tuple(seats))
 
 
+def is_lopsided(plan: Plan) -> bool:
+    """Whether one step of a member pulls as hard as more than a long round of another."""
+    steps = [seat.steps for seat in plan.seats]
+    return max(steps) > _LONG_ROUND_STEPS * min(steps)
+
+
 def steps_of_round(steps_left: int, rounds_left: int) -> int:
     """A member spreads its steps evenly, so schedules of one shape stay in step by themselves."""
     return max((2 * steps_left + rounds_left) // (2 * rounds_left), 1)
 
 
-def factors(plan: Plan, terms: Sequence[Term]) -> list[tuple[float, float]]:
+def factors(plan: Plan, terms: Sequence[Term], *, adds: bool) -> list[tuple[float, float]]:
     """For each term, the factor of its trained values and that of its running statistics."""
     count = len(plan.seats)
     round_steps = sum(seat.steps for seat in plan.seats) / (count * plan.rounds)
-    share = min(max(_REACH_STEPS / round_steps, 1), count) / count
+    gain = min(max(_REACH_STEPS / round_steps, 1), count) if adds else 1
+    share = gain / count
     fresh = [term.update for term in terms if not term.is_stand_in]
     moving = [update for update in fresh if update.rates]
     pace = [update for update in moving if update.sets_pace] or moving

@@ -111,6 +111,7 @@ class Note:
         candidate, receipt: the seal that it signs, and its signature.
         is_sealed: it has stored a seal.
         has_left: it has no more to give, and has not stayed for the seal.
+        adds: updates are added, not averaged; that must agree too.
     """
 
     node: NodeId
@@ -133,6 +134,7 @@ class Note:
     receipt: Annotated[Receipt | None, optional(parsed(Receipt))] = None
     is_sealed: Annotated[bool, flag] = False
     has_left: Annotated[bool, flag] = False
+    adds: Annotated[bool, flag] = True
 
     @property
     def version(self) -> int:

@@ -101,6 +101,8 @@ class Rounds:
             return f"members={note.members}"
         if note.optimizer != own.optimizer:
             return f"{note.optimizer} in place of {own.optimizer}"
+        if note.adds != own.adds:
+            return f"add_updates={note.adds}"
         return _difference(own.settings, note.settings)
 
     def gathered(self) -> list[Note]:
@@ -127,6 +129,14 @@ class Rounds:
                 note = heir
             holders.append(note)
         return holders
+
+    def unseated(self) -> list[Note]:
+        """Those who are here and would fit, but for whom this member's run has no seat."""
+        if self.own.plan is None:
+            return []
+        holders = self.holders()
+        here = [note for note in self.others.values() if self.is_here(note) and note not in holders]
+        return [note for note in here if not (note.is_final or self.objection(note))]
 
     def is_level(self, note: Note | None) -> bool:
         """Whether a note is of this member's run, round and model."""

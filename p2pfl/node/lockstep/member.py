@@ -81,10 +81,12 @@ class Member:
     _checked: set[bytes] = field(default_factory=set)
     _evaluation: Evaluation = _UNSCORED
     _parts_at: float = math.inf
+    _unseated: set[str] = field(default_factory=set)
+    _outsiders: dict[str, str] = field(default_factory=dict)
 
     # --- called for the loop ---------------------------------------------------------------------
 
-    async def begin(self, steps: int, round_steps: int, optimizer: str) -> None:
+    async def begin(self, steps: int, round_steps: int, optimizer: str, adds: bool) -> None:
         """Look for the other members; the arguments are fields of `Note`."""
         config, stored = self.config, self.keeper.sealed
         settings = self.learner.settings.encoded
@@ -102,6 +104,7 @@ class Member:
             settings=settings if len(settings) <= SETTINGS_BYTES_MAX else b"",
             run=max(config.stop.run_number, stored.provenance.run + 1 if stored else 1),
             position=Position(0, steps_of(self.state.age), model),
+            adds=adds,
         )
         wait_s = 60 * config.stop.wait_minutes
         self.rounds = Rounds(own, self.links.blobs, model_bytes=self.state.x.nbytes, wait_s=wait_s)
@@ -153,10 +156,10 @@ class Member:
         while self.clock() < deadline and not (self.links.is_delivered() and self._are_level()):
             await self.links.changed.wait(TICK_S / 5)
 
-    async def report(self, found: Evaluation) -> None:
+    async def report(self, found: Evaluation, *, is_of_common_model: bool) -> None:
         """Record the loop's evaluation; that of the final model goes into its seal."""
         self.trainer.record_evaluation(found, self.state.age)
-        if self._rounds.own.is_final:
+        if self._rounds.own.is_final and is_of_common_model:
             self._evaluation = found
 
     # --- what is known ---------------------------------------------------------------------------
@@ -175,7 +178,10 @@ class Member:
         """Say for whom the loop waits; empty if it does not."""
         if self.rounds is None or not (self._is_loop_waiting or self.has_given_up):
             return ""
-        return wording.waiting(self.rounds, self._awaited(), self.peers)
+        outsiders = wording.outsiders(self.rounds, self.peers)
+        if self.has_given_up:
+            outsiders = self._outsiders | outsiders
+        return wording.waiting(self.rounds, self._awaited(), outsiders)
 
     def describe(self) -> dict[str, Any]:
         """Return the entry `progress` of the status."""
@@ -224,6 +230,7 @@ class Member:
         self._observe()
         before = rounds.own
         self._check_updates()
+        self._note_outsiders()
         action = rounds.next_action()
         if isinstance(action, Add):
             await self._add(action.terms)
@@ -270,6 +277,15 @@ class Member:
             rounds.excuse(seats, now)
         return bool(seats)
 
+    def _note_outsiders(self) -> None:
+        """Remember why a node does not count, for after it has left; warn of one too many."""
+        rounds = self._rounds
+        if rounds.own.plan is None:
+            self._outsiders |= wording.outsiders(rounds, self.peers)
+        if unseated := [note for note in rounds.unseated() if note.node not in self._unseated]:
+            self._unseated.update(note.node for note in unseated)
+            self._warn(wording.too_many(rounds, unseated))
+
     def _are_level(self) -> bool:
         rounds = self._rounds
         here = (note for note in rounds.holders() if note and rounds.is_here(note))
@@ -305,7 +321,8 @@ class Member:
         own = rounds.own
         assert own.plan is not None
         updates = []
-        for term, (trained, statistics) in zip(terms, factors(own.plan, terms), strict=True):
+        weights = factors(own.plan, terms, adds=own.adds)
+        for term, (trained, statistics) in zip(terms, weights, strict=True):
             data = blobs.get(term.update.digest)
             assert data is not None
             updates.append(coding.Weighted(data, trained, statistics))

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from p2pfl.core.lockstep.notes import Note
+from p2pfl.core.lockstep.notes import Note, Plan
 from p2pfl.core.lockstep.rounds import Rounds
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.seal import Seal
@@ -24,7 +24,7 @@ def progress(rounds: Rounds | None, seal: Seal | None) -> str:
     return f"lockstep of {names}: {rounds.own.position.round} of {plan.rounds} rounds are done"
 
 
-def waiting(rounds: Rounds, seats: Sequence[int], peers: PeerTable) -> str:
+def waiting(rounds: Rounds, seats: Sequence[int], not_counted: Mapping[str, str]) -> str:
     """For whom a member waits, and for how long at most; empty if for nobody."""
     own = rounds.own
     limit = f"{rounds.wait_s / 60:g} min at most"
@@ -32,7 +32,7 @@ def waiting(rounds: Rounds, seats: Sequence[int], peers: PeerTable) -> str:
         what = f"round {leader.position.round}" if leader.position.round else "the first weights"
         return f"waiting for {leader.name} to pass on {what}, {limit}"
     if own.plan is None:
-        return _gathering(rounds, peers, limit)
+        return _gathering(rounds, not_counted, limit)
     holders = rounds.holders()
     names = [own.plan.seats[at].name + _remark(rounds, holders[at]) for at in seats]
     if not names:
@@ -54,6 +54,30 @@ def going_on(rounds: Rounds, seats: Sequence[int]) -> str:
         return f"the model is sealed without {names} {waited}"
     then = "; its last update stands in until it is back" if own.position.round else ""
     return f"{_round(own)} goes on without {names} {waited}{then}"
+
+
+def outsiders(rounds: Rounds, peers: PeerTable) -> dict[str, str]:
+    """By name, why a node of the swarm cannot begin a run with this member."""
+    reasons = {peers.peer(node).name: _why_not(rounds, peers, node) for node in peers.trainers()}
+    return {name: why for name, why in reasons.items() if why}
+
+
+def too_many(rounds: Rounds, unseated: Sequence[Note]) -> str:
+    """The warning that more loops have come than a run has seats."""
+    names = list_text(sorted(note.name for note in unseated))
+    return (
+        f"this run has members={rounds.own.members} without {names}, whose steps do not enter its "
+        "model; to train together, start all again with a higher members="
+    )
+
+
+def lopsided(plan: Plan) -> str:
+    """The warning that the members' steps differ too much."""
+    least, *_, most = sorted(plan.seats, key=lambda seat: seat.steps)
+    return (
+        f"{least.name} has {least.steps} steps and {most.name} {most.steps}, yet both pull "
+        f"equally, which can spoil the model; give {least.name} more epochs or smaller batches"
+    )
 
 
 def repaired(before: Note, leader: Note) -> str:
@@ -80,18 +104,14 @@ def _remark(rounds: Rounds, note: Note | None) -> str:
     return " (fetching the model)" if note.wants else ""
 
 
-def _gathering(rounds: Rounds, peers: PeerTable, limit: str) -> str:
+def _gathering(rounds: Rounds, not_counted: Mapping[str, str], limit: str) -> str:
     gathered = rounds.gathered()
     short = rounds.own.members - len(gathered)
     if short <= 0:
         return f"waiting for {gathered[0].name} to begin, {limit}"
     here = list_text(sorted(note.name for note in gathered))
     text = f"waiting for {count_text(short, 'more member')}, {limit}; here: {here}"
-    others = [
-        f"{peers.peer(node).name} ({why})"
-        for node in peers.trainers()
-        if (why := _why_not(rounds, peers, node))
-    ]
+    others = [f"{name} ({why})" for name, why in not_counted.items()]
     return printable(f"{text}. Not counted: {list_text(sorted(others))}" if others else text)
 
 

@@ -45,7 +45,10 @@ def test_short_rounds_are_summed_and_long_ones_averaged(round_steps, share):
         Term(0, UPDATE, is_stand_in=False),
         Term(1, replace(UPDATE, rates=4), is_stand_in=True),
     ]
-    assert factors(plan, terms) == [(pytest.approx(share), 1), (pytest.approx(share / 4), 0)]
+    assert factors(plan, terms, adds=True) == [
+        (pytest.approx(share), 1),
+        (pytest.approx(share / 4), 0),
+    ]
 
 
 @pytest.mark.parametrize(

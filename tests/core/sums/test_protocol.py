@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from p2pfl.core.sums import lockstep
+from p2pfl.core.sums import in_memory
 from p2pfl.core.sums.protocol import LIMIT, UNIT, Party, decode, encode, public_key
 from p2pfl.core.sums.question import SUMS_MAX, VALUES_MAX, Noised, Roster
 from p2pfl.core.sums.session import Session
@@ -49,7 +49,7 @@ SECRETS = {site: site.encode() * 32 for site in "abcd"}
 def test_the_total_is_exact_on_the_grid_even_at_the_limit(sites):
     vectors = np.random.default_rng(sites).integers(-(2**40), 2**40, (sites, 5)) * UNIT
     vectors[:, :2] = LIMIT - 1, 1 - LIMIT
-    outcome = lockstep.run([once(vector) for vector in vectors])
+    outcome = in_memory.run([once(vector) for vector in vectors])
     assert all((result == vectors.sum(0)).all() for result in outcome.results)
 
 
@@ -163,7 +163,7 @@ def test_an_invalid_key_names_its_site(key):
 
 @pytest.mark.parametrize("colluding", [1, 3])
 def test_without_the_shares_of_the_colluders_the_whole_noise_is_left(colluding):
-    roster, sites = lockstep.parties(5, colluding)
+    roster, sites = in_memory.parties(5, colluding)
     noised = Noised(np.zeros(20_000), sensitivity=2.0, sigma=3.0)
     answers = {
         site: Session(party, roster, once(noised), None).answer()
@@ -190,7 +190,7 @@ def test_a_program_gets_no_sum_that_was_not_charged(releases, second):
         yield Noised(ZEROS, 1.0, 3.0)
         yield second
 
-    roster, sites = lockstep.parties(3)
+    roster, sites = in_memory.parties(3)
     session = Session(sites["site-00"], roster, program(), releases)
     session.answer()
     session.on_total(bytes(8 * SIZE))
@@ -203,7 +203,7 @@ def test_a_program_that_never_ends_is_stopped():
         while True:
             yield np.zeros(1)
 
-    roster, sites = lockstep.parties(3)
+    roster, sites = in_memory.parties(3)
     session = Session(sites["site-00"], roster, program(), {})
     for _ in range(SUMS_MAX):
         session.on_total(bytes(8))

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy.budget import Budget
-from p2pfl.core.sums import lockstep, messages
+from p2pfl.core.sums import in_memory, messages
 from p2pfl.core.sums.accounts import Accounts
 from p2pfl.core.sums.archive import Archive
 from p2pfl.core.sums.messages import NOTICE, OPEN_MAX, Answer, Notice, Stance
@@ -52,7 +52,7 @@ def with_budget(sites, name, epsilon):
 def test_all_sites_get_the_result_of_the_programs_in_memory_and_keep_no_secret():
     sites = Sites()
     assert sites.ask().has_result
-    expected = lockstep.run([spread(rows) for rows in sites.rows.values()]).result.values
+    expected = in_memory.run([spread(rows) for rows in sites.rows.values()]).result.values
     for name in NAMES:
         assert sites.result(name) == expected
         assert sorted(sites.disks[name].questions) == ["1.question", "1.result", "ledger"]

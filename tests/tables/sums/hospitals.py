@@ -3,7 +3,7 @@
 import numpy as np
 
 from p2pfl.config import TableConfig
-from p2pfl.core.sums import lockstep
+from p2pfl.core.sums import in_memory
 from p2pfl.core.sums.question import Roster
 from p2pfl.errors import SumError
 from p2pfl.tables.model.site import Site
@@ -64,8 +64,8 @@ def plans(arguments, members):
 
 
 def answer(arguments, members, seed=0):
-    """The `lockstep.Outcome`."""
-    return lockstep.run([one.start() for one in plans(arguments, members)], seed=seed)
+    """The `in_memory.Outcome`."""
+    return in_memory.run([one.start() for one in plans(arguments, members)], seed=seed)
 
 
 def refusal(arguments, members):

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.privacy.privacy import epsilon
-from p2pfl.core.sums import lockstep
+from p2pfl.core.sums import in_memory
 from p2pfl.core.sums.question import Noised
 from p2pfl.tables.model.learner import CLASS_PRIOR
 from p2pfl.tables.model.scores import evaluate
@@ -120,7 +120,7 @@ def test_the_interval_of_a_private_score_has_the_noise_of_all_sites():
     for seed in range(100):
         parts = zip(np.split(targets, 4), np.split(predicted, 4), strict=True)
         programs = [noised_score(spec_of(), *part, sigma=30, excess=2) for part in parts]
-        low, high = lockstep.run(programs, colluding=3, seed=seed).result.interval
+        low, high = in_memory.run(programs, colluding=3, seed=seed).result.interval
         covered.append(low < 0.8 < high)
     assert sum(covered) >= 90
 
