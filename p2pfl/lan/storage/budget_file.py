@@ -321,8 +321,8 @@ class BudgetFile:
 
 
 _SHARED = """\
-Shared:  in secure sums, other sites added part of the noise. If more than {colluding_sites} of them lie or
-         give theirs away, the epsilon that is spent is up to {epsilon_if_all_collude:g}
+Shared:  in secure sums, other sites added part of the noise. If more than {colluding_sites} of them
+         lie or give theirs away, the epsilon that is spent is up to {epsilon_if_all_collude:g}
 """
 _EVIDENCE = """\
 Record of differentially private training, written by p2pfl {version}
@@ -331,7 +331,8 @@ Data:    {data}
 Swarms:  {swarms}
 Period:  {first_use} to {last_use}
 Spent:   epsilon {epsilon_spent:g} at delta {delta:g}; the limit is {epsilon_limit:g}
-{shared}Steps:   no record took part in more than {steps} training steps or statistics, and one count
+{shared}Steps:   no record took part in more than {steps} training steps or statistics, and one \
+count
 {changes}
 In each step, every record's contribution was bounded and random noise was added. Adding or removing
 one record changes the probability of any set of models that these runs could have sent by a factor
