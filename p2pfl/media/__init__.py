@@ -13,6 +13,7 @@ from p2pfl.media.images.folder import (
     Scan,
     file_beside,
     has_images,
+    holds_image,
     is_image_name,
     scan_folder,
 )
@@ -34,6 +35,7 @@ __all__ = [
     "Sifted",
     "file_beside",
     "has_images",
+    "holds_image",
     "is_image",
     "is_image_name",
     "known",

@@ -154,9 +154,11 @@ def _walk(root: Path) -> Iterator[_Parts]:
 
 def _is_image(root: Path, parts: _Parts) -> bool:
     """By its ending, or else by its content: scanners write DICOM files without an ending."""
-    if is_image_name(parts[-1]):
-        return True
-    path = root.joinpath(*parts)
+    return is_image_name(parts[-1]) or holds_image(root.joinpath(*parts))
+
+
+def holds_image(path: Path) -> bool:
+    """Whether this is a regular file that begins as an image does."""
     if os.path.isfile(path):
         with suppress(OSError), open_nonblocking(path) as file:
             return is_image(file.read(132))

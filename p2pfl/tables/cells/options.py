@@ -56,6 +56,7 @@ class ReadOptions:
         embedders: of `--image-model` and the like.
         pins: by key, the backbones that a spec prescribes.
         is_request: the rows come from a stranger, and may name no file.
+        check_rows: may refuse so many rows to predict, before any is converted or embedded.
     """
 
     label: str | None = None
@@ -78,3 +79,4 @@ class ReadOptions:
     embedders: Embedders = field(default_factory=lambda: Embedders(TableConfig()), compare=False)
     pins: Mapping[str, Backbone] = field(default_factory=dict)
     is_request: bool = False
+    check_rows: Callable[[int], None] = lambda rows: None

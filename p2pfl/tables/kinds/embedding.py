@@ -137,7 +137,7 @@ class EmbeddingSummary(_Pinned, ColumnSummary):
     """A column of images or texts.
 
     Attributes:
-        mean: of the vectors; none if they are too few.
+        mean: of the vectors; none if too few of them differ.
         values: rows that have one.
         counted: its `tallies`.
     """
@@ -153,11 +153,12 @@ class EmbeddingSummary(_Pinned, ColumnSummary):
         """See `ColumnSummary`."""
         missing = int(column.is_missing.sum())
         values = len(column.codes) - missing
+        contents = len(np.unique(column.bits()[~column.is_missing]))
         return cls(
             name=column.name,
             missing=missing,
             values=values,
-            mean=_rounded(column.mean()) if values >= CELL_ROWS else (),
+            mean=_rounded(column.mean()) if contents >= CELL_ROWS else (),
             counted=dict(column.tallies),
             **_pin(column.backbone),
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -13,12 +14,17 @@ from numpy.typing import NDArray
 from p2pfl import media
 from p2pfl.errors import ConfigError
 from p2pfl.tables.cells.conversion import Converter, Field
+from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns.table import SUBJECT, Groups, Kind, Table, text_hash
 from p2pfl.tables.kinds.embedding import Embeddings, EmbeddingSpec, EmbeddingSummary, embedder_of
 from p2pfl.tables.kinds.protocol import ColumnKind
 
 _COMPARED_MAX = 4000
 """Rows among which nearly equal images are looked for."""
+_PATIENT_FOLDERS_MIN = 3
+"""Two classes with one PatientID each may come from two tools that anonymise."""
+_ANONYMISED_SHARE = 0.25
+"""Of the rows; a PatientID in more is likely a placeholder, and too large to be held out."""
 
 
 class Images(Embeddings):
@@ -51,9 +57,6 @@ def _convert(column: Field, converter: Converter) -> Images:
             raise column.error(int(np.argmax(codes == code)), str(error)) from None
     embedder = embedder_of(column, converter, "image")
     embedded = embedder.images(files)
-    is_anonymised = len(set(embedded.patients.values())) == 1
-    if is_anonymised and not converter.options.is_private:
-        embedded = replace(embedded, patients={})
     for row in np.flatnonzero(np.isin(codes, list(embedded.broken))).tolist():
         code = codes[row]
         number = int(column.row_numbers[row])
@@ -62,10 +65,13 @@ def _convert(column: Field, converter: Converter) -> Images:
     return Images(column.name, embedder.backbone, files, embedded, codes)
 
 
-def _sift(table: Table, key: str, names: Field) -> Table:
+def _sift(table: Table, key: str, names: Field, options: ReadOptions) -> Table:
     """Leave out broken images and copies, and hold a patient's images out together."""
     column = table.features[key]
     assert isinstance(column, Images) and table.label is not None
+    patients = _patients(column)
+    if table.sides is not None:  # it is a folder
+        _refuse_patients_as_classes(table.label.bits(), patients)
     is_kept = np.isin(names.row_numbers, table.row_numbers)
     labels = [str(bits) for bits in table.label.bits()]
     cells = list(names.cells.select(is_kept))
@@ -74,9 +80,11 @@ def _sift(table: Table, key: str, names: Field) -> Table:
     table = replace(
         table,
         features={**table.features, key: replace(column, tallies=counts)},
-        groups=_with_patients(table, column),
+        groups=_with_patients(table, patients, options),
     )
     rows = np.flatnonzero(sifted.keep)
+    if not options.is_private:
+        table = replace(table, groups=_with_shared_images(table, column, rows, options))
     if not len(rows):
         raise ConfigError("every image is in two classes; keep each in one")
     notices = (*sifted.notices, *_near_copies(table, column, cells, rows[:_COMPARED_MAX]))
@@ -105,17 +113,61 @@ def _by_row(table: Table, column: Images) -> media.Embedded:
     return replace(found, present=~column.is_missing, digests=digests, broken=broken, patients={})
 
 
-def _with_patients(table: Table, column: Images) -> tuple[Groups, ...]:
-    """The table's groups; a patient whom a file names goes before its folder."""
+def _patients(column: Images) -> NDArray[np.uint64]:
+    """(rows,) a hash of the PatientID in each row's file; 0 if it has none."""
     patients = column.embedded.patients
-    if not patients:
-        return table.groups
     by_code = np.zeros(len(column.sources), np.uint64)
     by_code[list(patients)] = [text_hash(name) for name in patients.values()]
-    bits = by_code[column.codes]
-    for before in (one for one in table.groups if one.name == SUBJECT):
-        bits = np.where(bits == 0, before.bits, bits)
-    return Groups(SUBJECT, bits), *(one for one in table.groups if one.name != SUBJECT)
+    return by_code[column.codes]
+
+
+def _refuse_patients_as_classes(classes: NDArray[np.uint64], patients: NDArray[np.uint64]) -> None:
+    """Raises `ConfigError` if most classes are one patient each, as in an export of a PACS."""
+    pairs = np.unique(np.c_[classes, patients][patients != 0], axis=0).tolist()
+    of_class = Counter(label for label, _ in pairs)
+    alone = {patient for label, patient in pairs if of_class[label] == 1}
+    if len(alone) >= _PATIENT_FOLDERS_MIN and 2 * len(alone) > len(of_class):
+        raise ConfigError(
+            f"{len(alone):,} of its folders hold one patient each, and their names would be sent "
+            "as classes; give each class a folder, as in scans/benign/patient-7/, or name the "
+            "files in a table with --label"
+        )
+
+
+def _with_patients(
+    table: Table, patients: NDArray[np.uint64], options: ReadOptions
+) -> tuple[Groups, ...]:
+    """The table's groups; a patient whom a file names goes before its folder, unless anonymised."""
+    folders = _subjects(table)
+    if not options.is_private:
+        ids, codes, sizes = np.unique(patients, return_inverse=True, return_counts=True)
+        is_common = sizes[codes] > _ANONYMISED_SHARE * table.rows
+        is_anonymised = (is_common & (folders != 0)) | (np.count_nonzero(ids) == 1)
+        patients = np.where(is_anonymised, np.uint64(0), patients)
+    if not patients.any():
+        return table.groups
+    subjects = Groups(SUBJECT, np.where(patients == 0, folders, patients))
+    return subjects, *(one for one in table.groups if one.name != SUBJECT)
+
+
+def _with_shared_images(
+    table: Table, column: Images, kept: NDArray[np.intp], options: ReadOptions
+) -> tuple[Groups, ...]:
+    """The table's groups; where several rows have one image, it is the subject of last resort."""
+    images = column.bits()
+    subjects = _subjects(table)
+    sizes = Groups(SUBJECT, images[kept]).sizes
+    must_stay = options.earlier_group == SUBJECT and not subjects.any()
+    if not (sizes > 1).any() and not must_stay:
+        return table.groups
+    groups = {one.name: one for one in table.groups}
+    groups[SUBJECT] = Groups(SUBJECT, np.where(subjects == 0, images, subjects))
+    return tuple(groups.values())
+
+
+def _subjects(table: Table) -> NDArray[np.uint64]:
+    found = (one.bits for one in table.groups if one.name == SUBJECT)
+    return next(found, np.zeros(table.rows, np.uint64))
 
 
 def _has_file_names(column: Field, reason: str) -> bool:

@@ -30,13 +30,14 @@ from pydantic import GetPydanticSchema
 from p2pfl.learning.numpy_learner import Floats
 from p2pfl.media import Backbone
 from p2pfl.tables.cells.conversion import Converter, Field
+from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns.schema import Count, Record, StrictRecord, Text
 from p2pfl.tables.columns.table import Column, Table
 
 BUCKETS_MAX = 16_384
 Buckets: TypeAlias = Annotated[int, Bounds(ge=0, le=BUCKETS_MAX)]
-Sift: TypeAlias = Callable[[Table, str, Field], Table]
-"""(a table with a label, the key of one column, its cells) -> the rows that stay."""
+Sift: TypeAlias = Callable[[Table, str, Field, ReadOptions], Table]
+"""(a table with a label, the key of one column, its cells, the options) -> the rows that stay."""
 
 _RIDGE = 1e-3
 

@@ -160,7 +160,8 @@ class TableLearner(Learner):
         except TaskError as error:
             if not self.site.is_embedded:
                 raise
-            log.warning("%s", error)  # it may quote a text or a file's name, and faults are public
+            # it may quote a text or a file's name, and faults are public
+            log.warning("%s; the data are read again at their next change or at a restart", error)
             raise TaskError("the changed data cannot be used; this node's log says why") from None
         return change
 

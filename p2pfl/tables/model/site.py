@@ -136,6 +136,8 @@ class Site:
         self._changes_unread = 0
         self._reading: Future[_Read] | None = None
         table, hashes = self._read()
+        if pinned is None:
+            table = replace(table, warnings=(*table.warnings, *_unused_models(config, table)))
         self.split = split.choose_split(
             table, config.group, earlier, pinned if is_private else None
         )
@@ -256,7 +258,12 @@ class Site:
         if earlier is not None and (change := split.change(earlier, self.split, table)):
             warnings.append(change)
         if note and not is_held_out.any():
-            warnings.append("no group is held out, so there is no score; give a larger --holdout")
+            warnings.append(
+                "no group is held out, so there is no score; give a larger --holdout"
+                if self.split.sides(table) is None
+                else "no image is held out, so there is no score; add a folder val/, or give the "
+                "node the folder for training itself"
+            )
         named = (printable(f"{table.source}: {warning}") for warning in warnings)
         notes = (*table.notes, note) if note else table.notes
         return replace(table, notes=notes, warnings=(*table.warnings, *named))
@@ -320,6 +327,18 @@ class Site:
         if self.pinned is not None:
             raise TaskError(f"{problem}; add it there at every site, or correct the file")
         log.warning("%s; %d such rows are left out until it has theirs", problem, len(rows))
+
+
+def _unused_models(config: TableConfig, table: Table) -> list[str]:
+    """Warnings of a backbone that is named, though no column is of its kind."""
+    kinds = {column.kind for column in table.features.values()}
+    risk = ", since a category's frequent values are published" if "category" in kinds else ""
+    return [
+        f"{printable(table.source)}: --{kind}-model is given, but no column is read as {kind}; "
+        f"name one with --kind COLUMN={kind}{risk}"
+        for kind, model in (("image", config.image_model), ("text", config.text_model))
+        if model is not None and kind not in kinds
+    ]
 
 
 def _negative(spec: Spec) -> tuple[str, ...]:

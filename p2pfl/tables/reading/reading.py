@@ -27,7 +27,16 @@ from p2pfl.tables.cells.conversion import PRIVATE_HINT, CellError, Converter, Fi
 from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns import limits
-from p2pfl.tables.columns.table import Categories, Cells, Column, Groups, Kind, Numbers, Table
+from p2pfl.tables.columns.table import (
+    SUBJECT,
+    Categories,
+    Cells,
+    Column,
+    Groups,
+    Kind,
+    Numbers,
+    Table,
+)
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.protocol import Sift
 from p2pfl.tables.readers.delimited import read_csv
@@ -76,7 +85,7 @@ def read_table(source: Any, options: ReadOptions, kinds: Mapping[str, Kind] | No
             left_out = [f"{column} is {reason}" for column, reason in table.left_out.items()]
             why = listed(left_out) or "there is only the label"
             if identifiers.IDENTIFIER in table.left_out.values():
-                why += "; --kind COLUMN=text learns from short texts"
+                why += "; --kind COLUMN=text learns from short texts, =image from the files named"
             raise ConfigError(f"it has no column to learn from: {why}")
         if kinds is None:
             table = replace(table, notes=(*table.notes, *merged_spellings(table)))
@@ -107,6 +116,7 @@ def read_for_prediction(
         grid, options = _read_source(source, expected, options, kinds)
         missing = Header(grid.header, is_strict=False).missing(options.missing, options.not_missing)
         skip_rows_without_data(grid, kinds, missing, options.trained)
+        options.check_rows(len(grid.row_numbers))
         shown = [at for at in range(len(grid.header)) if not _is_padding(grid, at)]
         header = tuple(grid.header[at] for at in shown)
         columns = tuple(grid.columns[at] for at in shown)
@@ -125,7 +135,10 @@ def _is_images(source: Any) -> bool:
     """Whether a source is a folder, or the file of one image."""
     if not isinstance(source, str | os.PathLike):
         return False
-    return os.path.isdir(source) or media.is_image_name(os.fspath(source))
+    name = os.fspath(source)
+    if os.path.isdir(name) or media.is_image_name(name):
+        return True
+    return not name.lower().endswith(ENDINGS) and media.holds_image(Path(name))
 
 
 def _locator(source: Any, options: ReadOptions) -> files.Locator:
@@ -179,6 +192,15 @@ def _is_padding(grid: Grid, index: int) -> bool:
     return not grid.header[index] and not any(map(str.strip, grid.columns[index]))
 
 
+def _without_images(table: Table) -> dict[int, str]:
+    """The rows that have no image, if the model reads nothing else; as `Table.unreadable`."""
+    columns = table.features.values()
+    if {column.kind for column in columns} != {"image"}:
+        return {}
+    is_empty = np.all([column.is_missing for column in columns], axis=0)
+    return {number: f"row {number} has no image" for number in table.row_numbers[is_empty].tolist()}
+
+
 class _Reading:
     """Turns a grid into a table, and empties the grid on the way to save memory."""
 
@@ -201,7 +223,9 @@ class _Reading:
         self._sifts: list[tuple[str, Sift, Field]] = []
         self._warnings = list(grid.warnings)
         self._group_at = None
-        if options.group:
+        # images may bring their subjects along
+        self._awaits_subjects = options.group == SUBJECT and SUBJECT not in self._header.keys
+        if options.group and not self._awaits_subjects:
             self._group_at = self._header.index(options.group, "for --group")
         chosen = self._choose(kinds)
         self._fields = {at: self._field(at) for at in chosen}
@@ -234,11 +258,13 @@ class _Reading:
         groups = self._groups()
         table = Table(source, numbers, found, label, self._left_out, tuple(notes), warnings, groups)
         if label is None:
-            return replace(table, unreadable=self._converter.unreadable)
+            return replace(table, unreadable=_without_images(table) | self._converter.unreadable)
         if self._grid.sides is not None:
             table = replace(table, sides=self._grid.sides[numbers - 1])
         for key, sift, field in self._sifts:
-            table = sift(table, key, field)
+            table = sift(table, key, field, self._options)
+        if self._awaits_subjects and not table.groups:
+            self._header.index(SUBJECT, "for --group")  # raises
         return table
 
     def _features(self) -> dict[str, Column]:
@@ -250,7 +276,7 @@ class _Reading:
             if key in self._kinds:
                 column: Column | str = self._convert(key, self._kinds[key], field)
             else:
-                column = features.guess(field, self._converter)
+                column = self._guess(field)
             if not isinstance(column, str):
                 found[key] = column
                 continue
@@ -259,14 +285,24 @@ class _Reading:
                 claimed[at] = kind, field
             if column == identifiers.IDENTIFIER and self._options.group is None:
                 self._identifiers.setdefault(at, field)
-        if found:
-            self._point_out(list(claimed.values())[:_CLAIMS_NOTED], found.values())
-            return found
-        for at, (kind, field) in claimed.items():
+        # a text beside images is a note like any other, and may hold names or the label
+        images = [at for at, (kind, _) in claimed.items() if kind == "image"]
+        for at in [] if found else images or list(claimed):
+            kind, field = claimed.pop(at)
             del self._left_out[field.name]
             self._identifiers.pop(at, None)
             found[self._header.keys[at]] = self._convert(self._header.keys[at], kind, field)
+        self._point_out(list(claimed.values())[:_CLAIMS_NOTED], found.values())
         return found
+
+    def _guess(self, field: Field) -> Column | str:
+        column = features.guess(field, self._converter)
+        if isinstance(column, Categories) and KINDS["image"].claims(field, ""):
+            self._converter.notes.append(
+                f"the file names in {quoted(field.name)} count as a category; "
+                f"{field.option('--kind', 'image')} learns from the images"
+            )
+        return column
 
     def _point_out(self, claimed: list[tuple[Kind, Field]], found: Collection[Column]) -> None:
         """Say how to use what was left out; urgently if the rest, being constant, is of no use."""

@@ -57,8 +57,7 @@ def read_rows(
     rows: object = io.BytesIO(body)
     if form != CSV:
         rows = _json_rows(body) if form == JSON else _image_row(predictor, body)
-    table, cells = predictor.read(rows, replace(options, is_request=True))
-    _check_count(table.rows)
+    table, cells = predictor.read(rows, replace(options, is_request=True, check_rows=_check_count))
     require_readable(table)
     return table, cells
 

@@ -171,8 +171,9 @@ class TableTask:
         """What others can learn of images and texts; with privacy the guarantee stands there."""
         if self.config.privacy.is_on or not self.site.is_embedded:
             return {}
+        sent = "the weights and the mean" if self._shares else "the weights"
         return {
-            "data:  ": "no file, text or file name is sent, but the weights can reveal embeddings "
+            "data:  ": f"no file, text or file name is sent, but {sent} can reveal embeddings "
             f"and words to {readers}; --epsilon 3 protects"
         }
 

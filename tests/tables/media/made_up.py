@@ -1,5 +1,7 @@
 """Made-up images and texts, in whose names and words `MARK` is planted."""
 
+import io
+
 import numpy as np
 import pytest
 
@@ -21,6 +23,19 @@ def png(colour, seed):
     pillow = pytest.importorskip("PIL.Image")
     noise = np.random.default_rng([seed, *COLOURS[colour]]).normal(0, 60, (8, 8, 3))
     return saved(pillow.fromarray((COLOURS[colour] + noise).clip(0, 255).astype(np.uint8)))
+
+
+def dicom(patient, seed):
+    pydicom = pytest.importorskip("pydicom")
+    dataset = pydicom.Dataset()
+    dataset.SOPClassUID = pydicom.uid.SecondaryCaptureImageStorage
+    dataset.SOPInstanceUID = "1.2.3"
+    dataset.PatientID = patient
+    pixels = np.random.default_rng(seed).integers(0, 255, (8, 8), np.uint8)
+    dataset.set_pixel_data(pixels, "MONOCHROME2", 8)
+    file = io.BytesIO()
+    dataset.save_as(file, enforce_file_format=True)
+    return file.getvalue()
 
 
 def put(path, content):

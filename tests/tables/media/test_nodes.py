@@ -17,6 +17,8 @@ from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import TaskError
 from p2pfl.scenario.sim_engine.table_learners import TableLearners
 from p2pfl.scenario.spec import Scenario
+from p2pfl.tables.cells.options import ReadOptions
+from p2pfl.tables.serving import formats
 from p2pfl.tables.serving.served_model import ModelSource
 from p2pfl.tables.serving.server import PredictionServer
 from p2pfl.tables.task import follower
@@ -74,6 +76,9 @@ def test_predict_gives_a_row_for_each_file_of_a_folder(model, tmp_path):
     assert found == [("'=a.png", "red"), ("b.png", ""), ("more/c.png", "green")]
     loaded = p2pfl.load(model)
     assert loaded.predict(new / "more/c.png").tolist() == ["green"]
+    assert loaded.predict(put(tmp_path / "IM0001", png("green", 50))).tolist() == ["green"]
+    with pytest.raises(TaskError, match="row 1 has no image"):
+        loaded.predict({"image": None})
     assert loaded.predict({"image": new / "=a.png"}).tolist() == ["red"]
     with pytest.raises(TaskError, match=r"b\.png is empty"):
         loaded.predict(new)
@@ -99,6 +104,15 @@ def test_serve_takes_images_in_a_request_and_never_reads_a_file_that_it_names(mo
         assert answer["predictions"][0]["prediction"] == "green"
     bodies = [body for name in names for body in (json.dumps({"image": name}), f"image\n{name}\n")]
     assert all(list(answer) == ["error"] for answer in asyncio.run(ask(*bodies)))
+
+
+def test_serve_refuses_too_many_rows_before_it_embeds_one(model, backbones, monkeypatch):
+    monkeypatch.setattr(formats, "ROWS_MAX", 2)
+    body = b"\n".join([b"image", *(base64.b64encode(png("red", seed)) for seed in (50, 51, 52))])
+    before = backbones.embedded
+    with pytest.raises(TaskError, match="the request has 3 rows, at most 2 fit"):
+        formats.read_rows(p2pfl.load(model), body, formats.CSV, ReadOptions())
+    assert backbones.embedded == before
 
 
 def test_a_restart_keeps_the_text_and_its_model_and_every_line_gets_a_prediction(tmp_path):

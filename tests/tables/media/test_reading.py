@@ -10,7 +10,7 @@ from p2pfl.errors import TaskError
 from p2pfl.tables.reading.reading import is_table
 from p2pfl.tables.spec.fitting import fit_spec
 from tests.tables.made_up import learner, write
-from tests.tables.media.made_up import HASHED, MARK, png, put, scans, site, tickets
+from tests.tables.media.made_up import HASHED, MARK, dicom, png, put, scans, site, tickets
 
 
 def held_out(one):
@@ -139,6 +139,7 @@ def test_a_failed_reload_names_files_in_the_log_and_not_in_the_public_fault(tmp_
     with pytest.raises(TaskError) as raised:
         reload()
     assert MARK in caplog.text
+    assert "read again at their next change" in caplog.text
     assert MARK not in str(raised.value)
     assert one.samples
 
@@ -155,3 +156,89 @@ def test_an_empty_text_is_missing():
     one = site(rows, **HASHED)
     inputs = one.examples(fit_spec([one.summary])).inputs(np.array([0, 40]))
     assert (inputs[0, -1], inputs[1, -1], np.abs(inputs[1]).sum()) == (0, 1, 1)
+
+
+def studies(folder, patients, place="{y}/p{patient}/IM{at}", named=str):
+    """Two DICOM files of each patient, and the rows of a table that names them."""
+    rows = []
+    for at in range(2 * patients):
+        patient, y = at // 2, "ab"[at // 2 % 2]
+        name = place.format(y=y, patient=patient, at=at)
+        put(folder / name, dicom(named(patient), at))
+        rows.append({"image": name, "y": y})
+    return rows
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_folders_of_patients_are_refused_as_classes(tmp_path, is_private):
+    spec = fit_spec([site(scans(tmp_path / "a")).summary]) if is_private else None
+    studies(tmp_path / "pacs", 3, "p{patient}/study/IM{at}")
+    with pytest.raises(TaskError, match=r"hold one patient each.*; give each class a folder"):
+        site(tmp_path / "pacs", spec, is_private)
+
+
+def test_classes_whose_files_have_one_anonymised_patient_are_taken(tmp_path):
+    studies(tmp_path, 4, "class{patient}/IM{at}", lambda patient: "ANON")
+    table = site(tmp_path).table
+    assert (len(table.label.levels), table.groups) == (4, ())
+
+
+def test_anonymised_patients_give_way_to_their_folders(tmp_path):
+    studies(tmp_path, 12, named=lambda patient: "ANON" if patient else "anonymous")
+    one = site(tmp_path)
+    assert (one.split.group, len(one.table.groups[0].sizes)) == ("subject", 12)
+
+
+def test_a_private_table_of_dicom_files_is_held_out_by_their_patients(tmp_path):
+    table = write(tmp_path / "a.csv", studies(tmp_path, 12))
+    spec = fit_spec([site(table, label="y", kind="image=image").summary])
+    one = site(table, spec, is_private=True, group="subject")
+    files = held_out(one)
+    assert one.split.group == "subject"
+    assert len(files) == 2 * len({file.parent for file in files}) > 0
+    with pytest.raises(TaskError, match="no column 'subject' for --group"):
+        site(tickets(40), group="subject", **HASHED)
+
+
+def cases(folder, seeds=range(20)):
+    files = sorted(scans(folder, seeds=seeds).glob("*/*.png"))
+    return [{"image": str(file), "y": file.parent.name} for file in files]
+
+
+def test_rows_that_share_an_image_stay_on_one_side(tmp_path):
+    rows = [row | {"reader": reader} for row in cases(tmp_path) for reader in "xyz"]
+    files = held_out(site(rows, label="y", kind="image=image"))
+    assert len(files) == 3 * len(set(files)) > 0
+    rows = [row | {"patient": at // 6} for at, row in enumerate(rows)]
+    assert site(rows, label="y", kind="image=image").split.group == "patient"
+
+
+def test_a_report_beside_file_names_stays_left_out_until_it_is_asked_for(tmp_path):
+    rows = [
+        row | {"report": one["body"]} for row, one in zip(cases(tmp_path), tickets(40), strict=True)
+    ]
+    table = site(rows, label="y").table
+    assert list(table.features) == ["image"]
+    assert "--kind report=text learns from its texts too" in table.notes
+
+
+def test_file_names_that_are_not_read_as_images_get_the_option(tmp_path):
+    table = site(cases(tmp_path, range(4)), label="y").table
+    assert table.features["image"].kind == "category"
+    assert "--kind image=image learns from the images" in str(table.notes)
+    with pytest.raises(TaskError, match="=image from the files"):
+        site([{"file": f"a/IM{at}", "y": "ab"[at % 2]} for at in range(40)], label="y")
+
+
+def test_a_text_model_without_a_column_of_text_gets_a_warning():
+    assert "name one with --kind COLUMN=text" in str(site(tickets(4) * 20, **HASHED).table.warnings)
+    assert "--text-model" not in str(site(tickets(40), **HASHED).table.warnings)
+
+
+def test_one_text_in_many_rows_is_not_published_as_their_mean():
+    assert not site(tickets(1) * 20, kind="body=text", **HASHED).summary.columns[0].mean
+
+
+def test_a_private_site_with_train_alone_is_told_to_add_val(tmp_path):
+    spec = fit_spec([site(scans(tmp_path / "train")).summary])
+    assert "no score; add a folder val/" in str(site(tmp_path, spec, True).table.warnings)

@@ -45,7 +45,7 @@ def test_the_banner_says_what_weights_reveal(tmp_path):
     task.first_learner(None)
     for verbose in (False, True):
         lines = task.banner_lines("members", verbose=verbose)
-        assert "the weights can reveal embeddings and words to members" in lines["data:  "]
+        assert "weights and the mean can reveal embeddings and words to members" in lines["data:  "]
         assert "the mean embedding" in lines["shares:"]
 
 
