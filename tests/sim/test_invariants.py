@@ -75,7 +75,7 @@ def with_loss_and_churn(cycles: int) -> Trace:
         nodes=10,
         duration={"cycles": cycles},
         task={"name": "averaging", "size": 16},
-        node={"train": {"cycle_min_s": 0.2}},
+        node={"train": {"cycle_min_s": 0.2}, "gossip": {"exchanges_per_cycle": 2}},
         network={"latency_s": 0.1, "loss_probability": 0.3},
         churn={"mode": "on-off", "offline": 0.3, "session_s": 8.0, "state": "kept"},
     )

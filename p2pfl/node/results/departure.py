@@ -47,6 +47,11 @@ class Departure:
         sealing = self._sealing
         return self.is_stopping or bool(sealing.ending) or sealing.final is not None
 
+    @property
+    def is_parting(self) -> bool:
+        """Whether it is about to go, and would miss the seal of what it signed now."""
+        return self._leaves_at < math.inf
+
     def on_stop(self, reason: str, now: float) -> bool:
         """A stop condition holds; return whether the node stays until `reason` says otherwise.
 

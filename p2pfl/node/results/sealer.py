@@ -292,7 +292,7 @@ class Sealer:
         return Proposal(candidate, draft.base, at, shift, draft.drafts - 1)
 
     async def _answer(self) -> None:
-        proposal = self.sealing.to_answer()
+        proposal = None if self.departure.is_parting else self.sealing.to_answer()
         weights = None if proposal is None else self._weights_of(proposal)
         if proposal is None or weights is None or not self._is_near(proposal, weights):
             return
