@@ -297,6 +297,7 @@ def test_a_mistake_is_a_clear_error(workspace: Path, options: list[str], sentenc
 
 
 @pytest.mark.skipif(find_spec("ray") is None, reason="needs ray: pip install 'p2pfl-node[ray]'")
+@pytest.mark.extended
 def test_ray_gives_the_same_result_and_uses_only_loopback(workspace: Path) -> None:
     tasks = "task=averaging,stuck.py,broken.py"
     with started(

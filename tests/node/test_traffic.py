@@ -72,7 +72,7 @@ async def test_lines_of_1_10_and_100_mbit_get_their_sizes_within_five_seconds(sw
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("slow_from_s", [0, 1])
+@pytest.mark.parametrize("slow_from_s", [pytest.param(0, marks=pytest.mark.extended), 1])
 @virtual(latency_s=0.002)
 async def test_many_fast_peers_do_not_congest_one_slow_line(swarm, slow_from_s):
     options = {"train": {"cycle_min_s": 0.1}}

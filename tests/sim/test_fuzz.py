@@ -63,6 +63,7 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
     check_seed(seed)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "seed",
     [
@@ -75,7 +76,7 @@ def test_regression_seeds_pass(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("kind", OWN_WORLDS)
 def test_invariants_of_table_sites_and_of_loops_hold(kind: str, seed: int) -> None:
     result = OWN_WORLDS[kind](seed)
