@@ -13,7 +13,9 @@ from hypothesis import HealthCheck, settings
 os.environ |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 
 # hypothesis measures how long an example, and making it, takes: that is a property of the machine
-settings.register_profile("p2pfl", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile(
+    "p2pfl", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("p2pfl")
 
 # tests start many nodes: each would compile p2pfl anew where Python is told to keep no bytecode

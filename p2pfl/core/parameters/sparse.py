@@ -36,6 +36,8 @@ def densified(arrays: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
     """The same arrays, with a dense one for each sparse tensor up to `DENSE_VALUES_MAX`."""
     result = dict(arrays)
     for name in (name.removesuffix(INDICES) for name in arrays if name.endswith(INDICES)):
+        if name in arrays or not {name + VALUES, name + SHAPE} <= arrays.keys():
+            continue  # an ordinary array whose name ends so
         shape = shape_of(arrays, name)
         if math.prod(shape) <= DENSE_VALUES_MAX:
             values = result.pop(name + VALUES)

@@ -366,6 +366,7 @@ def test_saving_loading_and_exporting_copy_no_more_than_some_chunks(tmp_path: Pa
 
 NUMPYS_OWN = Layout((Entry("file", (2,)), Entry("args", (2,))))
 """Names that `numpy.savez` takes for its arguments."""
+LIKE_SPARSE = Layout((Entry("a:indices", (4,)),))
 
 
 def arrays_of(path: Path) -> dict[str, np.ndarray]:
@@ -389,6 +390,7 @@ def about_of(path: Path) -> dict[str, str]:
 @settings(max_examples=30)
 @given(laid_out(), st.sampled_from([".safetensors", ".npz"]))
 @example((NUMPYS_OWN, Checkpoint(np.ones(4, "f4"), None, None, 1, 1, 1)), ".npz")
+@example((LIKE_SPARSE, Checkpoint(np.ones(4, "f4"), None, None, 1, 1, 1)), ".npz")
 def test_any_model_is_exported_with_its_names_shapes_and_metadata_and_nothing_else(
     case: tuple[Layout, Checkpoint], ending: str
 ) -> None:
