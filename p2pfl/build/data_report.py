@@ -36,7 +36,7 @@ class DataReport:
         """The `tables.analytics.report.Report`."""
         node = self._node
         async with self._making:
-            live = {node.id, *node.members.live()}
+            live = set(node.peers.present())
             sources = node.documents.store.changes, live
             began = node.clock()
             if sources != self._made_from and began >= self._fresh_until:

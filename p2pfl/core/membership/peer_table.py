@@ -97,6 +97,10 @@ class PeerTable:
         is_heard = self._members.status_of(peer) in (ALIVE, SUSPECT)
         return is_heard or peer in self.reachability.indirect
 
+    def present(self) -> list[str]:
+        """The sorted ids of all members, with this node and those that are vouched for."""
+        return sorted({*self._members.live(), *self.reachability.indirect})
+
     def trainers(self) -> dict[str, Claim]:
         """The other members that train, with what they say of their data."""
         known = [*self._alive_first_hand(), *self.reachability.indirect]

@@ -1,0 +1,32 @@
+"""The Data view of a node says who is here as its status does, and appears only for tables."""
+
+import json
+
+from p2pfl.build.data_report import DataReport
+from p2pfl.sim.isolation import outside
+from tests.sim.sites import Sites, until
+from tests.tables.made_up import patients
+
+
+def test_sites_behind_nats_see_each_other_live(tmp_path, monkeypatch):
+    async def at_once(function, *arguments):  # a simulated world has no threads
+        return outside()(function)(*arguments)
+
+    monkeypatch.setattr("asyncio.to_thread", at_once)
+    sites = Sites(tmp_path, label="state", ignore="cost")
+    east = sites.add("east", patients(100), behind_nat=True)
+    west = sites.add("west", patients(100, 1), behind_nat=True)
+    sites.add("host")
+
+    async def script():
+        sites.start()
+        await until(sites.have_mixed)
+        await until(lambda: west.node.id in east.node.peers.reachability.indirect)
+        await until(lambda: west.node.id not in east.node.members.live())
+        report = json.loads(await DataReport(east.node).json())
+        assert {site["name"]: site["is_live"] for site in report["sites"]} == {
+            "east": True,
+            "west": True,
+        }
+
+    sites.play(script)
