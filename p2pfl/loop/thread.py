@@ -145,12 +145,12 @@ class NodeThread:
     async def _await_updates(self, limit_s: float) -> None:
         node = self.node
         self.keeper.after_last_update()
-        members = node.members
-        peers = [peer for peer in node.initiator.neighbours() if node.peers.has_data(peer)]
-        steps = {peer: members.steps_of(peer) for peer in peers}
+        peers = node.peers
+        neighbours = filter(peers.has_data, node.initiator.neighbours())
+        steps = {peer: peers.peer(peer).steps for peer in neighbours}
         deadline = node.clock() + limit_s
         while node.clock() < deadline and any(  # noqa: ASYNC110 (the core has no events)
-            members.steps_of(peer) == steps[peer] for peer in members.alive() if peer in steps
+            peers.is_alive(peer) and peers.peer(peer).steps == steps[peer] for peer in steps
         ):
             await asyncio.sleep(WATCH_S)
         mixes = -1
@@ -168,7 +168,7 @@ class NodeThread:
         if node.lockstep is not None:  # it has nothing to watch, and each waking costs the loop
             await asyncio.Event().wait()
         while True:
-            self._learner.has_peers = len(node.members.verified()) > 1
+            self._learner.has_peers = node.peers.has_partner()
             self.is_finished |= _is_met(self._until, node)
             try:
                 await asyncio.sleep(WATCH_S)

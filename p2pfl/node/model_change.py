@@ -64,7 +64,7 @@ class NodeView:
 
     def acquaintances(self) -> set[str]:
         """The members that it remembers, present or not, also those only heard of."""
-        return {member.node for member in self._node.members.members()}
+        return self._node.peers.acquaintances()
 
     def has_heard(self, peer: str) -> bool:
         """Whether a peer has spoken to it with the same model."""
@@ -72,7 +72,7 @@ class NodeView:
 
     def has_met(self, peer: str) -> bool:
         """Whether a peer is a member that it knows first-hand."""
-        return peer in self._node.members.verified()
+        return self._node.peers.has_met(peer)
 
     def expect_other_layouts(self, are_expected: bool) -> None:
         """Say whether the swarm is agreeing on a model, so that another one is no mistake."""

@@ -45,8 +45,7 @@ def state_of(node: Components) -> str:
         return "resting"
     if node.trainer.cycles == 0:
         return "starting"
-    is_alone = len(set(node.members.alive()) & set(node.members.verified())) == 1
-    return "alone" if is_alone else "training"
+    return "alone" if node.peers.is_alone() else "training"
 
 
 def format_metrics(found: Evaluated | Evaluation | None) -> str:
@@ -156,7 +155,7 @@ def describe(node: Components) -> dict[str, Any]:
         "warnings": [
             *node.incompatible.warnings(),
             *node.responder.fault_models.warnings,
-            *node.rpc.settings.warnings(node.members.live()),
+            *node.rpc.settings.warnings(node.peers.present()),
             *of_score.values(),
         ],
         "score_fell": int(FALL in of_score),

@@ -107,6 +107,26 @@ class PeerTable:
         claims = {peer: self.claim_of(peer) for peer in known}
         return {peer: claim for peer, claim in claims.items() if claim.has_data}
 
+    def is_alive(self, peer: str) -> bool:
+        """Whether the failure detector takes a peer for alive, and does not even suspect it."""
+        return self._members.status_of(peer) is ALIVE
+
+    def has_met(self, peer: str) -> bool:
+        """Whether a peer is a member that has itself spoken to this node."""
+        return peer in self._members.verified()
+
+    def has_partner(self) -> bool:
+        """Whether there is a member to exchange with; one without data, or a suspect, counts."""
+        return len(self._members.verified()) > 1
+
+    def is_alone(self) -> bool:
+        """Whether every member that has spoken to this node is now suspected or gone."""
+        return not self._alive_first_hand()
+
+    def acquaintances(self) -> set[str]:
+        """The ids that the failure detector remembers, also of those gone or only heard of."""
+        return {member.node for member in self._members.entries()}
+
     def peers(self) -> list[Peer]:
         """All that are remembered, members or not."""
         known = {member.node: None for member in self._members.entries()}
