@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from p2pfl.core.replication.documents import Document
-from p2pfl.core.results.statement import DOCUMENT
+from p2pfl.core.results.statement import STATEMENT
 from p2pfl.core.sums.messages import DOCUMENTS
 from p2pfl.lan.transport.cache import TTL_FACTOR
 
@@ -30,7 +30,8 @@ class DataReport:
     @property
     def has_sites(self) -> bool:
         """Whether some member has published anything of its data."""
-        return any(one.name not in (DOCUMENT, *DOCUMENTS) for one in self._node.documents.store)
+        listed = STATEMENT.name, *DOCUMENTS
+        return any(one.name not in listed for one in self._node.documents.store)
 
     async def json(self) -> bytes:
         """The `tables.analytics.report.Report`."""

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.config import DeviceConfig, PrivacyConfig, TableConfig
 from p2pfl.config.device import NO_TASK
 from p2pfl.core.privacy.budget import NO_HASHES, Hashes
-from p2pfl.core.replication.documents import RETIRED
-from p2pfl.core.sums import messages, wording
+from p2pfl.core.replication.kinds import may_tell_of_data
+from p2pfl.core.sums import wording
 from p2pfl.core.sums.accounts import Accounts
 from p2pfl.core.sums.protocol import digest
 from p2pfl.core.sums.question import Plan, Question
@@ -29,7 +29,6 @@ from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import ConfigError, P2pflError, StateError, SumError, TaskError
 from p2pfl.lan.credentials.invitation import Access
 from p2pfl.lan.credentials.keys import group_digits
-from p2pfl.lan.discovery import host_names
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.protection import Protected, RosterStart, protect
 from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder, Reply, Status
@@ -49,7 +48,6 @@ log = logging.getLogger(__name__)
 
 _COMMANDS_S = 0.2
 _REFRESH_S = 2.0
-_PUBLISHED = (*messages.DOCUMENTS, host_names.DOCUMENT, RETIRED)
 
 
 class RosterSite:
@@ -225,7 +223,7 @@ class RosterSite:
         while True:
             await asyncio.sleep(_REFRESH_S)
             for document in list(store):
-                if document.author == node.id and document.name not in _PUBLISHED:
+                if document.author == node.id and may_tell_of_data(document.name):
                     store.publish(document.name, b"", node.clock())
             try:
                 await self.sums.submit(self._refresh)

@@ -34,7 +34,7 @@ from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.carry_over import carry_over
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.spec.agreement import Offer, best_offer
-from p2pfl.tables.spec.published import OFFER, SUMMARY, TASK_LABEL, Published
+from p2pfl.tables.spec.published import OFFER, SUMMARY, TASK_LABEL, reader_of
 from p2pfl.tables.spec.spec import VERSION, Spec
 from p2pfl.tables.spec.spec_file import spec_of_model
 
@@ -84,7 +84,7 @@ class ModelFollower:
         self, config: DeviceConfig, found: StoredModel | None, invitation: Invitation | None
     ) -> None:
         self._config = config
-        self._offers = Published(OFFER, Offer)
+        self._offers = reader_of(OFFER)
         self._spec: Spec | None = None
         self._followed: Offer | None = None
         self._has_warned = False
@@ -180,7 +180,7 @@ class ModelFollower:
         """The sites' specs that may replace this member's model, by site."""
         offers = self._offers.read(one for one in documents if one.author != node.id)
         if self._spec is not None:  # other members without data only repeat what sites offer
-            sites = {one.author for one in documents if one.name == SUMMARY and one.data}
+            sites = {one.author for one in documents if one.name == SUMMARY.name and one.data}
             offers = {at: one for at, one in offers.items() if at in sites or one.is_pinned}
         if not node.age:
             return offers

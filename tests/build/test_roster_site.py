@@ -111,7 +111,9 @@ class Tap:
 def unsealed(packet):
     """The packet with zeros for its answers and their signatures."""
     pieces = [
-        replace(piece, data=bytes(len(piece.data)), proof=b"") if piece.name in ANSWERS else piece
+        replace(piece, data=bytes(len(piece.data)), proof=b"")
+        if piece.name in {kind.name for kind in ANSWERS}
+        else piece
         for piece in getattr(packet.body, "pieces", ())
     ]
     return replace(packet, body=replace(packet.body, pieces=tuple(pieces))) if pieces else packet

@@ -21,10 +21,11 @@ import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from hashlib import blake2b
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgpack
 
+from p2pfl.core.replication.kinds import DocumentKind, declare
 from p2pfl.core.wire.messages import DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Holding, Piece
 from p2pfl.errors import ConfigError
 
@@ -136,19 +137,21 @@ class DocumentStore:
     def __len__(self) -> int:
         return len(self._whole)
 
-    def named(self, name: str) -> dict[str, Document]:
-        """The documents of that name by author, this node's own included."""
+    def named(self, kind: DocumentKind[Any] | str) -> dict[str, Document]:
+        """The documents of that kind or name by author, this node's own included."""
+        name = _name_of(kind)
         return {one.author: one for one in self if one.name == name and one.data}
 
-    def publish(self, name: str, data: bytes, now: float) -> None:
-        """Publish this node's document of that name; empty `data` withdraws it.
+    def publish(self, kind: DocumentKind[Any] | str, data: bytes, now: float) -> None:
+        """Publish this node's document of that kind; empty `data` withdraws it.
 
         Args:
-            name: lower-case letters, digits and `-`; at most 16.
+            kind: a bare name stands for a kind that need not be declared here.
 
         Raises:
             ConfigError: it is too large.
         """
+        name = _name_of(kind)
         if len(data) > DOCUMENT_BYTES_MAX:
             raise ConfigError(
                 f"the {name} has {len(data):,} bytes, at most {DOCUMENT_BYTES_MAX:,} are allowed"
@@ -166,7 +169,7 @@ class DocumentStore:
         held = {key: one.version for key, one in self._whole.items() if one.author in authors}
         if held and self._heeds_retirements:
             before = self._whole.get((self._me, RETIRED))
-            versions = (_listed(before) if before else {}) | held
+            versions = (_listed(before.data) if before else {}) | held
             rows = [(*key, version) for key, version in versions.items()][-DOCUMENTS_MAX:]
             self._renew(RETIRED, msgpack.packb(rows), now)  # it expires after those that it lists
             self._note_retirements()
@@ -288,7 +291,7 @@ class DocumentStore:
     def _note_retirements(self) -> None:
         self._retired = {}
         for one in self.named(RETIRED).values() if self._heeds_retirements else ():
-            for key, version in _listed(one).items():
+            for key, version in _listed(one.data).items():
                 self._retired[key] = max(version, self._retired.get(key, 0))
 
     def _is_of_copy(self, own: Document) -> bool:
@@ -313,10 +316,14 @@ class DocumentStore:
         self.changes += 1
 
 
-def _listed(retirement: Document) -> dict[Key, int]:
+def _name_of(kind: DocumentKind[Any] | str) -> str:
+    return kind if isinstance(kind, str) else kind.name
+
+
+def _listed(retirement: bytes) -> dict[Key, int]:
     """The versions that a document retires; none if it is malformed."""
     try:
-        rows = msgpack.unpackb(retirement.data, max_array_len=DOCUMENTS_MAX)
+        rows = msgpack.unpackb(retirement, max_array_len=DOCUMENTS_MAX)
         versions = {(str(author), str(name)): version for author, name, version in rows}
     except (ValueError, TypeError, msgpack.UnpackException):
         return {}
@@ -325,3 +332,6 @@ def _listed(retirement: Document) -> dict[Key, int]:
         for key, version in versions.items()
         if isinstance(version, int) and version < _RETIRED_VERSION_MAX
     }
+
+
+declare(RETIRED, _listed, tells_of_data=False)

@@ -11,6 +11,7 @@ from typing import Annotated
 import numpy as np
 
 from p2pfl.core.parameters import Vector
+from p2pfl.core.replication.kinds import declare
 from p2pfl.core.results.seal import (
     FIGURES_BYTES_MAX,
     Candidate,
@@ -25,8 +26,6 @@ from p2pfl.core.results.seal import (
 from p2pfl.core.wire.fields import flag, optional, packed, parsed
 from p2pfl.core.wire.messages import Age, Count
 from p2pfl.support.frozen import frozen
-
-DOCUMENT = "run"
 
 
 @frozen
@@ -95,6 +94,7 @@ class Statement:
 
 
 unpack_statement = unpacker(Statement)
+STATEMENT = declare("run", unpack_statement, tells_of_data=True)
 
 
 def shifted(base: Vector, at: int, shift: bytes) -> Vector:

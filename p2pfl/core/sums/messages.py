@@ -11,20 +11,22 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from typing import Annotated, Any, Literal, NamedTuple, TypeAlias
+from functools import partial
+from typing import Annotated, Literal, NamedTuple, TypeAlias, TypeVar
 
 import msgpack
 from pydantic import Field, TypeAdapter
 
 from p2pfl.core.replication.documents import Document
+from p2pfl.core.replication.kinds import declare
+from p2pfl.core.replication.reader import Reader
 from p2pfl.core.sums.protocol import digest
 from p2pfl.core.sums.question import Question, Roster
-from p2pfl.errors import SumError
+from p2pfl.errors import SumError, WireError
+
+T = TypeVar("T")
 
 FORMAT = 1
-NOTICE = "sum-ask"
-ANSWERS = "sum-0", "sum-1"
-DOCUMENTS = NOTICE, *ANSWERS
 
 OPEN_MAX = 16
 """Questions that one site may have open."""
@@ -107,8 +109,21 @@ class Answer(NamedTuple):
     sealed: bytes
 
 
-_NOTICE = TypeAdapter(Notice)
-_ANSWERS = TypeAdapter(tuple[Answer, ...])
+def _parse(adapter: TypeAdapter[T], data: bytes) -> T:
+    try:
+        form, fields = msgpack.unpackb(data, use_list=False)
+        if form == FORMAT:
+            return adapter.validate_python(fields, strict=True)
+    except (ValueError, TypeError, msgpack.UnpackException):
+        raise WireError("it is damaged") from None
+    raise WireError("it is of another format")
+
+
+NOTICE = declare("sum-ask", partial(_parse, TypeAdapter(Notice)), tells_of_data=False)
+_parse_answers = partial(_parse, TypeAdapter(tuple[Answer, ...]))
+ANSWERS = tuple(declare(name, _parse_answers, tells_of_data=False) for name in ("sum-0", "sum-1"))
+"""An answer is masked, so by itself it tells nothing of its author's rows."""
+DOCUMENTS = tuple(kind.name for kind in (NOTICE, *ANSWERS))
 
 
 def roster_digest(swarm: str, roster: Roster) -> bytes:
@@ -163,25 +178,19 @@ class Inbox:
         self.unreadable: set[str] = set()
         self.strangers: set[str] = set()
         self._others = frozenset(others)
-        self._parsed: dict[tuple[str, str], tuple[bytes, Any]] = {}
+        self._notice_reader = Reader(NOTICE)
+        self._answer_readers = [Reader(kind) for kind in ANSWERS]
+        self._answers: list[dict[str, tuple[Answer, ...]]] = [{} for _ in ANSWERS]
 
     def read(self, documents: Iterable[Document]) -> None:
         """Replace the content by that of these authentic documents of other nodes."""
-        known, self._parsed = self._parsed, {}
-        self.strangers = set()
-        for document in documents:
-            key = document.author, document.name
-            if document.name not in DOCUMENTS or not document.data:
-                continue
-            if document.author not in self._others:
-                self.strangers.add(document.author)
-            elif key in known and known[key][0] == document.data:
-                self._parsed[key] = known[key]
-            else:
-                self._parsed[key] = document.data, _parse(document)
-        contents = {key: content for key, (_, content) in sorted(self._parsed.items())}
-        self.notices = {site: one for (site, _), one in contents.items() if isinstance(one, Notice)}
-        self.unreadable = {site for (site, _), content in contents.items() if content is None}
+        found = [one for one in documents if one.name in DOCUMENTS and one.data]
+        self.strangers = {one.author for one in found} - self._others
+        of_sites = [one for one in found if one.author in self._others]
+        self.notices = dict(sorted(self._notice_reader.read(of_sites).items()))
+        self._answers = [reader.read(of_sites) for reader in self._answer_readers]
+        readers = self._notice_reader, *self._answer_readers
+        self.unreadable = {site for reader in readers for site in reader.invalid}
 
     def stances(self, question: bytes) -> dict[str, Stance]:
         """Of the sites that have one on a question."""
@@ -196,20 +205,7 @@ class Inbox:
         """Of the sites that have answered a sum."""
         return {
             site: answer.sealed
-            for (site, name), (_, answers) in self._parsed.items()
-            if name == ANSWERS[number % 2]
-            for answer in answers or ()
+            for site, answers in sorted(self._answers[number % 2].items())
+            for answer in answers
             if (answer.question, answer.number) == (question, number)
         }
-
-
-def _parse(document: Document) -> Notice | tuple[Answer, ...] | None:
-    try:
-        form, fields = msgpack.unpackb(document.data, use_list=False)
-        if form != FORMAT:
-            return None
-        if document.name == NOTICE:
-            return _NOTICE.validate_python(fields, strict=True)
-        return _ANSWERS.validate_python(fields, strict=True)
-    except (ValueError, TypeError, msgpack.UnpackException):
-        return None

@@ -222,9 +222,9 @@ class Respondent:
         stances = [_stance(record) for record in (*consented, *ended[-_ENDS_PUBLISHED:])]
         notice = Notice(self._roster_digest, self._spec, tuple(own[:OPEN_MAX]), tuple(stances))
         answers = [answer for record in records for answer in record.answers]
-        return {messages.NOTICE: messages.pack_notice(notice)} | {
-            name: messages.pack_answers(one for one in answers if one.number % 2 == parity)
-            for parity, name in enumerate(messages.ANSWERS)
+        return {messages.NOTICE.name: messages.pack_notice(notice)} | {
+            kind.name: messages.pack_answers(one for one in answers if one.number % 2 == parity)
+            for parity, kind in enumerate(messages.ANSWERS)
         }
 
     def notes(self) -> list[str]:

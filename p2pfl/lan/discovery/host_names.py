@@ -11,25 +11,30 @@ import asyncio
 from contextlib import suppress
 
 from p2pfl.core.replication.documents import DocumentStore
-from p2pfl.errors import ConfigError
+from p2pfl.core.replication.kinds import declare
+from p2pfl.core.replication.reader import Reader
+from p2pfl.errors import ConfigError, WireError
 from p2pfl.lan.addresses import join, numeric_host, parse
 from p2pfl.lan.discovery.advertising import is_public
 from p2pfl.node import Node
 from p2pfl.ports import PeerAnnouncement
 
-DOCUMENT = "host-name-1"
-"""Its data are `NAME:PORT` in ASCII."""
-
 _POLL_S = 1.0
+
+
+def _parse(data: bytes) -> str:
+    if address := _public_name(data.decode("ascii", "replace")):
+        return address
+    raise WireError("it is no public name with a port")
+
+
+DOCUMENT = declare("host-name-1", _parse, tells_of_data=False)
+"""Its data are `NAME:PORT` in ASCII."""
 
 
 def names_in(store: DocumentStore) -> dict[str, str]:
     """The `name:port` of each host that has published one, by its id."""
-    names = {}
-    for author, document in store.named(DOCUMENT).items():
-        if address := _public_name(document.data.decode("ascii", "replace")):
-            names[author] = address
-    return names
+    return Reader(DOCUMENT).read(store)
 
 
 def live_names(node: Node) -> list[str]:

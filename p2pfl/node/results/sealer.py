@@ -9,7 +9,6 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -20,12 +19,13 @@ from p2pfl.core.generations import generation_of
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite, squared
 from p2pfl.core.replication.documents import DocumentStore
+from p2pfl.core.replication.reader import Reader
 from p2pfl.core.results.average import RunningAverage
 from p2pfl.core.results.ledger import Ledger
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import SITES_MAX, Seal, pack
 from p2pfl.core.results.sealing import Sealing, Situation, Step
-from p2pfl.core.results.statement import DOCUMENT, Proposal, Statement, shifted, unpack_statement
+from p2pfl.core.results.statement import STATEMENT, Proposal, Statement, shifted
 from p2pfl.errors import WireError
 from p2pfl.node.results.answers import Answers
 from p2pfl.node.results.copies import Copies
@@ -77,7 +77,7 @@ class Sealer:
     departure: Departure = field(init=False)
     _answers: Answers = field(init=False)
     _average: RunningAverage = field(default_factory=RunningAverage)
-    _parsed: dict[bytes, Statement | None] = field(default_factory=dict)
+    _statements: Reader[Statement] = field(default_factory=lambda: Reader(STATEMENT))
     _published: Statement | None = None
     _evaluated: tuple[bytes, Evaluation] | None = None
     _misleading: Proposal | None = None
@@ -134,7 +134,7 @@ class Sealer:
         while True:
             if len(self.peers.trainers()) >= SITES_MAX:
                 self._withdraw()
-            sealing.observe(self._statements(), self._situation())
+            sealing.observe(self._statements.read(self.documents), self._situation())
             self.keeper.run_number = sealing.ledger.own.run
             self._move_models()
             await self._adopt()
@@ -161,18 +161,9 @@ class Sealer:
             today=self.keeper.today(),
         )
 
-    def _statements(self) -> dict[str, Statement]:
-        """The valid ones by author; each content is parsed once."""
-        documents = self.documents.named(DOCUMENT)
-        known = self._parsed
-        contents = (document.data for document in documents.values())
-        self._parsed = {data: known[data] if data in known else _parse(data) for data in contents}
-        parsed = {author: self._parsed[document.data] for author, document in documents.items()}
-        return {author: one for author, one in parsed.items() if one is not None}
-
     def _resume_requests(self) -> None:
         """Ask for the end again after a restart; but the others may have ended, so wait for all."""
-        before = self._statements().get(self.me)
+        before = self._statements.read(self.documents).get(self.me)
         if before is not None and before.epoch >= self.sealing.ledger.own.epoch:
             self.sealing.state(run=before.run, ending=before.ending)
 
@@ -180,11 +171,11 @@ class Sealer:
         own = self.sealing.ledger.own
         if own is not self._published:
             self._published = own
-            self.documents.publish(DOCUMENT, pack(own), self.clock())
+            self.documents.publish(STATEMENT, pack(own), self.clock())
 
     def _withdraw(self) -> None:
         """Leave the room of statements to the other documents of a large swarm."""
-        if self.documents.exclude(DOCUMENT) and self.config.stop.members:
+        if self.documents.exclude(STATEMENT.name) and self.config.stop.members:
             log.warning("over %d sites seal no model, so --members has no effect", SITES_MAX)
 
     # --- models ----------------------------------------------------------------------------------
@@ -272,7 +263,7 @@ class Sealer:
         sealing, state = self.sealing, self.state
         frozen = self._average.frozen(state.x, state.age, state.lineage, state.cycle_steps)
         model = self.copies.add(frozen)
-        statements_bytes = sum(len(data) for data in self._parsed)
+        statements_bytes = self._statements.nbytes
         cost = 2 * frozen.nbytes + _ROUND_BYTES + _STATEMENTS_PER_ROUND * statements_bytes
         sealing.pace.on_proposal(state.own_steps, self._situation().traffic_bytes, cost)
         candidate = sealing.candidate(Step.FRESH, model)
@@ -315,9 +306,3 @@ class Sealer:
         own = self._average.frozen(state.x, state.age, state.lineage, state.cycle_steps)
         moved = math.sqrt(squared(state.x - own))
         return math.sqrt(squared(weights - own)) <= state.distances.clip() + 2 * moved
-
-
-def _parse(data: bytes) -> Statement | None:
-    with suppress(WireError):
-        return unpack_statement(data)
-    return None

@@ -8,16 +8,18 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from p2pfl.core.replication.documents import Document
+from p2pfl.core.replication.kinds import DocumentKind
 from p2pfl.support.text import printable
 from p2pfl.tables.analytics.findings import Findings
 from p2pfl.tables.columns.table import level_key, name_key
 from p2pfl.tables.kinds.category import CategorySummary
 from p2pfl.tables.kinds.protocol import ColumnSummary
 from p2pfl.tables.spec.agreement import conflict
-from p2pfl.tables.spec.published import FINDINGS, SUMMARY, Published
+from p2pfl.tables.spec.published import FINDINGS, SUMMARY, reader_of
 from p2pfl.tables.spec.summary import Summary
 
 _NAME_MAX = 40
+_WHOLE_FINDINGS = DocumentKind(FINDINGS.name, Findings.unpack, FINDINGS.tells_of_data)
 
 
 @dataclass(frozen=True)
@@ -63,8 +65,8 @@ class SiteReader:
     """Reads the sites out of a node's documents; a document that is not valid is skipped."""
 
     def __init__(self) -> None:
-        self._summaries = Published(SUMMARY, Summary)
-        self._findings = Published(FINDINGS, Findings)
+        self._summaries = reader_of(SUMMARY)
+        self._findings = reader_of(_WHOLE_FINDINGS)
 
     def read(self, documents: Collection[Document]) -> list[KnownSite]:
         """The sites, by name."""

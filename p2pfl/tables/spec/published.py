@@ -1,57 +1,61 @@
-"""Reads the summaries and offers that sites have published as documents."""
+"""The kinds of documents in which sites tell each other of their tables.
+
+Every node asks whether it holds such documents. So the records that they hold are imported only
+when the first one is parsed, which a node without a table never does.
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from p2pfl.core.replication.documents import Document
+from p2pfl.core.replication.kinds import DocumentKind, declare
+from p2pfl.core.replication.reader import Reader
 from p2pfl.errors import WireError
-from p2pfl.tables.columns.schema import Record
+from p2pfl.tables.columns.schema import Record, Text
+
+if TYPE_CHECKING:
+    from p2pfl.tables.spec.agreement import Offer
+    from p2pfl.tables.spec.summary import Summary
 
 log = logging.getLogger(__name__)
 
-SUMMARY = "summary"
-OFFER = "spec"
-FINDINGS = "findings"
-"""The names of the documents that hold a `Summary`, an `Offer` and `Findings`."""
+T = TypeVar("T")
+
 TASK_LABEL = "(the task's label)"
 """The label of a spec that only scales the inputs of a task file's own model."""
 
-R = TypeVar("R", bound=Record)
+
+class SiteName(Record):
+    """The one field of a site's findings that is read outside the analytics."""
+
+    site: Text = ""
 
 
-class Published(Generic[R]):
-    """Parses the documents of one name, each content once; an invalid one is skipped.
+def _parse_summary(data: bytes) -> Summary:
+    from p2pfl.tables.spec.summary import Summary
 
-    Args:
-        name: of the documents.
-        kind: what they hold.
-    """
+    return Summary.unpack(data)
 
-    def __init__(self, name: str, kind: type[R]) -> None:
-        self._name = name
-        self._kind = kind
-        self._parsed: dict[bytes, R | None] = {}
 
-    def read(self, documents: Iterable[Document]) -> dict[str, R]:
-        """The records by their author's id."""
-        parsed: dict[bytes, R | None] = {}
-        records = {}
-        for one in documents:
-            if one.name != self._name or not one.data:
-                continue
-            record = self._parsed[one.data] if one.data in self._parsed else self._parse(one)
-            parsed[one.data] = record
-            if record is not None:
-                records[one.author] = record
-        self._parsed = parsed
-        return records
+def _parse_offer(data: bytes) -> Offer:
+    from p2pfl.tables.spec.agreement import Offer
 
-    def _parse(self, document: Document) -> R | None:
-        try:
-            return self._kind.unpack(document.data)
-        except WireError as error:
-            log.warning("the %s of node %s is not used: %s", self._name, document.author[:8], error)
-            return None
+    return Offer.unpack(data)
+
+
+SUMMARY = declare("summary", _parse_summary, tells_of_data=True)
+OFFER = declare("spec", _parse_offer, tells_of_data=True)
+FINDINGS = declare("findings", SiteName.unpack, tells_of_data=True)
+"""The analytics, which build on this package, parse the rest of it."""
+TABLE_KINDS = SUMMARY, OFFER, FINDINGS
+
+
+def reader_of(kind: DocumentKind[T]) -> Reader[T]:
+    """Make a reader that warns of each document that it has to skip."""
+    return Reader(kind, _warn)
+
+
+def _warn(document: Document, error: WireError) -> None:
+    log.warning("the %s of node %s is not used: %s", document.name, document.author[:8], error)

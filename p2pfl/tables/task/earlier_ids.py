@@ -13,15 +13,8 @@ and the spec keeps what an absent site has brought.
 from __future__ import annotations
 
 from p2pfl.node.model_change import NodeView
-from p2pfl.tables.columns.schema import Record, Text
-from p2pfl.tables.spec.published import FINDINGS, OFFER, SUMMARY, Published
+from p2pfl.tables.spec.published import FINDINGS, OFFER, SUMMARY, reader_of
 from p2pfl.tables.spec.summary import Summary
-
-
-class _Named(Record):
-    """What findings say of their site; a private site publishes no summary."""
-
-    site: Text = ""
 
 
 class EarlierIds:
@@ -31,8 +24,8 @@ class EarlierIds:
         self._started_at = node.clock()
         has_new_id = node.age > 0 and node.id not in node.documents.named(OFFER)
         self._is_name_enough = node.is_named or has_new_id
-        self._summaries = Published(SUMMARY, Summary)
-        self._findings = Published(FINDINGS, _Named)
+        self._summaries = reader_of(SUMMARY)
+        self._findings = reader_of(FINDINGS)  # a private site publishes no summary
         self._checked: tuple[NodeView, int] | None = None
 
     def retire(self, node: NodeView, own: Summary) -> None:

@@ -13,7 +13,7 @@ from p2pfl.node.model_change import NodeView
 from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.tables.spec.agreement import UNKNOWN_SITE, Offer, conflict, decide, misfit
 from p2pfl.tables.spec.fitting import fit_spec
-from p2pfl.tables.spec.published import OFFER, SUMMARY, Published
+from p2pfl.tables.spec.published import OFFER, SUMMARY, reader_of
 from p2pfl.tables.spec.spec import VERSION, Spec
 from p2pfl.tables.spec.summary import Summary
 from p2pfl.tables.task.earlier_ids import EarlierIds
@@ -80,8 +80,8 @@ class SpecFollower:
         self._is_pinned = is_pinned
         self._is_resumed = is_resumed
         self._shares = shares
-        self._summaries = Published(SUMMARY, Summary)
-        self._offers = Published(OFFER, Offer)
+        self._summaries = reader_of(SUMMARY)
+        self._offers = reader_of(OFFER)
         self._published: Summary | None = None
         self._older = OlderNodes()
         self._earlier_ids: EarlierIds | None = None
@@ -237,4 +237,4 @@ class SpecFollower:
 
 
 def _contents(documents: Sequence[Document]) -> list[bytes]:
-    return [one.data for one in documents if one.name in (SUMMARY, OFFER)]
+    return [one.data for one in documents if one.name in (SUMMARY.name, OFFER.name)]

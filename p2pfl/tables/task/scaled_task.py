@@ -21,9 +21,8 @@ from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.tables.columns.limits import CELL_ROWS, COLUMNS_MAX
 from p2pfl.tables.columns.table import Numbers, name_key
 from p2pfl.tables.kinds.number import NumberSpec, NumberSummary
-from p2pfl.tables.spec.agreement import Offer
 from p2pfl.tables.spec.fitting import fit_spec
-from p2pfl.tables.spec.published import OFFER, TASK_LABEL, Published
+from p2pfl.tables.spec.published import OFFER, TASK_LABEL, reader_of
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.spec.summary import Summary, summarize_columns
 from p2pfl.tables.task.follower import SpecFollower
@@ -118,7 +117,7 @@ class ScaledTask:
         saved = Scaling.of_model(found.about) if found else None
         if saved is None:
             return None
-        offers = Published(OFFER, Offer).read(documents).values()
+        offers = reader_of(OFFER).read(documents).values()
         return next((offer.spec for offer in offers if self._scaling(offer.spec) == saved), None)
 
 

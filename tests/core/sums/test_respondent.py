@@ -267,7 +267,7 @@ def test_a_turn_beyond_all_bounds_does_not_break_later_calls():
     request = sites["west"].records[sites["west"].call("beds", np.ones(1), 0)].request
     huge = request._replace(arguments=request.arguments.replace(":1}", f":{'9' * 4300}}}"))
     notice = Notice(request.roster, "spec", (huge,), (Stance(huge.id, "left"),))
-    sites.published["west", NOTICE] = messages.pack_notice(notice)
+    sites.published["west", NOTICE.name] = messages.pack_notice(notice)
     sites.step("south")
     assert sites["south"].records[sites["south"].call("beds", np.ones(1), 0)].request == request
 
@@ -374,7 +374,7 @@ def test_a_site_cannot_ask_in_the_name_of_another_nor_without_bound():
         asked = [request._replace(asker="west", nonce=bytes([burst, n])) for n in range(15)]
         forged = request._replace(asker="east", nonce=bytes([burst]))
         notice = Notice(request.roster, "spec", (forged, *asked), ())
-        sites.published["west", NOTICE] = messages.pack_notice(notice)
+        sites.published["west", NOTICE.name] = messages.pack_notice(notice)
         sites.step("south")
     askers = [record.request.asker for record in sites["south"].records.values()]
     assert askers == ["north"] + ["west"] * OPEN_MAX
@@ -402,7 +402,7 @@ def test_arguments_that_break_a_program_end_their_question_and_not_the_node(argu
     sites = Sites()
     request = sites.ask().request._replace(asker="west", arguments=arguments)
     notice = Notice(request.roster, "spec", (request,), ())
-    sites.published["west", NOTICE] = messages.pack_notice(notice)
+    sites.published["west", NOTICE.name] = messages.pack_notice(notice)
     sites.step("south")
     assert sites["south"].records[2].end == "left"
 

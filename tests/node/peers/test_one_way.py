@@ -331,7 +331,7 @@ async def test_summaries_and_specs_pass_between_sites_that_are_never_on_together
     boris = start_publishing("b2")
     await asyncio.sleep(3)
     held = {(document.name, document.data) for document in boris.documents.store}
-    assert held == {(kind, site) for kind in (SUMMARY, OFFER) for site in (b"a1", b"b2")}
+    assert held == {(kind.name, site) for kind in (SUMMARY, OFFER) for site in (b"a1", b"b2")}
 
 
 # --- revocation ----------------------------------------------------------------------------------

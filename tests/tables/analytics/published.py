@@ -10,8 +10,8 @@ from p2pfl.tables.spec.published import FINDINGS, SUMMARY
 from tests.tables.made_up import site
 
 
-def document(author, name, data):
-    return Document(author, name, 1, len(data), data, b"", 0.0)
+def document(author, kind, data):
+    return Document(author, kind.name, 1, len(data), data, b"", 0.0)
 
 
 def documents(name, rows, scores=None, **options):

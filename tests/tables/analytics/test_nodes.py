@@ -103,7 +103,7 @@ def test_noised_statistics_are_paid_for_once_and_can_be_withdrawn(start, tmp_pat
     async def published(**options):
         async with start("a", privacy=privacy(tmp_path, members=2), **options) as running:
             store = running.node.documents.store
-            await until(lambda: FINDINGS in store._published)  # not just restored
+            await until(lambda: FINDINGS.name in store._published)  # not just restored
             findings = Findings.unpack(store.named(FINDINGS)[running.id].data)
             return findings, running.status()["privacy"]["spent"]
 

@@ -1,0 +1,50 @@
+"""The kinds of documents. Each subject declares its own, beside the record that it holds.
+
+A node stores and forwards documents of any name. A kind adds what those who read or publish one
+need to know: how its content is parsed, and whether it says anything about its author's rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class DocumentKind(Generic[T]):
+    """What the documents of one name hold.
+
+    Attributes:
+        name: lower-case letters, digits and `-`; at most 16.
+        parse: reads the bytes of another node, and raises `WireError` if they are not valid.
+        tells_of_data: others can learn something about the author's rows from it. A site with a
+            roster withdraws such documents, since it promises to send nothing but masked sums.
+    """
+
+    name: str
+    parse: Callable[[bytes], T]
+    tells_of_data: bool
+
+
+KINDS: dict[str, DocumentKind[Any]] = {}
+"""The kinds that the modules imported so far have declared, by name."""
+
+
+def declare(name: str, parse: Callable[[bytes], T], *, tells_of_data: bool) -> DocumentKind[T]:
+    """Register a kind of document and return it.
+
+    Raises:
+        ValueError: another kind has this name.
+    """
+    if name in KINDS:
+        raise ValueError(f"a kind of document named '{name}' is declared already")
+    kind = KINDS[name] = DocumentKind(name, parse, tells_of_data)
+    return kind
+
+
+def may_tell_of_data(name: str) -> bool:
+    """Whether documents of this name may tell of rows, as those of an unknown kind may."""
+    return name not in KINDS or KINDS[name].tells_of_data
