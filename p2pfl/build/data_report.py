@@ -7,9 +7,8 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from p2pfl.core.replication.documents import Document
-from p2pfl.core.results.statement import STATEMENT
-from p2pfl.core.sums.messages import DOCUMENTS
 from p2pfl.lan.transport.cache import TTL_FACTOR
+from p2pfl.tables.spec.published import TABLE_KINDS
 
 if TYPE_CHECKING:
     from p2pfl.node import Node
@@ -29,9 +28,8 @@ class DataReport:
 
     @property
     def has_sites(self) -> bool:
-        """Whether some member has published anything of its data."""
-        listed = STATEMENT.name, *DOCUMENTS
-        return any(one.name not in listed for one in self._node.documents.store)
+        """Whether some member has published anything of a table."""
+        return any(map(self._node.documents.store.named, TABLE_KINDS))
 
     async def json(self) -> bytes:
         """The `tables.analytics.report.Report`."""

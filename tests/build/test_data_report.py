@@ -3,7 +3,10 @@
 import json
 
 from p2pfl.build.data_report import DataReport
+from p2pfl.lan.discovery import host_names
 from p2pfl.sim.isolation import outside
+from p2pfl.tables.analytics.findings import Findings
+from p2pfl.tables.spec.published import FINDINGS
 from tests.sim.sites import Sites, until
 from tests.tables.made_up import patients
 
@@ -28,5 +31,22 @@ def test_sites_behind_nats_see_each_other_live(tmp_path, monkeypatch):
             "east": True,
             "west": True,
         }
+
+    sites.play(script)
+
+
+def test_only_the_documents_of_a_table_switch_the_view_on(tmp_path):
+    sites = Sites(tmp_path)
+    host = sites.add("host")
+
+    async def script():
+        sites.start()
+        await until(lambda: host.node is not None)
+        store, report = host.node.documents.store, DataReport(host.node)
+        store.publish(host_names.DOCUMENT, b"hub.example.org:4000", host.node.clock())
+        store.publish("of-a-later-one", b"anything", host.node.clock())
+        assert not report.has_sites
+        store.publish(FINDINGS, Findings(site="east").pack(), host.node.clock())
+        assert report.has_sites
 
     sites.play(script)
