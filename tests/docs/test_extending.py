@@ -12,12 +12,14 @@ import pytest
 
 from p2pfl.core import aggregation, topology
 from p2pfl.core.codecs import codecs
+from p2pfl.core.replication.kinds import KINDS
 from p2pfl.core.topology_analysis import adjacency, diameter, ids
 from p2pfl.scenario.spec import FAULTS
 from p2pfl.sim import attacks
 from tests.docs.playing import Session
 from tests.docs.reading import ROOT, Cell, blocks, steps
 from tests.node.swarm import Quadratic, Swarm, virtual
+from tests.sim.sites import Sites, until
 from tests.sim.test_attacks import ran
 
 PAGE = "docs/extending.md"
@@ -27,18 +29,21 @@ REGISTRIES: tuple[dict[str, Any], ...] = (
     codecs.CODECS,
     attacks.ATTACKS,
     FAULTS,
+    KINDS,
 )
 
 
 @pytest.fixture(autouse=True)
-def _registered() -> Iterator[None]:
-    """Run the examples, and forget them afterwards."""
+def examples() -> Iterator[dict[str, Any]]:
+    """Run the examples, give the names that they define, and forget them afterwards."""
+    defined: dict[str, Any] = {}
     text = (ROOT / PAGE).read_text(encoding="utf-8")
     before = [set(registry) for registry in REGISTRIES]
     for block in blocks(text):
         if block.language == "python" and not block.content.startswith("#"):
-            exec(compile(block.content, PAGE, "exec"), {})
-    yield
+            exec(compile(block.content, PAGE, "exec"), names := {})
+            defined |= names
+    yield defined
     for registry, known in zip(REGISTRIES, before, strict=True):
         for name in registry.keys() - known:
             del registry[name]
@@ -78,6 +83,25 @@ def test_the_codec_keeps_two_digits_at_any_magnitude_and_detects_infinity() -> N
     assert finite(sent.data)
     x[7] = np.inf
     assert not finite(codecs.encode("bfloat16", x, rng).data)
+
+
+def test_a_document_of_the_new_kind_arrives_signed_and_an_invalid_one_is_skipped(
+    examples: dict[str, Any], tmp_path: Path
+) -> None:
+    sites = Sites(tmp_path)
+    east, west, north = hosts = [sites.add(name) for name in ("east", "west", "north")]
+
+    async def script() -> None:
+        sites.start()
+        await until(lambda: all(host.node for host in hosts))
+        examples["publish_contact"](east.node, "data@east.example")
+        examples["publish_contact"](west.node, "x" * 101)
+        store = north.node.documents.store
+        await until(lambda: len(store.named(examples["CONTACT"])) == 2)
+        assert examples["contacts"](north.node) == {east.node.id: "data@east.example"}
+        assert store.named(examples["CONTACT"])[east.node.id].proof
+
+    sites.play(script)
 
 
 def test_a_scenario_can_name_the_attack_and_it_pulls_honest_models_towards_zero() -> None:
