@@ -7,7 +7,7 @@ runs the node.
 The simulator's counterpart is `sim/world.py`.
 """
 
-from p2pfl.build.assembly import Assembled, Job, TransportWrapper, assemble
+from p2pfl.build.assembly import Assembled, TransportWrapper, assemble
 from p2pfl.build.options import (
     TASK_OPTIONS,
     config_from_options,
@@ -16,6 +16,7 @@ from p2pfl.build.options import (
     task_config,
 )
 from p2pfl.build.preparation import Prepared, load_task, prepare
+from p2pfl.build.role import Job, Role
 from p2pfl.build.running import RunningNode, run_node, start_node
 from p2pfl.build.start_banner import banner
 
@@ -24,6 +25,7 @@ __all__ = [
     "Assembled",
     "Job",
     "Prepared",
+    "Role",
     "RunningNode",
     "TransportWrapper",
     "assemble",

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 
@@ -18,6 +18,7 @@ from p2pfl.build.data_report import DataReport
 from p2pfl.build.lasting import Lasting
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
+from p2pfl.build.role import Job
 from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import DeviceConfig
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
@@ -38,11 +39,11 @@ from p2pfl.lan.storage.documents_file import load_documents, save_documents
 from p2pfl.lan.storage.identity import (
     IDENTITY,
     JOURNAL,
+    StateDir,
     node_key,
 )
 from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.lan.storage.kept_models import ModelDirectory
-from p2pfl.lan.storage.protection import protect
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import Worker, background
@@ -51,7 +52,7 @@ from p2pfl.node.model_change import convert_checkpoint
 from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.status import describe
 from p2pfl.node.training.kept_models import KeptModels
-from p2pfl.ports import Discovery, Journal, Transport
+from p2pfl.ports import Checkpoint, Discovery, Transport
 from p2pfl.support import system
 from p2pfl.support.atomic_write import atomic_write
 
@@ -63,7 +64,6 @@ _RENEWAL_S = 60.0
 
 
 TransportWrapper: TypeAlias = Callable[[HttpTransport], Transport]
-Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +83,26 @@ class Assembled:
             return await self.node.run()
 
 
+@dataclass(frozen=True, slots=True)
+class _Network:
+    """A node's socket, and what decides who may use it."""
+
+    transport: HttpTransport
+    credentials: Credentials | None
+    deny_list: revocations.RevocationFiles
+
+
+@dataclass(slots=True)
+class _StateFiles:
+    """A node's locked state directory; `saved` is the checkpoint from which it goes on."""
+
+    state: StateDir
+    invitation: Invitation
+    checkpoints: Checkpoints
+    models: KeptModels
+    saved: Checkpoint | None
+
+
 @asynccontextmanager
 async def assemble(
     ready: Prepared, wrap_transport: TransportWrapper | None = None, lasting: Lasting | None = None
@@ -99,91 +119,22 @@ async def assemble(
         StateError: the state directory cannot be used.
         NetworkError: a port is taken.
     """
-    config = ready.config
-    learner = ready.learner
-    seed = ready.seed
-    roster = ready.roster
+    config, role = ready.config, ready.role
     path = state_path(config)
-    services: dict[str, Job] = {}
     system.allow_open_files(config.limits.connections)
     async with AsyncExitStack() as stack:
         if lasting is None:
             lasting = Lasting(stack.enter_context(ExitStack()))
         if ready.budget is not None:
             stack.callback(ready.budget.close)
-        if ready.access.tag is not None and lasting.credentials is None:
-            lasting.credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
-        credentials = lasting.credentials
-        if credentials is not None:
-            services["certificate"] = partial(_renew_certificate, credentials)
-        deny_list = revocations.RevocationFiles(
-            path / revocations.DENIALS,
-            _no_admission_key if credentials is None else credentials.is_signed_by_admission_key,
-            own=ready.denied,
-            shared=None if config.deny_list is None else Path(config.deny_list),
-        )
         journal = SqliteJournal(path / JOURNAL)
         dashboard = DashboardState(journal)
-        page = DashboardServer(dashboard, is_shown=config.page, bind=config.bind)
-        transport = _open_transport(config, path / _PORT_FILE, credentials, page)
-        stack.callback(transport.close)
-        if credentials is not None:
-            transport.proxy = configured_proxy()
-        if config.advertise is not None:
-            services["advertised"] = partial(advertising.follow_name, config.advertise, transport)
-        fixed = learner.layout if ready.follower is None and roster is None else None
-        state = lasting.next_start(path, config.swarm, fixed)
-        if roster is not None:
-            lasting.protected = roster.open(
-                path, state.node, ready.access, ready.budget, lasting.stack
-            )
-        protected = lasting.protected or protect(path, config, ready.access, ready.budget)
-        lasting.protected = protected
-        if ready.budget is not None:
-            ready.budget.record_start(learner.layout.facts, protected.history)
-            if ready.analyst is not None:
-                ready.analyst.release(ready.budget)
-        with suppress(OSError), atomic_write(path / _PORT_FILE, private=True) as file:
-            file.write(f"{transport.port}\n".encode())
-        seeds = partial(advertising.seed_addresses, transport.listening, config)
-        invitation = Invitation.to(config.swarm, learner.layout, ready.access, seeds(config.peers))
-        invitation.keep(path)
-        services["invitation"] = partial(
-            invitation.keep_current,
-            path,
-            lambda: seeds([*host_names.live_names(node), *node.peering.seeds()]),
-        )
-        checkpoints = Checkpoints(
-            path,
-            learner.layout,
-            swarm=config.swarm,
-            node=state.node,
-            incarnation=state.incarnation,
-            privacy=protected.mark,
-        )
-        upgrade_checkpoint(path, learner, checkpoints)
-        files = ModelDirectory(path, checkpoints, lasting.unsaved)
-        lasting.unsaved = None
-        saved = None
-        if ready.follower is not None:
-            saved = convert_checkpoint(files, learner, ready.follower)
-        saved = saved or checkpoints.load()
-        models = KeptModels(files, config.kept_models_bytes, time.time)
-        if ready.choose_start is not None:
-            saved = ready.choose_start(saved, models)
-        checkpoints.save_frozen(learner.frozen)
-        state_files.save_task(path, ready.recipe)
+        network = _open_network(ready, path, dashboard, lasting, stack)
+        transport = network.transport
+        disk = _open_state_directory(ready, path, transport, lasting)
+        state = disk.state
         stack.callback(journal.close)
-        services["journal"] = journal.run
-        event_sink: Journal = dashboard
-        if config.tensorboard is not None:
-            folder = tensorboard.folder_of(Path(config.tensorboard), config.name, state.node)
-            if lasting.scalars is None:
-                lasting.scalars = tensorboard.Scalars(dashboard, folder)
-                lasting.stack.callback(lasting.scalars.close)
-            event_sink = scalars = lasting.scalars
-            scalars.journal = dashboard
-            services["scalars"] = partial(scalars.run, lambda: describe(node))
+        scalars = _open_scalars(config, state.node, dashboard, lasting)
         mdns: Discovery | None = None
         if config.mdns:
             ours = replace(ready.announcement, node=state.node)
@@ -193,22 +144,22 @@ async def assemble(
             lasting.plan = state_files.load_plan(path, config.throttle.data_plan)
         worker = Worker()
         stack.callback(worker.close)
-        node: Node = Node(
+        node = Node(
             node_id=state.node,
             incarnation=state.incarnation,
-            config=roster.node_config(config) if roster else config,
-            learner=learner,
+            config=role.node_config(config),
+            learner=ready.learner,
             transport=transport if wrap_transport is None else wrap_transport(transport),
             discovery=StaticPeers(config.peers, mdns),
-            journal=event_sink,
-            store=None if roster else checkpoints,
+            journal=dashboard if scalars is None else scalars,
+            store=disk.checkpoints if role.keeps_models else None,
             clock=time.monotonic,
             executor=worker,
-            rng=np.random.default_rng([seed, state.incarnation]),
-            saved=saved,
-            models=None if roster else models,
-            signer=credentials,
-            revocations=deny_list,
+            rng=np.random.default_rng([ready.seed, state.incarnation]),
+            saved=disk.saved,
+            models=disk.models if role.keeps_models else None,
+            signer=network.credentials,
+            revocations=network.deny_list,
             evidence=evidence,
             monitor=device.Device(config.throttle),
             plan=lasting.plan,
@@ -216,36 +167,140 @@ async def assemble(
             home=str(path / IDENTITY),
             queued_s=system.queued_s,
         )
-        del saved  # or its arrays would live as long as the node
+        disk.saved = None  # or its arrays would live as long as the node
         transport.is_banned = node.trust.is_banned
         for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
             node.trust.ban(offender)
         node.documents.store.restore(lasting.documents or load_documents(path))
         node.documents.is_active = True
-        services["documents"] = partial(
-            keep_documents, node.documents.store, partial(save_documents, path), asyncio.to_thread
-        )
-        if credentials is not None:
-            has_proxy = transport.proxy is not None
-            services["names"] = partial(
-                host_names.share_names, node, config.advertise, has_proxy=has_proxy
-            )
         dashboard.data = DataReport(node)
-        if ready.analyst is not None:
-            services["analytics"] = partial(ready.analyst.run, node, path)
-        if roster is not None:
-            services |= roster.services(node)
-        serve = state_files.serve_requests
-        services["exports"] = partial(serve, path / state_files.REQUEST, node.prepare_export)
-        if node.sealer is not None:
-            request = path / state_files.FINISH_REQUEST
-            request.unlink(missing_ok=True)  # of an earlier start, and so maybe of an earlier run
-            services["finish"] = partial(serve, request, node.sealer.finish)
-        if node.throttle.plan is not None:
-            services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
+        services: dict[str, Job] = {"journal": journal.run}
+        if scalars is not None:
+            services["scalars"] = partial(scalars.run, partial(describe, node))
+        services |= _network_services(node, config, network)
+        services |= _disk_services(node, config, path, disk.invitation, transport)
+        services |= role.services(node, path)
         yield Assembled(node, services)
         lasting.documents = list(node.documents.store)
-        lasting.unsaved = checkpoints.unsaved
+        lasting.unsaved = disk.checkpoints.unsaved
+
+
+def _open_network(
+    ready: Prepared, path: Path, dashboard: DashboardState, lasting: Lasting, stack: AsyncExitStack
+) -> _Network:
+    """Load the node's certificate and deny lists, and open its socket."""
+    config = ready.config
+    if ready.access.tag is not None and lasting.credentials is None:
+        lasting.credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
+    credentials = lasting.credentials
+    deny_list = revocations.RevocationFiles(
+        path / revocations.DENIALS,
+        _no_admission_key if credentials is None else credentials.is_signed_by_admission_key,
+        own=ready.denied,
+        shared=None if config.deny_list is None else Path(config.deny_list),
+    )
+    page = DashboardServer(dashboard, is_shown=config.page, bind=config.bind)
+    transport = _open_transport(config, path / _PORT_FILE, credentials, page)
+    stack.callback(transport.close)
+    if credentials is not None:
+        transport.proxy = configured_proxy()
+    return _Network(transport, credentials, deny_list)
+
+
+def _open_state_directory(
+    ready: Prepared, path: Path, transport: HttpTransport, lasting: Lasting
+) -> _StateFiles:
+    """Lock the state directory, write this start into it, and load the checkpoint.
+
+    The order protects the data: lock, check the protection, record the budget, and only then write.
+    """
+    config, role, learner = ready.config, ready.role, ready.learner
+    state = lasting.next_start(path, config.swarm, learner.layout if role.has_fixed_model else None)
+    if lasting.protected is None:
+        lasting.protected = role.open(path, state.node, ready.access, ready.budget, lasting.stack)
+    if ready.budget is not None:
+        ready.budget.record_start(learner.layout.facts, lasting.protected.history)
+        role.spend(ready.budget)
+    with suppress(OSError), atomic_write(path / _PORT_FILE, private=True) as file:
+        file.write(f"{transport.port}\n".encode())
+    seeds = advertising.seed_addresses(transport.listening, config, config.peers)
+    invitation = Invitation.to(config.swarm, learner.layout, ready.access, seeds)
+    invitation.keep(path)
+    checkpoints = Checkpoints(
+        path,
+        learner.layout,
+        swarm=config.swarm,
+        node=state.node,
+        incarnation=state.incarnation,
+        privacy=lasting.protected.mark,
+    )
+    upgrade_checkpoint(path, learner, checkpoints)
+    files = ModelDirectory(path, checkpoints, lasting.unsaved)
+    lasting.unsaved = None
+    saved = None
+    if role.follower is not None:
+        saved = convert_checkpoint(files, learner, role.follower)
+    saved = saved or checkpoints.load()
+    models = KeptModels(files, config.kept_models_bytes, time.time)
+    if ready.choose_start is not None:
+        saved = ready.choose_start(saved, models)
+    checkpoints.save_frozen(learner.frozen)
+    state_files.save_task(path, role.recipe)
+    return _StateFiles(state, invitation, checkpoints, models, saved)
+
+
+def _open_scalars(
+    config: DeviceConfig, node: str, dashboard: DashboardState, lasting: Lasting
+) -> tensorboard.Scalars | None:
+    """Return the writer for TensorBoard, if one is wanted. It passes all events on."""
+    if config.tensorboard is None:
+        return None
+    if lasting.scalars is None:
+        folder = tensorboard.folder_of(Path(config.tensorboard), config.name, node)
+        lasting.scalars = tensorboard.Scalars(dashboard, folder)
+        lasting.stack.callback(lasting.scalars.close)
+    lasting.scalars.journal = dashboard
+    return lasting.scalars
+
+
+def _network_services(node: Node, config: DeviceConfig, network: _Network) -> dict[str, Job]:
+    """List the jobs that keep the node reachable."""
+    services: dict[str, Job] = {}
+    transport = network.transport
+    if config.advertise is not None:
+        services["advertised"] = partial(advertising.follow_name, config.advertise, transport)
+    if network.credentials is not None:
+        services["certificate"] = partial(_renew_certificate, network.credentials)
+        services["names"] = partial(
+            host_names.share_names, node, config.advertise, has_proxy=transport.proxy is not None
+        )
+    return services
+
+
+def _disk_services(
+    node: Node, config: DeviceConfig, path: Path, invitation: Invitation, transport: HttpTransport
+) -> dict[str, Job]:
+    """List the jobs that keep the state directory current and answer the requests in it."""
+    own_and = partial(advertising.seed_addresses, transport.listening, config)
+
+    def seeds() -> Sequence[str]:
+        return own_and([*host_names.live_names(node), *node.peering.seeds()])
+
+    serve = state_files.serve_requests
+    services: dict[str, Job] = {
+        "invitation": partial(invitation.keep_current, path, seeds),
+        "documents": partial(
+            keep_documents, node.documents.store, partial(save_documents, path), asyncio.to_thread
+        ),
+        "exports": partial(serve, path / state_files.REQUEST, node.prepare_export),
+    }
+    if node.sealer is not None:
+        request = path / state_files.FINISH_REQUEST
+        request.unlink(missing_ok=True)  # of an earlier start, and so maybe of an earlier run
+        services["finish"] = partial(serve, request, node.sealer.finish)
+    if node.throttle.plan is not None:
+        services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
+    return services
 
 
 def _open_transport(

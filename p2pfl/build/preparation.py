@@ -9,9 +9,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias, cast
+from typing import cast
 
 from p2pfl.build.options import TASK_OPTIONS, state_path
+from p2pfl.build.role import MakeLearner, Role
 from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.core.wire import wire
 from p2pfl.errors import ConfigError
@@ -32,22 +33,12 @@ from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.slow_device import SlowDevice
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import check_config
-from p2pfl.node.model_change import Follower
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Learner
 from p2pfl.tables.reading.folder import is_folder
 from p2pfl.tables.reading.reading import is_table
 
-if TYPE_CHECKING:
-    from p2pfl.build.roster_site import RosterSite
-    from p2pfl.tables.analytics.analyst import Analyst
-    from p2pfl.tables.task.scaled_task import ScaledTask
-    from p2pfl.tables.task.task import TableTask
-
-
 log = logging.getLogger(__name__)
-
-MakeLearner: TypeAlias = Callable[[Mechanism | None], Learner]
 
 _PLACEHOLDER_ID = "0" * 32
 """Stands in for the node id until the state directory is opened."""
@@ -62,14 +53,10 @@ class Prepared:
         announcement: its mDNS record, with a placeholder id.
         access: the key or certificate of the swarm.
         denied: node ids given with `--deny`.
+        role: what the device brings to the swarm.
         chosen: explains the choice of state directory to the user; usually empty.
-        recipe: the `TASK_OPTIONS` as JSON, or the options of a table; empty without a task.
         budget: of a private node; the one thing that is open, until `assemble` ends.
-        follower: replaces the node when the swarm agrees on another model.
-        table: the task, if that is a table or is scaled like one.
         choose_start: returns what the node starts from in place of its checkpoint.
-        analyst: scores and checks a table beside its node.
-        roster: answers the questions of secure sums beside a node that has no model.
     """
 
     config: DeviceConfig
@@ -78,37 +65,15 @@ class Prepared:
     announcement: Announcement
     access: Access
     denied: tuple[str, ...]
+    role: Role
     chosen: str = ""
-    recipe: str = ""
     budget: BudgetFile | None = None
-    follower: Follower | None = None
-    table: TableTask | ScaledTask | None = None
     choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
-    analyst: Analyst | None = None
-    roster: RosterSite | None = None
 
     def with_learner(self, learner: Learner) -> Prepared:
         """The same node with another model."""
         announcement = replace(self.announcement, layout=learner.layout.digest)
         return replace(self, learner=_slowed(learner, self.config), announcement=announcement)
-
-
-@dataclass(frozen=True, slots=True)
-class _Source:
-    """Where a node's learner comes from; the other attributes are those of `Prepared`.
-
-    Attributes:
-        label: of the data's privacy budget, unless the user gives one.
-    """
-
-    config: DeviceConfig
-    make_learner: MakeLearner
-    recipe: str = ""
-    label: str = ""
-    follower: Follower | None = None
-    table: TableTask | ScaledTask | None = None
-    analyst: Analyst | None = None
-    roster: RosterSite | None = None
 
 
 def prepare(
@@ -143,20 +108,20 @@ def prepare(
     _check_options(config)
     seed = secrets.randbits(63) if config.seed is None else config.seed
     if config.roster is not None:
-        source = _with_roster(config, ours, is_loop=make_learner is not None)
+        role = _with_roster(config, ours, is_loop=make_learner is not None)
     else:
-        source = _source(config, seed, invitation, make_learner, allow_code=allow_code)
-    config = source.config
+        role = _role(config, seed, invitation, make_learner, allow_code=allow_code)
+    config = role.config
     check_config(config)  # after the task file, which may register rules and codecs
     with ExitStack() as on_error:
         budget = mechanism = None
         if config.privacy.is_on:
-            label = config.privacy.data or source.label or config.task
+            label = config.privacy.data or role.label or config.task
             budget = BudgetFile(config.privacy, label, config.swarm)
             on_error.callback(budget.close)
             mechanism = Mechanism(budget.budget, recognise=budget.recognise)
-        learner = source.make_learner(mechanism)
-        if invitation is not None and source.follower is None and source.roster is None:
+        learner = role.make_learner(mechanism)
+        if invitation is not None and role.has_fixed_model:
             invitation.check_model(learner.layout)
         swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
         announcement = Announcement(
@@ -167,8 +132,9 @@ def prepare(
             path, chosen = device_path(config.swarm, config.name, learner.layout)
             config = config.model_copy(update={"state_dir": str(path)})
         on_error.pop_all()
-    for warning in mechanism.warnings() if mechanism and not source.roster else ():
-        log.warning("privacy: %s", warning)
+    if mechanism is not None and role.keeps_models:
+        for warning in mechanism.warnings():
+            log.warning("privacy: %s", warning)
     return Prepared(
         config,
         _slowed(learner, config),
@@ -176,13 +142,9 @@ def prepare(
         announcement,
         ours,
         denied,
+        role,
         chosen=chosen,
-        recipe=source.recipe,
         budget=budget,
-        follower=source.follower,
-        table=source.table,
-        analyst=source.analyst,
-        roster=source.roster,
     )
 
 
@@ -203,87 +165,66 @@ def _check_options(config: DeviceConfig) -> None:
         )
 
 
-def _source(
+def _role(
     config: DeviceConfig,
     seed: int,
     invitation: Invitation | None,
     make_learner: MakeLearner | None,
     *,
     allow_code: bool,
-) -> _Source:
+) -> Role:
     """Load what the node trains: nothing, a table, a training loop's model, or a task."""
     if config.no_data:
         if make_learner is not None:
             raise ConfigError("a training loop has data; start a member without data by itself")
         return _without_data(config, invitation)
     if make_learner is None and (is_table(config.task) or is_folder(config.task)):
-        return _from_table(config, seed)
+        from p2pfl.build.table_roles import TableRole
+
+        return TableRole(config, seed, _likely_state_path(config))
     if config.table != TableConfig():
         option = min(config.table.model_fields_set).replace("_", "-")
         raise ConfigError(f"--{option} is for a table (csv, tsv, xlsx, parquet), not {config.task}")
     if make_learner is not None:
-        return _Source(config, make_learner)
+        return Role(config, make_learner)
     return _from_task(config, seed, allow_code=allow_code)
 
 
-def _without_data(config: DeviceConfig, invitation: Invitation | None) -> _Source:
+def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:
     from p2pfl.build import without_data
 
     config = without_data.without_training(config)
     path = _likely_state_path(config)
     found = newest(path, training=False) if path.is_dir() else None
     follower = without_data.ModelFollower(config, found, invitation)
-    return _Source(config, follower.first_learner, follower=follower)
+    return Role(config, follower.first_learner, follower=follower)
 
 
-def _with_roster(config: DeviceConfig, access: Access, *, is_loop: bool) -> _Source:
+def _with_roster(config: DeviceConfig, access: Access, *, is_loop: bool) -> Role:
     from p2pfl.build.roster_site import RosterSite
 
     if is_loop:
         raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
-    site = RosterSite(config, access, _likely_state_path(config))
-    recipe, label = (site.rows.recipe, site.rows.label) if site.rows else ("", "")
-    return _Source(site.config, site.learner, recipe, label, roster=site)
+    return RosterSite(config, access, _likely_state_path(config))
 
 
-def _from_table(config: DeviceConfig, seed: int) -> _Source:
-    from p2pfl.tables.analytics.analyst import Analyst
-    from p2pfl.tables.task import resuming
-    from p2pfl.tables.task.task import TableTask
-
-    path = _likely_state_path(config)
-    found = resuming.last_checkpoint(path)
-    options = resuming.with_earlier_options(config.table, path)
-    split = resuming.earlier_split(path)
-    cached = resuming.with_cache(options, path)
-    table = TableTask(config.model_copy(update={"table": cached}), seed, found, split)
-    return _Source(
-        table.config,
-        table.first_learner,
-        recipe=resuming.recipe(options, table.site, config.task),
-        label=table.site.table.source,
-        follower=table.follower,
-        table=table,
-        analyst=Analyst(table, table.config),
-    )
-
-
-def _from_task(config: DeviceConfig, seed: int, *, allow_code: bool) -> _Source:
+def _from_task(config: DeviceConfig, seed: int, *, allow_code: bool) -> Role:
     task, shard = load_task(config, allow_code=allow_code)
     located = config.model_copy(update={"task": str(task.path or task.name)})
     recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
     label = task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
     if task.swarm_scaling:
+        from p2pfl.build.table_roles import ScaledRole
         from p2pfl.tables.task.resuming import last_checkpoint
         from p2pfl.tables.task.scaled_task import ScaledTask
 
         path = _likely_state_path(config)
         table = ScaledTask(task, shard, config, seed, last_checkpoint(path), load_documents(path))
-        return _Source(config, table.first_learner, recipe, label, table.follower, table)
+        return ScaledRole(config, table, recipe, label)
     make_learner = partial(
         build_learner, task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
     )
-    return _Source(config, make_learner, recipe, label)
+    return Role(config, make_learner, recipe, label)
 
 
 def _slowed(learner: Learner, config: DeviceConfig) -> Learner:

@@ -10,12 +10,13 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.build.role import Job, Role
 from p2pfl.config import DeviceConfig, PrivacyConfig, TableConfig
 from p2pfl.config.device import NO_TASK
 from p2pfl.core.privacy.budget import NO_HASHES, Hashes
@@ -50,7 +51,7 @@ _COMMANDS_S = 0.2
 _REFRESH_S = 2.0
 
 
-class RosterSite:
+class RosterSite(Role):
     """Reads the roster and the table; nothing is written until `open`.
 
     Args:
@@ -61,13 +62,13 @@ class RosterSite:
     Attributes:
         config: with those options.
         rows: None without a table, where only `node.sum` is answered.
-        sums: the running questions, after `open`.
 
     Raises:
         ConfigError: the roster, the table or an option cannot be used.
     """
 
-    sums: Sums
+    keeps_models = False
+    _sums: Sums
     _folder: QuestionsFolder
     _status: Status
 
@@ -82,16 +83,18 @@ class RosterSite:
 
             self.rows = roster_rows.RosterRows(config, state_dir)
             config = config.model_copy(update={"table": self.rows.options})
-        self.config = config
+        recipe, label = (self.rows.recipe, self.rows.label) if self.rows else ("", "")
+        super().__init__(config, _no_learner, recipe, label)
+
+    @property
+    def sums(self) -> Sums:
+        """The running questions, after `open`."""
+        return self._sums
 
     @property
     def limits(self) -> list[str]:
         """Who sees what of this site, in plain words."""
         return self._status.limits
-
-    def learner(self, _: object = None) -> Learner:
-        """Of the node: it has no model, and takes none."""
-        return NoData(opaque_layout(NO_MODEL, 1))
 
     def node_config(self, config: DeviceConfig) -> DeviceConfig:
         """The configuration of the node, which has no budget, and no model to keep or seal."""
@@ -119,7 +122,7 @@ class RosterSite:
         except OSError as error:
             raise StateError(f"{error.filename or path}: {error.strerror}") from None
 
-    def services(self, node: Node) -> dict[str, Callable[[], Coroutine[Any, Any, None]]]:
+    def services(self, node: Node, path: Path) -> dict[str, Job]:
         """What runs beside the node, by name."""
         node.incompatible.expects_other_layouts = True  # documents cross them
         return {
@@ -128,7 +131,11 @@ class RosterSite:
             "rows": partial(self._keep_up, node),
         }
 
-    def banner_lines(self, *, verbose: bool) -> dict[str, str]:
+    def headline(self, status: Mapping[str, Any]) -> str:
+        """Return the size of the roster."""
+        return f"one of the {len(self.roster.names)} sites of a roster"
+
+    def banner_lines(self, readers: str, *, verbose: bool) -> dict[str, str]:
         """What was read and who sees what, by the name of its line in the node's banner."""
         approval = "each question waits for your approval"
         if self.config.approve_all:
@@ -185,7 +192,7 @@ class RosterSite:
             unheard=respondent.unheard(),
         )
         self._folder.save_status(self._status)
-        self.sums = Sums(respondent, asyncio.to_thread, time.time)
+        self._sums = Sums(respondent, asyncio.to_thread, time.time)
         return protected
 
     def _hashes(self) -> Hashes:
@@ -233,6 +240,11 @@ class RosterSite:
     def _refresh(self, respondent: Respondent, now: float) -> None:
         if self.rows is not None and self.rows.refresh():
             respondent.on_rows_changed()
+
+
+def _no_learner(_: object) -> Learner:
+    """Return a learner without rows, since the node of a roster's site must never get them."""
+    return NoData(opaque_layout(NO_MODEL, 1))
 
 
 def _carry_out(command: Command | None, respondent: Respondent, now: float) -> int:

@@ -149,14 +149,14 @@ async def run_node(
     async with AsyncExitStack() as outer, AsyncExitStack() as stack:
         lasting = Lasting(outer.enter_context(ExitStack()))
         first = await stack.enter_async_context(assemble(ready, wrap_transport, lasting))
-        running = run_following(first, ready.follower, reopen, asyncio.to_thread)
+        running = run_following(first, ready.role.follower, reopen, asyncio.to_thread)
         try:
             async with background(node=running) as (task,):
-                handle = RunningNode(first.node, task, ready.roster.sums if ready.roster else None)
+                handle = RunningNode(first.node, task, ready.role.sums)
                 del first  # or it would outlive its replacement
                 yield handle
-                if ready.roster is not None:
-                    await ready.roster.sums.hand_over()
+                if ready.role.sums is not None:
+                    await ready.role.sums.hand_over()
         except BaseExceptionGroup as group:
             if len(group.exceptions) > 1:
                 raise

@@ -9,7 +9,6 @@ from __future__ import annotations
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.build.running import RunningNode
-from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.discovery import advertising
 
@@ -34,10 +33,7 @@ def banner(started: RunningNode, ready: Prepared, *, verbose: bool = False) -> s
         "state: ": f"{state_path(config)}{chosen}",
         "status:": f"{status}   (Ctrl-C stops)",
     }
-    if ready.table is not None:
-        lines |= ready.table.banner_lines(readers, verbose=verbose)
-    if ready.roster is not None:
-        lines |= ready.roster.banner_lines(verbose=verbose)
+    lines |= ready.role.banner_lines(readers, verbose=verbose)
     indented = {name: text.replace("\n", "\n        ") for name, text in lines.items()}
     return "\n".join(f"{name} {text}" for name, text in indented.items() if text)
 
@@ -45,12 +41,8 @@ def banner(started: RunningNode, ready: Prepared, *, verbose: bool = False) -> s
 def _title(started: RunningNode, ready: Prepared) -> str:
     status = started.status()
     title = f"'{ready.config.name}' of swarm '{ready.config.swarm}'"
-    if ready.roster is not None:
-        title += f": one of the {len(ready.roster.roster.names)} sites of a roster"
-    elif status["layout"] == NO_MODEL:
-        title += ": no model yet"
-    elif ready.analyst is None:  # a table's model changes its size as sites join
-        title += f": {status['parameters']:,} weights"
+    if headline := ready.role.headline(status):
+        title += f": {headline}"
     return title + (f", continuing at age {status['age']}" if status["age"] else "")
 
 

@@ -289,10 +289,10 @@ async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: boo
     from p2pfl.cli.node_news import NodeNews
 
     _report(banner(started, ready, verbose=verbose))
-    if ready.roster is not None:
-        await _print_questions(started, ready.roster.sums, state_path(ready.config))
-    comparisons = ready.analyst.news if ready.analyst else list
-    news = NodeNews(comparisons, verbose=verbose, is_log=not (sys.stdout and sys.stdout.isatty()))
+    if ready.role.sums is not None:
+        await _print_questions(started, ready.role.sums, state_path(ready.config))
+    is_log = not (sys.stdout and sys.stdout.isatty())
+    news = NodeNews(ready.role.news, verbose=verbose, is_log=is_log)
     began = time.monotonic()
     told = started.node.trainer.data_change
     layout = started.node.layout

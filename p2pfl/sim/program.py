@@ -26,6 +26,7 @@ class Program:
         choose_start: returns what the node starts from in place of its checkpoint.
         services: run beside each node until it stops, by name.
         has_blocking_steps: the learner's `step` waits for a thread, see `threads.py`.
+        keeps_models: whether the node saves checkpoints and keeps models; a roster's site does not.
     """
 
     learner: Learner
@@ -34,6 +35,7 @@ class Program:
     choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
     services: Mapping[str, Service] = field(default_factory=dict)
     has_blocking_steps: bool = False
+    keeps_models: bool = True
 
 
 @dataclass(frozen=True, slots=True)

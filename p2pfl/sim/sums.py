@@ -93,5 +93,5 @@ def start_site(
     async def answer(node: Node) -> None:
         await sums.run(node.documents)
 
-    world.start(host, Program(learner, services={"sums": answer}))
+    world.start(host, Program(learner, services={"sums": answer}, keeps_models=False))
     return sums

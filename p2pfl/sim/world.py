@@ -263,13 +263,13 @@ class World:
             else self.wrap_transport(host, transport),
             discovery=MemoryDiscovery(self.network, announcement),
             journal=process,
-            store=files,
+            store=files if program.keeps_models else None,
             clock=clock,
             executor=device,
             rng=self.rng("node", host.place, host.starts),
             first_seq=host.first_seq,
             saved=saved,
-            models=None if self._is_lean else models,
+            models=models if program.keeps_models and not self._is_lean else None,
             signer=self.signer(disk.node) if self._signs else None,
         )
         host.starts += 1

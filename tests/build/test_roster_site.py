@@ -40,12 +40,12 @@ async def answer_once(clinics, name="north", **changes):
     ready = clinics.prepare(name, **changes)
 
     def charge(site, _):
-        site.accounts.charge(ready.roster.rows.plan(STATS, site.roster), 1, b"key")
+        site.accounts.charge(ready.role.rows.plan(STATS, site.roster), 1, b"key")
         number = site.ask(STATS, 0.0)
         site._save(site.records[number], keys={"all": b""})
 
     async with run_node(ready):
-        await ready.roster.sums.submit(charge)
+        await ready.role.sums.submit(charge)
 
 
 # --- all that leaves -----------------------------------------------------------------------------
@@ -63,7 +63,7 @@ def packets(clinics):
         signs=True,
     )
     roster = Roster({world.id_of(host): host.name for host in world.hosts})
-    sites = [clinics.prepare(name).roster for name in NAMES]
+    sites = [clinics.prepare(name).role for name in NAMES]
     sites[0].rows.plan(STATS, roster)  # imports
     seen = []
 
@@ -84,7 +84,7 @@ def packets(clinics):
             start_site(
                 world,
                 host,
-                site.learner(),
+                site.make_learner(None),
                 roster,
                 partial(site.rows.plan, roster=roster),
                 approves_all=True,
@@ -151,9 +151,9 @@ async def served(clinics, backup, **changes):
             return _CLOCKS.sub("", reply.read().decode())
 
     async with run_node(ready) as node:
-        if ready.roster:
-            ready.roster.sums._respondent._random_bytes = np.random.default_rng(0).bytes
-            await ready.roster.sums.submit(lambda site, now: site.ask(STATS, now))
+        if ready.role.sums:
+            ready.role.sums._respondent._random_bytes = np.random.default_rng(0).bytes
+            await ready.role.sums.submit(lambda site, now: site.ask(STATS, now))
         await until(lambda: len(node.node.documents.store))
         found = {route: await asyncio.to_thread(get, node.address, route) for route in _ROUTES}
         found = {route: text.replace(node.address, "") for route, text in found.items()}

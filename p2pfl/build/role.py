@@ -1,0 +1,106 @@
+"""What a device brings to its swarm: a task, a table, no data, or a seat in a roster.
+
+`prepare` chooses the role once. The code that opens and runs the node asks the role, and never
+which one it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from p2pfl.config import DeviceConfig
+from p2pfl.core.wire.introduction import NO_MODEL
+from p2pfl.lan.credentials.invitation import Access
+from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.lan.storage.protection import Protected, protect
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.node import Node
+from p2pfl.node.model_change import Follower
+from p2pfl.ports import Learner
+
+if TYPE_CHECKING:
+    from p2pfl.node.sums import Sums
+
+Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
+MakeLearner: TypeAlias = Callable[[Mechanism | None], Learner]
+
+
+class Role:
+    """A device that trains a task or a loop's model. Other roles override what they do otherwise.
+
+    Attributes:
+        config: of the device, with whatever the role has added or dropped.
+        make_learner: builds the learner with which the node starts.
+        recipe: the options as JSON from which `export` builds the task again; empty without one.
+        label: names the data's privacy budget, unless the user gives a name.
+        follower: replaces the node when the swarm agrees on another model.
+        keeps_models: whether the node saves checkpoints and keeps models.
+    """
+
+    keeps_models = True
+
+    def __init__(
+        self,
+        config: DeviceConfig,
+        make_learner: MakeLearner,
+        recipe: str = "",
+        label: str = "",
+        follower: Follower | None = None,
+    ) -> None:
+        self.config = config
+        self.make_learner = make_learner
+        self.recipe = recipe
+        self.label = label
+        self.follower = follower
+
+    @property
+    def has_fixed_model(self) -> bool:
+        """Whether the model is known at the start, so that another one must be a mistake."""
+        return self.keeps_models and self.follower is None
+
+    @property
+    def sums(self) -> Sums | None:
+        """The secure sums in which the device takes part, once it is open."""
+        return None
+
+    def node_config(self, config: DeviceConfig) -> DeviceConfig:
+        """Return the part of the device's configuration that its node is given."""
+        return config
+
+    def open(
+        self, path: Path, me: str, access: Access, budget: BudgetFile | None, stack: ExitStack
+    ) -> Protected:
+        """Check this start against the locked state directory, before anything is written to it.
+
+        Args:
+            me: the node's id.
+            stack: closes what the role opens, when the device stops.
+
+        Raises:
+            ProtectionError: the start would protect the data less than the last one did.
+        """
+        return protect(path, self.config, access, budget)
+
+    def spend(self, budget: BudgetFile) -> None:
+        """Pay from the privacy budget for whatever the role publishes beside its models."""
+
+    def services(self, node: Node, path: Path) -> dict[str, Job]:
+        """Return the jobs that run beside the node, by name; `path` is the state directory."""
+        return {}
+
+    def headline(self, status: Mapping[str, Any]) -> str:
+        """Return the few words that follow the node's name in its banner."""
+        if status["layout"] == NO_MODEL:
+            return "no model yet"
+        return f"{status['parameters']:,} weights"
+
+    def banner_lines(self, readers: str, *, verbose: bool) -> dict[str, str]:
+        """Return the lines of the banner that this role replaces, by their names."""
+        return {}
+
+    def news(self) -> list[str]:
+        """Return what the role has found out since the last call, for the terminal."""
+        return []

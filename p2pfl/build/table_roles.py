@@ -1,0 +1,74 @@
+"""The roles of devices whose model follows a spec that the sites agree on."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from p2pfl.build.role import Job, Role
+from p2pfl.config import DeviceConfig
+from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.node import Node
+from p2pfl.tables.analytics.analyst import Analyst
+from p2pfl.tables.task import resuming
+from p2pfl.tables.task.scaled_task import ScaledTask
+from p2pfl.tables.task.task import TableTask
+
+
+class TableRole(Role):
+    """A device that trains on a table or a folder, and scores and checks it beside its node.
+
+    Args:
+        seed: of the order of rows.
+        path: the state directory, which has the options and the split of the last start.
+
+    Raises:
+        ConfigError: the table or an option cannot be used.
+    """
+
+    def __init__(self, config: DeviceConfig, seed: int, path: Path) -> None:
+        found = resuming.last_checkpoint(path)
+        options = resuming.with_earlier_options(config.table, path)
+        split = resuming.earlier_split(path)
+        cached = resuming.with_cache(options, path)
+        self.table = table = TableTask(
+            config.model_copy(update={"table": cached}), seed, found, split
+        )
+        recipe = resuming.recipe(options, table.site, config.task)
+        label = table.site.table.source
+        super().__init__(table.config, table.first_learner, recipe, label, table.follower)
+        self._analyst = Analyst(table, table.config)
+
+    def spend(self, budget: BudgetFile) -> None:
+        """Pay for the noised histograms of the columns."""
+        self._analyst.release(budget)
+
+    def services(self, node: Node, path: Path) -> dict[str, Job]:
+        """Return the job that scores the model and compares this site with the others."""
+        return {"analytics": partial(self._analyst.run, node, path)}
+
+    def headline(self, status: Mapping[str, Any]) -> str:
+        """Return nothing, since the size of the model changes as sites join."""
+        return ""
+
+    def banner_lines(self, readers: str, *, verbose: bool) -> dict[str, str]:
+        """Return the lines that say what was read and what is published."""
+        return self.table.banner_lines(readers, verbose=verbose)
+
+    def news(self) -> list[str]:
+        """Return the new comparisons with the other sites."""
+        return self._analyst.news()
+
+
+class ScaledRole(Role):
+    """A device whose task has `swarm_scaling`, and so publishes statistics of its inputs."""
+
+    def __init__(self, config: DeviceConfig, task: ScaledTask, recipe: str, label: str) -> None:
+        super().__init__(config, task.first_learner, recipe, label, task.follower)
+        self._task = task
+
+    def banner_lines(self, readers: str, *, verbose: bool) -> dict[str, str]:
+        """Return the line that says what is published."""
+        return self._task.banner_lines(readers, verbose=verbose)
