@@ -18,6 +18,7 @@ from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.parameters import Layout
 from p2pfl.core.wire import VERSION, layout_diff
+from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.core.wire.messages import Packet, Reason, Refused, mismatch
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, PeerAnnouncement
@@ -127,6 +128,11 @@ class Incompatible:
         """Warn of another model in our swarm, in words if the peer's description allows it."""
         other = self.others.get(address)
         if other is None or other.reason is not Reason.LAYOUT or other.digests:
+            return
+        blank = mismatch(self.swarm, self.layout.digest, None, NO_MODEL)
+        if blank is not None and other.text == blank.detail:
+            # A member without data had no model, and is probably restarting to take ours.
+            del self.others[address]
             return
         text = printable(layout_diff.difference(self.layout, description)) or other.text
         fix = printable(layout_diff.fix(self.layout, description)) or FIXES[other.reason]

@@ -9,6 +9,7 @@ import pytest
 
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.wire import layout_diff
+from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.core.wire.messages import Exchange, Packet, Reason
 from p2pfl.errors import PeerForeign, PeerUnreachable, PeerUntimely
 from p2pfl.learning.numpy_learner import MLP
@@ -80,6 +81,13 @@ def test_another_model_is_logged_at_once_with_what_to_do_and_not_again(
     )
     (line,) = [line.message for line in caplog.records if "other model" in line.message]
     assert line.endswith("start both with the same TASK")
+
+
+def test_a_member_that_had_no_model_yet_and_misses_a_probe_is_not_called_another_model(caplog):
+    # it does miss one when it restarts in order to take our model
+    waiting = PeerAnnouncement(AT, "b2" * 16, "kitchen2", NO_MODEL)
+    alone_warnings(caplog, waiting, seconds=100)
+    assert "other model" not in caplog.text
 
 
 @virtual
