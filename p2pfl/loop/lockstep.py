@@ -10,8 +10,8 @@ import logging
 import math
 import re
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from numbers import Integral
@@ -26,6 +26,7 @@ from p2pfl.core.parameters import SQRT, Vector
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.errors import ConfigError, LearnerError, LockstepError
 from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.thread import NodeThread
 from p2pfl.node.lockstep import wording
 from p2pfl.node.lockstep.member import Member
@@ -118,16 +119,31 @@ def lockstep_config(config: DeviceConfig, share: Share, result: str | None) -> D
 
 
 class LockstepLoop:
-    """Runs in the loop's thread; a wait ends with Ctrl-C, and says after a while for whom it is.
+    """The `Loop` of a member; a wait ends with Ctrl-C, and says after a while for whom it is.
+
+    Args:
+        model, on_steps: as for `GossipLoop`.
+        leave: closes the `Swarm`, and so this loop, after an error.
 
     Attributes:
         steps_left: of those that the loop was to take.
     """
 
     def __init__(
-        self, share: Share, thread: NodeThread, learner: LoopLearner, *, quiet: bool
+        self,
+        model: Any,
+        thread: NodeThread,
+        learner: LoopLearner,
+        on_steps: Callable[[int], None],
+        *,
+        share: Share,
+        leave: Callable[[], None],
+        quiet: bool,
     ) -> None:
         self.steps_left = share.steps
+        self._model = model
+        self._on_steps = on_steps
+        self._leave = leave
         self._share = share
         self._thread = thread
         self._learner = learner
@@ -144,6 +160,7 @@ class LockstepLoop:
         self._loss: Any = math.nan
         self._told: dict[str, float] = {}
         self._has_surplus = False
+        self._is_closed = False
         self._is_apart = False
 
     @property
@@ -157,12 +174,98 @@ class LockstepLoop:
         sealed = self._member.keeper.sealed
         return sealed.provenance if sealed and self._member.seal else self._member.provenance()
 
+    @property
+    def has_shared_result(self) -> bool:
+        """See `Loop`."""
+        return bool(self.provenance.contributors)
+
     def begin(self) -> None:
         """Wait for all members, and put their common model into the loop's.
 
         Raises:
             LockstepError: they have not come.
         """
+        with self._leaving_on_error():
+            self._begin()
+
+    def step(self, loss: Any) -> None:
+        """Count a step; the last of a round waits for the others' updates."""
+        self._on_steps(1)
+        with self._leaving_on_error():
+            self._step(loss)
+
+    def sync(self) -> Any:
+        """Put the common model into the loop's; steps of an unfinished round stay in its update."""
+        if self._is_closed:
+            return self._model
+        moved = None
+        if self._steps:
+            moved = self._weights.read()
+            moved -= self._thread.state.x if self._start is None else self._start
+        self._load()
+        if moved is not None:
+            self._start = self._weights.read(self._start)
+            self._start -= moved
+        return self._model
+
+    def result(self, model: str | None) -> Any:
+        """See `Loop`."""
+        if model is None and not (self._is_closed or self.is_over):
+            with self._leaving_on_error():
+                self._finish()
+        return self.show(model)
+
+    def show(self, model: str | None) -> Any:
+        """See `Loop`."""
+        if model is not None:
+            raise ConfigError(
+                f"a lockstep has one model; `p2pfl export --model {model}` gives that"
+            )
+        return self.sync()
+
+    def put_back(self) -> None:
+        """Do nothing, since no kept model ever takes the place of the common one."""
+
+    def discard_changes(self) -> None:
+        """Go on from the common model."""
+        self._weights.restore(self._learner.state_without_moments())
+        self._load()
+
+    def report(self, found: Evaluation) -> None:
+        """Record an evaluation."""
+        self._thread.call(
+            partial(self._member.report, found, is_of_common_model=not self._is_apart)
+        )
+
+    def close(self, cause: CloseCause, *, sync: bool) -> None:
+        """See `Loop`. A member that leaves with steps to go is expected back by the others."""
+        self._is_closed = True
+        wants_end = cause == "call" or (cause == "exit" and self.is_over)
+        stays = wants_end and self._thread.is_running
+        with ExitStack() as afterwards:
+            afterwards.callback(self._thread.stop)
+            afterwards.callback(self._tell_of_leaving)
+            self._hooks.close()
+            if stays:
+                self._finish()
+            if sync and (stays or self.is_over):
+                self._load()
+
+    @property
+    def _own(self) -> Note:
+        assert self._member.rounds is not None
+        return self._member.rounds.own
+
+    @contextmanager
+    def _leaving_on_error(self) -> Iterator[None]:
+        """Close the swarm on any error, since an interrupted round cannot be taken up again."""
+        try:
+            yield
+        except BaseException:
+            self._leave()
+            raise
+
+    def _begin(self) -> None:
         from p2pfl.learning.pytorch.optimizer import learning_rate
 
         def count_rate(optimizer: Any, *_: Any) -> None:
@@ -188,8 +291,7 @@ class LockstepLoop:
         self._say(self._member.describe()["text"])
         self._next_round()
 
-    def step(self, loss: Any) -> None:
-        """Count a step; the last of a round waits for the others' updates."""
+    def _step(self, loss: Any) -> None:
         if loss is not None:
             self._loss = loss.detach() if hasattr(loss, "detach") else loss
         if self.is_over or not self.steps_left:
@@ -208,28 +310,7 @@ class LockstepLoop:
         self._wait()
         self._next_round()
 
-    def show(self) -> None:
-        """Put the common model into the loop's; steps of an unfinished round stay in its update."""
-        moved = None
-        if self._steps:
-            moved = self._weights.read()
-            moved -= self._thread.state.x if self._start is None else self._start
-        self._load()
-        if moved is not None:
-            self._start = self._weights.read(self._start)
-            self._start -= moved
-
-    def discard_changes(self) -> None:
-        """Go on from the common model."""
-        self._load()
-
-    def report(self, found: Evaluation) -> None:
-        """Record an evaluation."""
-        self._thread.call(
-            partial(self._member.report, found, is_of_common_model=not self._is_apart)
-        )
-
-    def finish(self) -> None:
+    def _finish(self) -> None:
         """Take no more steps, and wait for the end of the run and its seal."""
         if self._own.is_done:
             return
@@ -253,36 +334,18 @@ class LockstepLoop:
         else:
             self._say(text)
 
-    def close(self, *, sync: bool, stays: bool) -> None:
-        """Call before the node stops.
-
-        Args:
-            sync: put the final model into the loop's.
-            stays: for the end. A member that does not, and has steps left, is expected back.
-        """
-        self._hooks.close()
-        try:
-            if stays:
-                self.finish()
-            if sync and (stays or self.is_over):
-                self._load()
-        finally:
-            rounds = self._member.rounds
-            is_in_run = rounds and rounds.own.plan and not rounds.own.is_sealed
-            if is_in_run and self.steps_left:
-                log.warning(
-                    "leaving the lockstep with %d steps to go; the others wait for a while, so "
-                    "start this program again to rejoin",
-                    self.steps_left,
-                )
-            elif is_in_run:
-                log.warning("leaving the lockstep before its seal: this node gets no sealed model")
-                self._thread.call(self._member.leave)
-
-    @property
-    def _own(self) -> Note:
-        assert self._member.rounds is not None
-        return self._member.rounds.own
+    def _tell_of_leaving(self) -> None:
+        rounds = self._member.rounds
+        is_in_run = rounds and rounds.own.plan and not rounds.own.is_sealed
+        if is_in_run and self.steps_left:
+            log.warning(
+                "leaving the lockstep with %d steps to go; the others wait for a while, so "
+                "start this program again to rejoin",
+                self.steps_left,
+            )
+        elif is_in_run:
+            log.warning("leaving the lockstep before its seal: this node gets no sealed model")
+            self._thread.call(self._member.leave)
 
     def _next_round(self) -> None:
         self._load()
@@ -296,7 +359,7 @@ class LockstepLoop:
             if self._learner.moments is not None:
                 self._learner.moments.merge()
         elif self.steps_left or not own.is_final:  # it has come back too late, or with few steps
-            self.finish()
+            self._finish()
             self._load()
 
     def _load(self) -> None:

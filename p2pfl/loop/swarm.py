@@ -1,6 +1,7 @@
 """`p2pfl.join`: a node in a background thread, for a training loop that exists already.
 
 The node is the same as that of `p2pfl node`; `loop/learner.py` connects the loop to it.
+`Swarm` checks the program's calls and hands them to a `GossipLoop` or a `LockstepLoop`.
 Once `join` has returned, only the loop's own thread touches the model.
 """
 
@@ -23,30 +24,27 @@ from p2pfl.build import (
     prepare,
     state_path,
 )
-from p2pfl.core.parameters import Vector
-from p2pfl.core.results.provenance import BEST, LATEST, SHARED, Provenance, contributors_text
+from p2pfl.core.results.provenance import BEST, LATEST, SHARED, Provenance
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data.data import Schema, as_data
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.private.private_data import revealing_values
 from p2pfl.learning.task import is_module
+from p2pfl.loop.gossip import GossipLoop
 from p2pfl.loop.learner import ArrayWeights, LoopLearner, as_list
 from p2pfl.loop.lockstep import LockstepLoop, Share, lockstep_config, share_of
+from p2pfl.loop.protocol import CloseCause, Loop
 from p2pfl.loop.runtime import RUNTIME, Runtime
 from p2pfl.loop.start import LoopStart
-from p2pfl.loop.thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
-from p2pfl.ports import Checkpoint, Evaluation
-from p2pfl.support.text import one_line
+from p2pfl.loop.thread import WATCH_S, NodeThread
+from p2pfl.ports import Evaluation
 
 if TYPE_CHECKING:
     from p2pfl.loop.private import PrivateLoop
-    from p2pfl.node.training.keeper import Keeper
 
 log = logging.getLogger(__name__)
 
-_LOAD_S = 120.0
-"""How long a kept model may take to be written and read."""
 _DEFAULTS = {"task": "a training loop", "train": {"cycle_min_s": 0.04}}
 _FOR_TASKS = (*TASK_OPTIONS, "step_s", "nice")
 
@@ -229,19 +227,15 @@ class Swarm:
         share: Share | None = None,
     ) -> None:
         self._share = share
-        self._lockstep: LockstepLoop | None = None
         self._runtime = RUNTIME.get()
         self._make_start = start
         self._choice = result
         self._chance = 1 / classes if classes else None
-        self._shown: Checkpoint | None = None  # a kept model, while it stands in for the latest
-        self._synced: Vector | None = None
-        self._told_of_age = -1
-        self._may_wait = False
-        self._connect, self._model, self._quiet = connect, model, quiet
+        self._connect, self._quiet = connect, quiet
         self._identity = identity
         self._thread: NodeThread | None = None
-        self._is_closed = self._has_unseen_weights = False
+        self._loop: Loop
+        self._is_closed = False
         if model is not None:
             self._start(model)
 
@@ -258,21 +252,17 @@ class Swarm:
     @property
     def provenance(self) -> Provenance:
         """Who has trained the model in hand, and for how many steps it has gone on without them."""
-        if self._lockstep is not None:
-            return self._lockstep.provenance
-        return self._keeper.latest() if self._shown is None else self._shown.provenance
+        return self._started_loop().provenance
 
     @property
     def has_shared_result(self) -> bool:
         """Whether `result` gives a model that the swarm has trained together."""
-        if self._lockstep is not None:
-            return bool(self._lockstep.provenance.contributors)
-        return (self._choice or self._keeper.default()) != LATEST or self._keeper.latest().is_shared
+        return self._started_loop().has_shared_result
 
     @property
     def is_over(self) -> bool:
         """Whether a lockstep has had its last round; never without `members`."""
-        return self._lockstep is not None and self._lockstep.is_over
+        return self._thread is not None and self._loop.is_over
 
     def step(self, loss: Any = None) -> None:
         """Call after `optimizer.step()`: shares what was learnt, and takes in what others learnt.
@@ -289,13 +279,9 @@ class Swarm:
             raise ConfigError(
                 "swarm.step() needs join(name, torch_module); arrays go to swarm.mix()"
             )
-        if self._lockstep is not None and not self._is_closed:
-            self._runtime.on_steps(1)
-            with self._leaving_on_error():
-                self._lockstep.step(loss)
-        elif self._thread.is_running:
-            self._put_back()
-            self._advance(1, loss)
+        if not self._is_closed:
+            self._loop.step(loss)
+            self._close_if_finished()
 
     def private_backward(self) -> bool:
         """Wait until a private step is due and set the model's gradients; False once all is spent.
@@ -347,13 +333,8 @@ class Swarm:
             self._start(weights)
         if not isinstance(self._weights, ArrayWeights):
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
-        self._shown = self._synced = None
-        if not self.is_running:
-            self._weights.take(weights)
-        elif not self._has_unseen_weights:
-            self._weights.take(weights)
-            self._advance(int(steps), loss)
-        self._has_unseen_weights = False
+        cast(GossipLoop, self._loop).take_arrays(weights, int(steps), loss)
+        self._close_if_finished()
         return self._weights.tree()
 
     def sync(self) -> Any:
@@ -366,21 +347,7 @@ class Swarm:
             The torch module, which goes on from there; or the mixed arrays, to evaluate or save,
             while training goes on from what `mix` returned.
         """
-        thread = self._started()
-        if self._lockstep is not None:
-            if not self._is_closed:
-                self._lockstep.show()
-            return self._model
-        if thread.is_running:
-            self._put_back()
-        if thread.is_running and self._learner.flush(self._state, SYNC_TIMEOUT_S):
-            thread.call(thread.exchange)
-            if isinstance(self._weights, ArrayWeights) and not self._is_closed:
-                self._synced = self._state.x.copy()
-                return self._weights.tree(self._synced)
-            if not self._learner.is_current(self._state):
-                self._learner.load(self._state)
-        return self._weights.tree() if isinstance(self._weights, ArrayWeights) else self._model
+        return self._started_loop().sync()
 
     def result(self, model: str | None = None) -> Any:
         """As `sync`, but give the swarm's result, for when training is over.
@@ -397,58 +364,21 @@ class Swarm:
         Raises:
             ConfigError: there is no such model.
         """
-        if self._lockstep is None:
-            self._await_last_updates()
-        elif model is None and not (self._is_closed or self._lockstep.is_over):
-            with self._leaving_on_error():
-                self._lockstep.finish()
-        return self._result(model)
-
-    def _result(self, model: str | None) -> Any:
-        if self._lockstep is not None and model is not None:
-            raise ConfigError(
-                f"a lockstep has one model; `p2pfl export --model {model}` gives that"
-            )
-        latest = self.sync()
-        if self._lockstep is not None:
-            return latest
-        if model is not None and not self._started().is_running:
-            raise ConfigError(
-                f"the node has stopped; `p2pfl export --model {model}` gives that one"
-            )
-        choice = model or self._choice
-        kept = None
-        if not self._learner.has_steps and (model or self._keeper.has(choice)):
-            kept = self._started().call(partial(self._keeper.result, choice), _LOAD_S)
-        if kept is None:
-            return latest
-        if choice is None:
-            self._tell_of(kept)
-        self._shown = kept
-        if isinstance(self._weights, ArrayWeights) and not self._is_closed:
-            return self._weights.tree(kept.weights)
-        self._weights.write(kept.weights)
-        self._weights.restore(kept.learner)
-        return self._weights.tree() if isinstance(self._weights, ArrayWeights) else self._model
+        return self._started_loop().result(model)
 
     @contextmanager
     def mixed(self, model: str | None = None) -> Iterator[Any]:
         """A block in which to evaluate or save the swarm's `result`; training goes on after it."""
+        loop = self._started_loop()
         try:
-            yield self._result(model)
+            yield loop.show(model)
         finally:
             if self.is_running:
-                self._put_back()
+                loop.put_back()
 
     def discard_changes(self) -> None:
         """Set the torch module back to the node's latest model, as after loading other weights."""
-        self._started()
-        self._shown = None
-        self._weights.restore(self._learner.state_without_moments())
-        if self._lockstep is None:
-            self._learner.load(self._state)
-        else:
-            self._lockstep.discard_changes()
+        self._started_loop().discard_changes()
 
     def report(
         self, accuracy: Any = None, loss: Any = math.nan, *, test_rows: int = 0, **metrics: Any
@@ -466,18 +396,8 @@ class Swarm:
         if share is not None and not 0 <= share <= 1:
             raise ConfigError(f"swarm.report: accuracy is {share:g}, expected a share from 0 to 1")
         figures = {name: float(value) for name, value in metrics.items() if math.isfinite(value)}
-        thread, found = (
-            self._started(),
-            Evaluation(float(loss), share, max(int(test_rows), 0), figures),
-        )
-        found = replace(found, chance=self._chance)
-        if self._lockstep is not None:
-            self._lockstep.report(found)
-            return
-        weights = self._synced
-        if weights is None and self._shown is None and self._keeper.is_best(found):
-            weights = self._weights.read()
-        thread.report(found, weights, self._shown)
+        found = Evaluation(float(loss), share, max(int(test_rows), 0), figures)
+        self._started_loop().report(replace(found, chance=self._chance))
 
     def status(self) -> dict[str, Any]:
         """The content of the node's `/v1/status`."""
@@ -489,28 +409,19 @@ class Swarm:
         In a lockstep it first waits for the sealed model, unless an error is being handled.
         """
         error = sys.exception()
-        exits_well = isinstance(error, SystemExit) and not error.code and self.is_over
-        self._close(sync=sync, stays=error is None or exits_well)
+        if error is None:
+            self._close("call", sync=sync)
+        elif isinstance(error, SystemExit) and not error.code:
+            self._close("exit", sync=sync)
+        else:
+            self._close("error", sync=sync)
 
-    def _close(self, *, sync: bool, stays: bool) -> None:
+    def _close(self, cause: CloseCause, *, sync: bool) -> None:
         was_closed, self._is_closed = self._is_closed, True
         if was_closed or self._thread is None or self._thread.pid != os.getpid():
             return  # a forked DataLoader worker has no node
-        try:
-            if self._lockstep is not None:
-                self._lockstep.close(sync=sync, stays=stays and self._thread.is_running)
-            elif sync and self._thread.is_running:
-                self._put_back()
-                self._learner.flush(self._state, SYNC_TIMEOUT_S)
-                self._await_last_updates()
-                self._thread.mix_whole()
-                self._result(None)
-        finally:
-            del self._runtime.joined[self._identity]
-            self._thread.stop()
-        is_latest = sync and self._shown is None and not self._learner.has_steps
-        if is_latest and self._state.mixes:  # exchanges have gone on until the node stopped
-            self._weights.write(self._state.x)
+        del self._runtime.joined[self._identity]
+        self._loop.close(cause, sync=sync)
 
     def __enter__(self) -> Swarm:
         return self
@@ -518,57 +429,13 @@ class Swarm:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    @property
-    def _keeper(self) -> Keeper:
-        return self._started().keeper
-
-    @contextmanager
-    def _leaving_on_error(self) -> Iterator[None]:
-        """A loop that is interrupted in a lockstep cannot take up its round again."""
-        try:
-            yield
-        except BaseException:
-            self._close(sync=False, stays=False)
-            raise
-
-    def _await_last_updates(self) -> None:
-        """Once after the latest step, and not while the program fails or is interrupted."""
-        thread = self._started()
-        limit_s = thread.last_updates_s if thread.is_running else 0.0
-        if not (limit_s and self._may_wait) or sys.exception() is not None:
-            return
-        self._may_wait = False
-        self._put_back()
-        self._learner.flush(self._state, SYNC_TIMEOUT_S)
-        if not self._quiet:
-            sys.stderr.write(f"waiting up to {2 * limit_s:.0f} s for the peers' last updates\n")
-        thread.await_updates(limit_s)
-
-    def _put_back(self) -> None:
-        """Go on from the latest model, if a kept one stands in for it."""
-        if self._shown is not None and not isinstance(self._weights, ArrayWeights):
-            self.discard_changes()
-        self._shown = None
-
-    def _tell_of(self, kept: Checkpoint) -> None:
-        latest = self._keeper.latest()
-        if latest.has_drifted and kept.age != self._told_of_age:
-            self._told_of_age = kept.age
-            log.warning(
-                "the result is the model that %s trained together, age %d; the latest has gone on "
-                "for %d steps without some of them and may have forgotten what they knew; "
-                "join(result='latest') takes it all the same",
-                one_line(contributors_text(kept.provenance)),
-                kept.age,
-                latest.steps_apart,
-            )
-
-    def _advance(self, steps: int, loss: Any) -> None:
-        self._runtime.on_steps(steps)
-        self._may_wait = True
-        self._learner.advance(self._state, steps, loss)
-        if self._started().is_finished:
+    def _close_if_finished(self) -> None:
+        if self.is_running and self._started().is_finished:
             self.close()
+
+    def _started_loop(self) -> Loop:
+        self._started()
+        return self._loop
 
     def _started(self) -> NodeThread:
         if self._thread is None:
@@ -578,7 +445,7 @@ class Swarm:
     def _start(self, model: Any) -> None:
         joined = self._runtime.joined
         if self._identity in joined:
-            joined[self._identity]._close(sync=True, stays=False)
+            joined[self._identity]._close("replaced", sync=True)
         ready = self._connect(model)
         self._learner = cast(LoopLearner, ready.learner)
         self._weights = self._learner.weights
@@ -586,26 +453,27 @@ class Swarm:
         choose = start.choose if self._share is None else start.choose_for_lockstep
         ready = replace(ready, choose_start=choose)
         thread = NodeThread(self._runtime, ready, self._learner, start.check)
+        self._loop = self._make_loop(model, thread)
         self._thread = thread
         self._state = thread.state
         joined[self._identity] = self
         self._runtime.at_exit(partial(_close_all, self._runtime))
-        if self._share is None:
-            self._learner.load(self._state)
-        self._has_unseen_weights = self._state.age > 0
         if not self._quiet:
             sys.stderr.write(f"{thread.banner}\n")
-        if self._share is not None:
-            self._lockstep = LockstepLoop(self._share, thread, self._learner, quiet=self._quiet)
-            with self._leaving_on_error():
-                self._lockstep.begin()
+        self._loop.begin()
+
+    def _make_loop(self, model: Any, thread: NodeThread) -> Loop:
+        parts = model, thread, self._learner, self._runtime.on_steps
+        if self._share is None:
+            return GossipLoop(*parts, choice=self._choice, quiet=self._quiet)
+        leave = partial(self._close, "error", sync=False)
+        return LockstepLoop(*parts, share=self._share, leave=leave, quiet=self._quiet)
 
 
 def _close_all(runtime: Runtime) -> None:
+    has_failed = hasattr(sys, "last_value")  # an exception has ended the program
     for swarm in list(runtime.joined.values()):
-        if has_failed := hasattr(sys, "last_value"):  # an exception has ended the program
-            swarm._may_wait = False
         try:
-            swarm._close(sync=True, stays=swarm.is_over and not has_failed)
+            swarm._close("error" if has_failed else "exit", sync=True)
         except Exception:  # the loop may have died of a broken accelerator
             log.exception("the last steps could not be saved")

@@ -8,13 +8,12 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import Any, TypeVar, cast
 
 from p2pfl.build import Prepared
 from p2pfl.config import StopConfig
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.parameters import LARGE_VALUES, Vector
+from p2pfl.core.parameters import Vector
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.runtime import Runtime
 from p2pfl.node import Node
@@ -29,8 +28,6 @@ SYNC_TIMEOUT_S = 10.0
 """How long `Swarm.sync` waits for the node, and again for its exchanges."""
 WATCH_S = 0.1
 _SYNC_ROUNDS = 2
-_LAST_UPDATES_S = 30.0
-_LULL_S = 0.3
 
 
 class NodeThread:
@@ -127,38 +124,6 @@ class NodeThread:
             while node.state.open_exchanges.in_flight:  # noqa: ASYNC110 (the core has no events)
                 await asyncio.sleep(0.005)
             await node.initiator.after_cycle()
-
-    @property
-    def last_updates_s(self) -> float:
-        """How long a loop that ends waits for its peers' next updates.
-
-        Only a large model's updates are so rare that the lack of a peer's last one matters.
-        """
-        if self.state.x.size > LARGE_VALUES and self._learner.has_peers:
-            return min(2 * self.state.cycle_s, _LAST_UPDATES_S)
-        return 0.0
-
-    def await_updates(self, limit_s: float) -> None:
-        """Wait so long at most for an update of each peer, and as long again for its exchange."""
-        self.call(partial(self._await_updates, limit_s), 2 * limit_s)
-
-    async def _await_updates(self, limit_s: float) -> None:
-        node = self.node
-        self.keeper.after_last_update()
-        peers = node.peers
-        neighbours = filter(peers.has_data, node.initiator.neighbours())
-        steps = {peer: peers.peer(peer).steps for peer in neighbours}
-        deadline = node.clock() + limit_s
-        while node.clock() < deadline and any(  # noqa: ASYNC110 (the core has no events)
-            peers.is_alive(peer) and peers.peer(peer).steps == steps[peer] for peer in steps
-        ):
-            await asyncio.sleep(WATCH_S)
-        mixes = -1
-        while mixes != self.state.mixes or self.state.reply_cache.arriving_bytes:
-            mixes = self.state.mixes
-            await asyncio.sleep(_LULL_S)
-            if node.clock() > deadline + limit_s:
-                return
 
     def stop(self) -> None:
         """Shut the node down, and wait for that."""

@@ -82,7 +82,7 @@ def test_only_a_loop_that_is_interrupted_waits_for_nobody(is_interrupted):
     def ending():
         model, optimizer, swarm = joined()
         train(model, optimizer, swarm, [0.0, 0.0], 60)
-        began, limit_s = loops.world.loop.time(), swarm._thread.last_updates_s
+        began, limit_s = loops.world.loop.time(), swarm._loop.last_updates_s
         try:
             if is_interrupted:
                 raise KeyboardInterrupt

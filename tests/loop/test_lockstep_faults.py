@@ -141,9 +141,9 @@ def test_a_member_whose_model_differs_by_one_bit_is_repaired(loops, caplog):
 def test_an_invalid_update_is_left_out(loops, caplog, spoil, text):
     def lie(step, _, swarm):
         if step == 1:
-            encode = swarm._lockstep._encode
-            swarm._lockstep._encode = lambda: spoil(encode())
-            swarm._lockstep._member._checked = Forgetful()
+            encode = swarm._loop._encode
+            swarm._loop._encode = lambda: spoil(encode())
+            swarm._loop._member._checked = Forgetful()
 
     class Forgetful(set):
         def add(self, digest):

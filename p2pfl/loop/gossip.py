@@ -1,0 +1,242 @@
+"""The loop's side of gossip: it hands its steps over without waiting, and chooses a result."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from p2pfl.core.parameters import LARGE_VALUES, Vector
+from p2pfl.core.results.provenance import LATEST, Provenance, contributors_text
+from p2pfl.errors import ConfigError
+from p2pfl.loop.learner import ArrayWeights, LoopLearner
+from p2pfl.loop.protocol import CloseCause
+from p2pfl.loop.thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
+from p2pfl.ports import Checkpoint, Evaluation
+from p2pfl.support.text import one_line
+
+log = logging.getLogger(__name__)
+
+_LOAD_S = 120.0
+"""How long a kept model may take to be written and read."""
+_LAST_UPDATES_S = 30.0
+_LULL_S = 0.3
+
+
+class GossipLoop:
+    """The `Loop` of a program that gossips; once its node has stopped, it trains by itself.
+
+    Args:
+        model: what the program has joined with.
+        choice: the argument `result` of `join`.
+        on_steps: is told of the program's steps; see `Runtime`.
+    """
+
+    is_over = False
+
+    def __init__(
+        self,
+        model: Any,
+        thread: NodeThread,
+        learner: LoopLearner,
+        on_steps: Callable[[int], None],
+        *,
+        choice: str | None,
+        quiet: bool,
+    ) -> None:
+        self._model = model
+        self._thread = thread
+        self._learner = learner
+        self._on_steps = on_steps
+        self._choice = choice
+        self._quiet = quiet
+        self._weights = learner.weights
+        self._state = thread.state
+        self._keeper = thread.keeper
+        self._shown: Checkpoint | None = None  # a kept model, while it stands in for the latest
+        self._synced: Vector | None = None
+        self._told_of_age = -1
+        self._may_wait = False
+        self._is_closed = False
+        self._has_unseen_weights = False
+
+    @property
+    def provenance(self) -> Provenance:
+        """See `Loop`."""
+        return self._keeper.latest() if self._shown is None else self._shown.provenance
+
+    @property
+    def has_shared_result(self) -> bool:
+        """See `Loop`."""
+        return (self._choice or self._keeper.default()) != LATEST or self._keeper.latest().is_shared
+
+    @property
+    def last_updates_s(self) -> float:
+        """How long a loop that ends waits for its peers' next updates.
+
+        Only a large model's updates are so rare that the lack of a peer's last one matters.
+        """
+        if self._state.x.size > LARGE_VALUES and self._learner.has_peers:
+            return min(2 * self._state.cycle_s, _LAST_UPDATES_S)
+        return 0.0
+
+    def begin(self) -> None:
+        """See `Loop`."""
+        self._learner.load(self._state)
+        self._has_unseen_weights = self._state.age > 0
+
+    def step(self, loss: Any) -> None:
+        """See `Loop`."""
+        if self._thread.is_running:
+            self.put_back()
+            self._advance(1, loss)
+
+    def take_arrays(self, arrays: Any, steps: int, loss: Any) -> None:
+        """Take the place of `step` for a program that passes arrays; see `Swarm.mix`."""
+        assert isinstance(self._weights, ArrayWeights)
+        self._shown = self._synced = None
+        if self._is_closed or not self._thread.is_running:
+            self._weights.take(arrays)
+        elif not self._has_unseen_weights:
+            self._weights.take(arrays)
+            self._advance(steps, loss)
+        self._has_unseen_weights = False
+
+    def sync(self) -> Any:
+        """See `Loop`."""
+        thread = self._thread
+        if thread.is_running:
+            self.put_back()
+        if thread.is_running and self._learner.flush(self._state, SYNC_TIMEOUT_S):
+            thread.call(thread.exchange)
+            if isinstance(self._weights, ArrayWeights) and not self._is_closed:
+                self._synced = self._state.x.copy()
+                return self._weights.tree(self._synced)
+            if not self._learner.is_current(self._state):
+                self._learner.load(self._state)
+        return self._held()
+
+    def result(self, model: str | None) -> Any:
+        """See `Loop`."""
+        self._finish()
+        return self.show(model)
+
+    def show(self, model: str | None) -> Any:
+        """See `Loop`."""
+        latest = self.sync()
+        if model is not None and not self._thread.is_running:
+            raise ConfigError(
+                f"the node has stopped; `p2pfl export --model {model}` gives that one"
+            )
+        choice = model or self._choice
+        kept = None
+        if not self._learner.has_steps and (model or self._keeper.has(choice)):
+            kept = self._thread.call(partial(self._keeper.result, choice), _LOAD_S)
+        if kept is None:
+            return latest
+        if choice is None:
+            self._tell_of(kept)
+        self._shown = kept
+        if isinstance(self._weights, ArrayWeights) and not self._is_closed:
+            return self._weights.tree(kept.weights)
+        self._weights.write(kept.weights)
+        self._weights.restore(kept.learner)
+        return self._held()
+
+    def put_back(self) -> None:
+        """See `Loop`."""
+        if self._shown is not None and not isinstance(self._weights, ArrayWeights):
+            self.discard_changes()
+        self._shown = None
+
+    def discard_changes(self) -> None:
+        """See `Loop`."""
+        self._shown = None
+        self._weights.restore(self._learner.state_without_moments())
+        self._learner.load(self._state)
+
+    def report(self, found: Evaluation) -> None:
+        """See `Loop`."""
+        weights = self._synced
+        if weights is None and self._shown is None and self._keeper.is_best(found):
+            weights = self._weights.read()
+        self._thread.report(found, weights, self._shown)
+
+    def close(self, cause: CloseCause, *, sync: bool) -> None:
+        """See `Loop`."""
+        self._is_closed = True
+        try:
+            if sync and self._thread.is_running:
+                self.put_back()
+                self._learner.flush(self._state, SYNC_TIMEOUT_S)
+                if cause != "error":
+                    self._finish()
+                self._thread.mix_whole()
+                self.show(None)
+        finally:
+            self._thread.stop()
+        is_latest = sync and self._shown is None and not self._learner.has_steps
+        if is_latest and self._state.mixes:  # exchanges have gone on until the node stopped
+            self._weights.write(self._state.x)
+
+    def _held(self) -> Any:
+        """Return the program's model, in the form in which it has joined."""
+        return self._weights.tree() if isinstance(self._weights, ArrayWeights) else self._model
+
+    def _advance(self, steps: int, loss: Any) -> None:
+        self._on_steps(steps)
+        self._may_wait = True
+        self._learner.advance(self._state, steps, loss)
+
+    def _finish(self) -> None:
+        """Wait for the peers' last updates, once after the latest step.
+
+        A program that is handling an error or Ctrl-C wants to end, so it does not wait.
+        """
+        limit_s = self.last_updates_s if self._thread.is_running else 0.0
+        if not (limit_s and self._may_wait) or sys.exception() is not None:
+            return
+        self._may_wait = False
+        self.put_back()
+        self._learner.flush(self._state, SYNC_TIMEOUT_S)
+        if not self._quiet:
+            sys.stderr.write(f"waiting up to {2 * limit_s:.0f} s for the peers' last updates\n")
+        self._thread.call(partial(self._await_updates, limit_s), 2 * limit_s)
+
+    async def _await_updates(self, limit_s: float) -> None:
+        """Wait at most `limit_s` for an update of each peer, and as long again for its exchange.
+
+        This runs in the node's thread.
+        """
+        node = self._thread.node
+        self._keeper.after_last_update()
+        peers = node.peers
+        neighbours = filter(peers.has_data, node.initiator.neighbours())
+        steps = {peer: peers.peer(peer).steps for peer in neighbours}
+        deadline = node.clock() + limit_s
+        while node.clock() < deadline and any(  # noqa: ASYNC110 (the core has no events)
+            peers.is_alive(peer) and peers.peer(peer).steps == steps[peer] for peer in steps
+        ):
+            await asyncio.sleep(WATCH_S)
+        mixes = -1
+        while mixes != self._state.mixes or self._state.reply_cache.arriving_bytes:
+            mixes = self._state.mixes
+            await asyncio.sleep(_LULL_S)
+            if node.clock() > deadline + limit_s:
+                return
+
+    def _tell_of(self, kept: Checkpoint) -> None:
+        latest = self._keeper.latest()
+        if latest.has_drifted and kept.age != self._told_of_age:
+            self._told_of_age = kept.age
+            log.warning(
+                "the result is the model that %s trained together, age %d; the latest has gone on "
+                "for %d steps without some of them and may have forgotten what they knew; "
+                "join(result='latest') takes it all the same",
+                one_line(contributors_text(kept.provenance)),
+                kept.age,
+                latest.steps_apart,
+            )

@@ -1,0 +1,72 @@
+"""What `Swarm` asks of the loop that it hands over to, which gossips or keeps a lockstep."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, Protocol, TypeAlias
+
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.ports import Evaluation
+
+CloseCause: TypeAlias = Literal["call", "exit", "replaced", "error"]
+"""Why a loop is closed: the program has asked for it, is ending, has joined again, or has failed.
+
+Each loop decides from this whether it still waits for the others.
+"""
+
+
+class Loop(Protocol):
+    """One way to train with others. All methods run in the program's thread.
+
+    `Swarm` has checked the arguments, and documents what its users can expect of each call.
+    """
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the swarm takes no further steps of this loop."""
+        ...
+
+    @property
+    def provenance(self) -> Provenance:
+        """Who has trained the model that the program holds."""
+        ...
+
+    @property
+    def has_shared_result(self) -> bool:
+        """Whether `result` gives a model that the swarm has trained together."""
+        ...
+
+    def begin(self) -> None:
+        """Put the weights that training starts from into the program's model."""
+        ...
+
+    def step(self, loss: Any) -> None:
+        """Count one step of the program's optimizer."""
+        ...
+
+    def sync(self) -> Any:
+        """Put the swarm's current weights into the model, and return it."""
+        ...
+
+    def result(self, model: str | None) -> Any:
+        """Wait for what the others still add to the result, and then do as `show`."""
+        ...
+
+    def show(self, model: str | None) -> Any:
+        """Put the result so far, or the kept model of that name, into the model, and return it."""
+        ...
+
+    def put_back(self) -> None:
+        """Undo `show`, so that training goes on from the latest weights."""
+        ...
+
+    def discard_changes(self) -> None:
+        """Set the model back to the node's latest weights."""
+        ...
+
+    def report(self, found: Evaluation) -> None:
+        """Record the program's evaluation of the model that it holds."""
+        ...
+
+    def close(self, cause: CloseCause, *, sync: bool) -> None:
+        """Stop the node, also if this call is interrupted; `sync` gives the model the result."""
+        ...
