@@ -294,7 +294,7 @@ async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: boo
     is_log = not (sys.stdout and sys.stdout.isatty())
     news = NodeNews(ready.role.news, verbose=verbose, is_log=is_log)
     began = time.monotonic()
-    told = started.node.trainer.data_change
+    told = started.node.progress.data_change
     layout = started.node.layout
     try:
         while True:
@@ -304,8 +304,8 @@ async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: boo
                 told = ""
                 summary = started.node.trainer.learner.summary
                 _tell([f"agreed with the swarm: {summary if verbose else summary.split(';')[0]}"])
-            if started.node.trainer.data_change is not told:
-                told = started.node.trainer.data_change
+            if started.node.progress.data_change is not told:
+                told = started.node.progress.data_change
                 _tell([f"data: {told}"] if told else [])
             _tell(news.lines(status, time.monotonic() - began))
             await asyncio.sleep(_POLL_S + _POLL_PER_MEMBER_S * len(status["members"]))
@@ -330,7 +330,7 @@ def _own_status(started: RunningNode) -> dict[str, Any]:
     """The status with the score that a private node tells only its terminal."""
     from p2pfl.node.status import format_metrics
 
-    found = started.node.trainer.own_evaluation
+    found = started.node.progress.own_evaluation
     own = {} if found is None else {"accuracy": found.accuracy, "test": format_metrics(found)}
     return started.status() | own
 

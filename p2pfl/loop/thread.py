@@ -97,7 +97,7 @@ class NodeThread:
 
         async def record() -> None:
             age = self.state.age
-            self.node.trainer.record_evaluation(found, age)
+            self.node.progress.record_evaluation(found, age)
             if kept is None:
                 self.keeper.on_evaluation(found, age, lambda: cast(Vector, weights))
             else:
@@ -143,7 +143,9 @@ class NodeThread:
 
 def _is_met(until: StopConfig, node: Node) -> bool:
     """The node itself gets no stop conditions, since it would end without the loop's last steps."""
-    trainer, seconds = node.trainer, node.clock() - node.started_at
+    progress, seconds = node.progress, node.clock() - node.started_at
     return bool(
-        stop_reason(until, cycles=trainer.cycles_of_run, seconds=seconds, accuracy=trainer.accuracy)
+        stop_reason(
+            until, cycles=progress.cycles_of_run, seconds=seconds, accuracy=progress.accuracy
+        )
     )

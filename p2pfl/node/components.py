@@ -22,6 +22,7 @@ from p2pfl.node.recorder import Recorder
 from p2pfl.node.results.sealer import Sealer
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.keeper import Keeper
+from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.trainer import Trainer
 from p2pfl.ports import Clock, Transport
 
@@ -50,6 +51,7 @@ class Components(Protocol):
     puller: Puller
     responder: Responder
     keeper: Keeper | None
+    progress: Progress
     trainer: Trainer
     sealer: Sealer | None
     lockstep: Member | None

@@ -136,7 +136,7 @@ async def run_following(
 def _go_on(node: Node, stopped: Node) -> None:
     """Hand over what is true of the device, whichever model it trains."""
     node.started_at = stopped.started_at
-    node.trainer.cycles_of_run = stopped.trainer.cycles_of_run
+    node.progress.cycles_of_run = stopped.progress.cycles_of_run
     node.incompatible.copy = stopped.incompatible.copy
 
 

@@ -53,6 +53,7 @@ from p2pfl.node.status import describe, read_fields
 from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.node.training.keeper import Keeper
+from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.stop import Finished, limit_s, stop_reason
 from p2pfl.node.training.trainer import Trainer
 from p2pfl.node.work import Serial
@@ -365,6 +366,14 @@ class Node:
                 executor=executor,
                 saved=saved,
             )
+        self.progress = Progress(
+            config=config,
+            state=state,
+            recorder=recorder,
+            clock=clock,
+            cycles=saved.cycles,
+            last_cycle_at=clock(),
+        )
         self.checkpointer = Checkpointer(
             config=config,
             store=store,
@@ -376,7 +385,7 @@ class Node:
             recorder=recorder,
             clock=clock,
             executor=executor,
-            cycles=lambda: self.trainer.cycles,
+            cycles=lambda: self.progress.cycles,
             peers=self.peering.remembered_peers,
         )
         serial = Serial(executor)
@@ -401,7 +410,7 @@ class Node:
             ),
             can_mix_midway=lambda: self.initiator.can_mix_midway,
             before_pause=self.checkpointer.save_if_due,
-            cycles=saved.cycles,
+            progress=self.progress,
             keeper=self.keeper,
             queued_s=queued_s,
         )
@@ -416,7 +425,7 @@ class Node:
                 links=self.rounds,
                 swap_moments=swaps.after_exchange,
                 trust=trust,
-                trainer=self.trainer,
+                progress=self.progress,
                 keeper=self.keeper,
                 recorder=recorder,
                 clock=clock,

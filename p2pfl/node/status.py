@@ -43,7 +43,7 @@ def state_of(node: Components) -> str:
         return "downloading"
     if node.rest.pause_s(node.clock()):
         return "resting"
-    if node.trainer.cycles == 0:
+    if node.progress.cycles == 0:
         return "starting"
     return "alone" if node.peers.is_alone() else "training"
 
@@ -80,11 +80,11 @@ FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "state": state_of,
     "age": lambda node: steps_of(node.state.age),
     "own_steps": lambda node: node.state.own_steps,
-    "cycles": lambda node: node.trainer.cycles,
+    "cycles": lambda node: node.progress.cycles,
     "cycle_s": lambda node: node.state.cycle_s,
-    "loss": lambda node: node.trainer.loss,
-    "accuracy": lambda node: node.trainer.evaluation.accuracy if node.trainer.evaluation else None,
-    "test": lambda node: format_metrics(node.trainer.evaluation),
+    "loss": lambda node: node.progress.loss,
+    "accuracy": lambda node: node.progress.accuracy,
+    "test": lambda node: format_metrics(node.progress.evaluation),
     "epsilon_spent": lambda node: _privacy(node).get("spent"),
     "budget_left": lambda node: _privacy(node).get("share_left"),
     "plan_left": lambda node: round(node.throttle.plan.left) if node.throttle.plan else None,
@@ -108,7 +108,7 @@ def read_fields(node: Components) -> dict[str, Value]:
 def describe(node: Components) -> dict[str, Any]:
     """Return a node's full status as JSON-compatible data."""
     now, state, counters = node.clock(), node.state, node.recorder.counters
-    measured, shared = node.trainer.evaluation, node.status
+    measured, shared = node.progress.evaluation, node.status
     of_score = node.keeper.public_warnings() if node.keeper else {}
     return {
         **read_fields(node),
@@ -123,7 +123,7 @@ def describe(node: Components) -> dict[str, Any]:
         "incarnation": node.incarnation,
         "uptime_s": round(now - node.started_at, 3),
         "cycle_steps": state.cycle_steps,
-        "since_cycle_s": round(now - node.trainer.last_cycle_at, 3),
+        "since_cycle_s": round(now - node.progress.last_cycle_at, 3),
         "metrics": dict(measured.metrics) if measured else {},
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
         "update_rule": ["lockstep"] if node.lockstep else state.rule.names,

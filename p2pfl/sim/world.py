@@ -388,7 +388,7 @@ class World:
     def _mark_down(self, host: Host, process: Process) -> None:
         if host.process is not process:
             return
-        host.cycles = process.node.trainer.cycles
+        host.cycles = process.node.progress.cycles
         host.bytes_out += process.transport.traffic.bytes_out
         host.messages += process.transport.messages
         host.presence, host.process = Presence.DOWN, None

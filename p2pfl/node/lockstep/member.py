@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core import events
 from p2pfl.core.codecs import BYTES, Bytes, Encoded
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.generations import steps_of
@@ -37,7 +36,7 @@ from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.results.answers import Answers
 from p2pfl.node.training.keeper import Keeper
-from p2pfl.node.training.trainer import Trainer
+from p2pfl.node.training.progress import Progress
 from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Evaluation, Examination, Learner
 from p2pfl.support.text import printable
@@ -70,7 +69,7 @@ class Member:
     links: RoundLinks
     swap_moments: Callable[[str, Encoded], None]
     trust: Trust
-    trainer: Trainer
+    progress: Progress
     keeper: Keeper
     recorder: Recorder
     clock: Clock
@@ -115,7 +114,7 @@ class Member:
         self, data: Bytes | None, steps: int, rates: float, loss: float, seconds: float
     ) -> None:
         """Give the loop's update of this round, encoded by `coding.encode`; None if it has none."""
-        rounds, trainer, now = self._rounds, self.trainer, self.clock()
+        rounds, now = self._rounds, self.clock()
         update = Update(bytes(32), 0, 0, 0.0, sets_pace=False)
         if data is not None:
             digest = self.links.blobs.hold(data)
@@ -124,14 +123,8 @@ class Member:
         rounds.state(offer=update)
         self.state.own_steps += steps
         self.state.cycle_steps = steps
-        self.state.cycle_s = now - trainer.last_cycle_at
-        trainer.cycles += 1
-        trainer.last_cycle_at = now
-        trainer.loss = loss if math.isfinite(loss) else None
-        age, own_steps = steps_of(self.state.age), self.state.own_steps
-        self.recorder.record(
-            events.Cycle(now, trainer.cycles, steps, age, own_steps, loss, seconds)
-        )
+        self.state.cycle_s = now - self.progress.last_cycle_at
+        self.progress.record_cycle(steps, loss, seconds, now)
         self._let_wait()
         if data is not None:
             self._share_moments(data)
@@ -158,7 +151,7 @@ class Member:
 
     async def report(self, found: Evaluation, *, is_of_common_model: bool) -> None:
         """Record the loop's evaluation; that of the final model goes into its seal."""
-        self.trainer.record_evaluation(found, self.state.age)
+        self.progress.record_evaluation(found, self.state.age)
         if self._rounds.own.is_final and is_of_common_model:
             self._evaluation = found
 

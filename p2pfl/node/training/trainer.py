@@ -27,7 +27,6 @@ from p2pfl.config import NodeConfig
 from p2pfl.core import events
 from p2pfl.core.codecs import Encoded, Snapshot
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.generations import steps_of
 from p2pfl.core.limits import UPDATE_STEPS, StepController
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, chunks, is_finite, read_only, squared
@@ -39,6 +38,7 @@ from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.aggregator import Aggregator
 from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.privacy import Spending
+from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.stop import Finished, stop_reason
 from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Evaluation, Executor, Learner, Update
@@ -108,15 +108,9 @@ class Trainer:
         is_halted: returns whether the node is to mix without training, as at the end of a run.
         before_end: awaited before a stop condition ends the run.
         before_pause: awaited before training pauses, to write a checkpoint.
-        cycles: completed cycles, including those of earlier incarnations.
+        progress: where cycles and evaluations are recorded.
         keeper: is shown the model before each update, and every evaluation.
-        cycles_of_run: those that count for `stop.cycles`, also of nodes that this one replaces.
-        last_cycle_at: when the latest cycle ended, shifted to exclude pauses.
-        loss: mean of the newest cycle.
-        evaluation: the newest evaluation that may be published.
-        own_evaluation: the newest of all, for this device's terminal.
         spending: schedules the steps of a private node.
-        data_change: describes the latest change of the training data.
     """
 
     config: NodeConfig
@@ -138,15 +132,9 @@ class Trainer:
     before_update: Callable[[], None]
     is_halted: Callable[[], bool]
     before_pause: Callable[[], Awaitable[None]]
-    cycles: int
+    progress: Progress
     keeper: Keeper | None = None
-    cycles_of_run: int = 0
-    last_cycle_at: float = field(init=False)
-    loss: float | None = None
-    evaluation: events.Evaluated | None = None
-    own_evaluation: Evaluation | None = None
     spending: Spending | None = None
-    data_change: str = ""
     _pace: StepController = field(init=False)
     _good: Snapshot | None = None
     _failures: int = 0
@@ -156,7 +144,6 @@ class Trainer:
     _aggregator: Aggregator = field(init=False)
 
     def __post_init__(self) -> None:
-        self.last_cycle_at = self.clock()
         self._aggregator = Aggregator(
             self.state, self.neighbours, self.executor, self.recorder, self.clock
         )
@@ -164,10 +151,47 @@ class Trainer:
         if self.learner.budget is not None:
             self.spending = Spending(self.learner.budget, self.config.train.cycle_min_s)
 
+    # Released programs read these figures here.
+
+    @property
+    def cycles(self) -> int:
+        """See `Progress.cycles`."""
+        return self.progress.cycles
+
+    @property
+    def cycles_of_run(self) -> int:
+        """See `Progress.cycles_of_run`."""
+        return self.progress.cycles_of_run
+
+    @property
+    def last_cycle_at(self) -> float:
+        """See `Progress.last_cycle_at`."""
+        return self.progress.last_cycle_at
+
+    @property
+    def loss(self) -> float | None:
+        """See `Progress.loss`."""
+        return self.progress.loss
+
     @property
     def accuracy(self) -> float | None:
-        """That of `evaluation`."""
-        return self.evaluation.accuracy if self.evaluation else None
+        """See `Progress.accuracy`."""
+        return self.progress.accuracy
+
+    @property
+    def evaluation(self) -> events.Evaluated | None:
+        """See `Progress.evaluation`."""
+        return self.progress.evaluation
+
+    @property
+    def own_evaluation(self) -> Evaluation | None:
+        """See `Progress.own_evaluation`."""
+        return self.progress.own_evaluation
+
+    @property
+    def data_change(self) -> str:
+        """See `Progress.data_change`."""
+        return self.progress.data_change
 
     async def train(self) -> None:
         """Run training cycles and periodic evaluations.
@@ -185,10 +209,10 @@ class Trainer:
             started = clock()
             if wait_s := self._wait_s():
                 await self._idle(wait_s)
-            elif self.cycles_of_run != stop.cycles:
+            elif self.progress.cycles_of_run != stop.cycles:
                 await self._cycle()
             is_spent = self.spending is not None and self.spending.is_over
-            over = stop_reason(stop, cycles=self.cycles_of_run, is_spent=is_spent)
+            over = stop_reason(stop, cycles=self.progress.cycles_of_run, is_spent=is_spent)
             if over:
                 await self.before_end()
             if self.learner.evaluation_steps is not None and not self.is_halted():
@@ -204,7 +228,7 @@ class Trainer:
                 elif evaluations.due == math.inf and now - began > _LATE_S:
                     self._announce_evaluation(expected_s, now - began)
             await self._reload(reloads)
-            if reached := stop_reason(stop, accuracy=self.accuracy):
+            if reached := stop_reason(stop, accuracy=self.progress.accuracy):
                 await self.before_end()
             if reason := reached or over:
                 raise Finished(reason)
@@ -238,7 +262,7 @@ class Trainer:
         ):
             await asyncio.sleep(_WAKE_S)
             await self._reload(reloads)
-        self.last_cycle_at += self.clock() - since
+        self.progress.last_cycle_at += self.clock() - since
 
     def _wait_s(self) -> float:
         if not self.learner.has_data:
@@ -258,7 +282,7 @@ class Trainer:
     async def _idle(self, wait_s: float) -> None:
         """Mix without training, the more rarely the longer that has lasted."""
         least_s = max(self.config.train.cycle_min_s, _IDLE_MIN_S)
-        pause_s = max(min((self.clock() - self.last_cycle_at) / 2, _IDLE_MAX_S), least_s)
+        pause_s = max(min((self.clock() - self.progress.last_cycle_at) / 2, _IDLE_MAX_S), least_s)
         pause_s *= self.rng.uniform(0.5, 1.5)  # nodes in lockstep would find each other busy
         await asyncio.sleep(min(pause_s, wait_s))
         if pause_s < wait_s:
@@ -272,7 +296,7 @@ class Trainer:
             self.after_cycle()  # peers leave the exchanges to a node with a data plan
             await asyncio.sleep(_IDLE_MAX_S)
         await self.throttle.may_train()
-        self.last_cycle_at += self.clock() - since
+        self.progress.last_cycle_at += self.clock() - since
 
     async def _cycle(self) -> None:
         """Take a cycle's steps and start its exchanges, unless a step fails."""
@@ -330,17 +354,11 @@ class Trainer:
         self._pace.record_cycle(done.steps, max(done.seconds - done.queued_s, 0.0))
         self._step_s = done.seconds / done.steps
         await self._aggregator.aggregate()
-        state.on_cycle(now - self.last_cycle_at, done.learning_rate, now)
-        self.last_cycle_at = now
-        self.cycles += 1
-        self.cycles_of_run += 1
+        state.on_cycle(now - self.progress.last_cycle_at, done.learning_rate, now)
+        self.progress.cycles_of_run += 1
         loss = math.nan if self.spending else done.loss
-        self.rest.on_cycle(loss, self.accuracy, now)
-        self.loss = loss if math.isfinite(loss) else None
-        age = steps_of(state.age)
-        self.recorder.record(
-            events.Cycle(now, self.cycles, done.steps, age, state.own_steps, loss, done.seconds)
-        )
+        self.rest.on_cycle(loss, self.progress.accuracy, now)
+        self.progress.record_cycle(done.steps, loss, done.seconds, now)
 
     @asynccontextmanager
     async def _start_of_cycle(self) -> AsyncIterator[Snapshot | None]:
@@ -384,7 +402,7 @@ class Trainer:
         state = self.state
         if snapshot is None or weights.size > PART_VALUES:  # rarely, and in a quarter of the memory
             is_recent = self._good and state.age < 2 * self._good.age + _LARGE_GOOD_EVERY
-            if is_recent and self.cycles % _LARGE_GOOD_EVERY:
+            if is_recent and self.progress.cycles % _LARGE_GOOD_EVERY:
                 return
             small = state.snapshots.blank("int8", weights.size)
             await self.executor(_encode, weights, small)
@@ -417,7 +435,7 @@ class Trainer:
             if self.keeper is not None:
                 self.keeper.on_evaluation(found, age, weights.copy)
         self._fault_once("evaluation", found.fault)
-        self.record_evaluation(found, age)
+        self.progress.record_evaluation(found, age)
         if self.keeper is not None and (shared := self.keeper.unscored()) is not None:
             with suppress(LearnerError, TaskError):  # it then keeps its approximate score
                 found = await self.executor(self.learner.evaluate, read_only(shared.weights))
@@ -435,7 +453,7 @@ class Trainer:
             reloads.record(began, self.clock())
         self._fault_once("data", "")
         if change:
-            self.data_change = change
+            self.progress.data_change = change
             self.rest.wake(self.clock())
             if self.spending is None:
                 self.recorder.notice("data", change)
@@ -448,22 +466,6 @@ class Trainer:
             else:  # the text may quote records, and faults are on the page
                 log.warning("%s: %s; training goes on", kind, detail)
         self._faults[kind] = detail
-
-    def record_evaluation(self, found: Evaluation, age: int) -> None:
-        """Publish an evaluation of the model at this age, unless its data are private."""
-        self.own_evaluation = found
-        if self.config.hides_test_results:
-            return
-        self.evaluation = events.Evaluated(
-            self.clock(),
-            self.cycles,
-            steps_of(age),
-            found.loss,
-            found.accuracy,
-            found.samples,
-            found.metrics,
-        )
-        self.recorder.record(self.evaluation)
 
 
 def _encode(weights: Vector, out: Encoded) -> None:

@@ -1,0 +1,63 @@
+"""How far a node's training has come, whether it gossips or keeps a lockstep."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from p2pfl.config import NodeConfig
+from p2pfl.core import events
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.generations import steps_of
+from p2pfl.node.recorder import Recorder
+from p2pfl.ports import Clock, Evaluation
+
+
+@dataclass(kw_only=True)
+class Progress:
+    """Counts the cycles and keeps the evaluations that the status and the journal show.
+
+    Attributes:
+        cycles: the completed cycles, including those before a restart.
+        last_cycle_at: when the latest cycle ended, moved forward by the pauses since.
+        cycles_of_run: the cycles that count for `stop.cycles`, which include those of the nodes
+            that this one has replaced in the same process.
+        loss: the mean loss of the newest cycle.
+        evaluation: the newest evaluation that may be published.
+        own_evaluation: the newest evaluation of all, which only this device's terminal shows.
+        data_change: describes the latest change of the training data.
+    """
+
+    config: NodeConfig
+    state: GossipState
+    recorder: Recorder
+    clock: Clock
+    cycles: int
+    last_cycle_at: float
+    cycles_of_run: int = 0
+    loss: float | None = None
+    evaluation: events.Evaluated | None = None
+    own_evaluation: Evaluation | None = None
+    data_change: str = ""
+
+    @property
+    def accuracy(self) -> float | None:
+        """The accuracy of the newest evaluation that may be published."""
+        return self.evaluation.accuracy if self.evaluation else None
+
+    def record_cycle(self, steps: int, loss: float, seconds: float, now: float) -> None:
+        """Count and publish a cycle that ended at `now`."""
+        self.last_cycle_at = now
+        self.cycles += 1
+        self.loss = loss if math.isfinite(loss) else None
+        age, own_steps = steps_of(self.state.age), self.state.own_steps
+        self.recorder.record(events.Cycle(now, self.cycles, steps, age, own_steps, loss, seconds))
+
+    def record_evaluation(self, found: Evaluation, age: int) -> None:
+        """Publish an evaluation of the model at this age, unless its data are private."""
+        self.own_evaluation = found
+        if self.config.hides_test_results:
+            return
+        figures = found.loss, found.accuracy, found.samples, found.metrics
+        self.evaluation = events.Evaluated(self.clock(), self.cycles, steps_of(age), *figures)
+        self.recorder.record(self.evaluation)
