@@ -302,7 +302,7 @@ async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: boo
             if started.node.layout != layout:
                 layout = started.node.layout
                 told = ""
-                summary = started.node.trainer.learner.summary
+                summary = started.node.learner.summary
                 _tell([f"agreed with the swarm: {summary if verbose else summary.split(';')[0]}"])
             if started.node.progress.data_change is not told:
                 told = started.node.progress.data_change

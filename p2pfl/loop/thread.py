@@ -78,7 +78,7 @@ class NodeThread:
     @property
     def spending(self) -> Spending | None:
         """The schedule of private steps; None without privacy."""
-        return self.node.trainer.spending
+        return self.node.mode.spending
 
     def status(self) -> dict[str, Any]:
         """The node's status, also after it has stopped."""

@@ -1,4 +1,4 @@
-"""The parts of a `Node` that its status reads."""
+"""The parts of a `Node`, for its status and its mode, which cannot import the node itself."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from p2pfl.core.update.rest import Rest
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.responder import Responder
-from p2pfl.node.lockstep.member import Member
+from p2pfl.node.mode import Mode
+from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.results.sealer import Sealer
 from p2pfl.node.throttle import Throttle
+from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.progress import Progress
-from p2pfl.node.training.trainer import Trainer
-from p2pfl.ports import Clock, Transport
+from p2pfl.ports import Clock, Learner, Transport
 
 
 class Components(Protocol):
@@ -52,6 +52,7 @@ class Components(Protocol):
     responder: Responder
     keeper: Keeper | None
     progress: Progress
-    trainer: Trainer
-    sealer: Sealer | None
-    lockstep: Member | None
+    learner: Learner
+    documents: DocumentGossip
+    checkpointer: Checkpointer
+    mode: Mode

@@ -29,16 +29,17 @@ from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.rule import choose_rule
-from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import AGE_MAX
+from p2pfl.core.wire.messages import AGE_MAX, SwapMoments
 from p2pfl.errors import ConfigError
 from p2pfl.node.config_checks import check_config, check_throttle
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.responder import Responder
-from p2pfl.node.lockstep.links import RoundLinks
+from p2pfl.node.gossip_mode import GossipMode
 from p2pfl.node.lockstep.member import Member
+from p2pfl.node.lockstep_mode import LockstepMode
+from p2pfl.node.mode import Mode
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import OneWayLinks
@@ -47,7 +48,6 @@ from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.results.copies import Copies
 from p2pfl.node.results.sealer import Sealer
 from p2pfl.node.status import describe, read_fields
 from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
@@ -56,7 +56,6 @@ from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.stop import Finished, limit_s, stop_reason
 from p2pfl.node.training.trainer import Trainer
-from p2pfl.node.work import Serial
 from p2pfl.ports import (
     Checkpoint,
     Clock,
@@ -79,7 +78,36 @@ _GOODBYES = 3
 
 
 class Node:
-    """One member of a swarm; its components are public attributes.
+    """One member of a swarm.
+
+    A node consists of a model, its peers, the exchanges that mix the model with theirs, what it
+    stores, and a mode that drives the training. The attributes below are listed in that order.
+
+    Attributes:
+        learner: trains the model on this device's data.
+        state: the weights, their age, and the exchanges that are open.
+        progress: counts cycles and keeps the latest evaluation.
+        recorder: writes events to the journal, and counts them.
+        throttle: holds training and traffic within the device's limits.
+        rest: pauses training while the swarm learns nothing.
+        members: the failure detector and its rumours. Ask `peers` who is here.
+        trust: checks signatures, and suspends or bans peers for their faults.
+        peers: the table of peers, which alone says who is in the swarm.
+        incompatible: remembers the nodes that cannot mix with this one, and why.
+        status: gossips what the members' pages show; None if that is switched off.
+        rpc: sends requests, and reads what rides on every packet.
+        one_way: keeps in touch with members that cannot be called, as behind a NAT.
+        documents: spreads the signed documents of all members.
+        peering: greets, probes and searches for peers.
+        initiator: begins exchanges.
+        puller: downloads a peer's model when this node's has fallen far behind.
+        responder: answers all requests.
+        keeper: keeps sealed and earlier models, and says which is the result; may be None.
+        checkpointer: saves what a restart needs.
+        mode: trains by gossip or in lockstep.
+        trainer: takes the cycles of gossip. In a lockstep it is `progress`, for the same figures.
+        sealer: seals models and ends the run in gossip; None if the node does not seal.
+        lockstep: the node's side of a lockstep's rounds; None in gossip.
 
     Args:
         node_id: the node's identity, in hex digits; names are only labels.
@@ -111,7 +139,8 @@ class Node:
     state: GossipState
     recorder: Recorder
     throttle: Throttle
-    trainer: Trainer
+    mode: Mode
+    trainer: Trainer | Progress
     peering: Peering
     keeper: Keeper | None
     sealer: Sealer | None
@@ -151,11 +180,11 @@ class Node:
             )
         if config.stop.members and models is None:
             raise ConfigError("stop.members needs a node that keeps models")
-        is_in_lockstep = bool(config.stop.members) and learner.is_loop
         check_throttle(config, learner.layout, monitor)
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
-        self.transport = transport
+        self.transport, self.learner = transport, learner
+        self._rng = rng
         self._discovery = discovery
         self._executor = executor
         self._monitor, self._revocations, self._evidence = monitor, revocations, evidence
@@ -163,18 +192,35 @@ class Node:
         self._proofs: deque[EquivocationProof] = deque()
         self._is_saving_proofs = False
         self._resumed = saved is not None
-        pace = CheckpointPace(config, self.layout.size, clock())
         if saved is None:
             saved = Checkpoint(learner.initial(), None, None, 0, 0, 0)
         elif saved.learner:
             learner.restore(saved.learner)
-        limits = config.limits
-        self.state = state = GossipState(
+        pace = CheckpointPace(config, self.layout.size, self.started_at)
+        self._build_model(saved, pace, journal, plan, first_seq)
+        self._build_peers(saved, signer, first_seq, home)
+        self._build_exchanges()
+        self._build_storage(saved, pace, store, models)
+        self._choose_mode(models, queued_s)
+        self._build_what_calls_the_mode()
+
+    # --- components -----------------------------------------------------------------------------
+
+    def _build_model(
+        self,
+        saved: Checkpoint,
+        pace: CheckpointPace,
+        journal: Journal,
+        plan: DataPlan | None,
+        first_seq: int,
+    ) -> None:
+        config, learner, clock = self.config, self.learner, self.clock
+        self.state = GossipState(
             saved.weights,
             config.gossip,
-            limits,
+            config.limits,
             choose_rule(config, learner, saved),
-            rng,
+            self._rng,
             robust=config.robust if config.fault_model == "byzantine" else None,
             age=min(saved.age, AGE_MAX),
             own_steps=saved.own_steps,
@@ -182,276 +228,242 @@ class Node:
             first_seq=first_seq,
         )
         if not saved.is_last and pace.loss_s() > LOSS_S:
-            state.catching_up.fall_behind()
-        self.members = members = Membership(
-            node_id, incarnation, config.membership, rng, max_peers=limits.max_peers
+            self.state.catching_up.fall_behind()
+        self.recorder = Recorder(journal, clock, config.limits.max_peers)
+        self.progress = Progress(
+            config=self.config,
+            state=self.state,
+            recorder=self.recorder,
+            clock=self.clock,
+            cycles=saved.cycles,
+            last_cycle_at=self.clock(),
         )
-        self.recorder = recorder = Recorder(journal, clock, limits.max_peers)
-        self.throttle = throttle = Throttle(
-            config.throttle, transport.traffic, recorder, clock, plan
+        self.throttle = Throttle(
+            config.throttle, self.transport.traffic, self.recorder, clock, plan
         )
         # a run of so many cycles, and a loop that this node cannot pause, go on at full speed
         may_rest = config.stop.cycles is None and learner.has_data and not learner.is_loop
-        self.rest = rest = Rest(config.train.rest_s if may_rest else 0.0, clock())
-        self.trust = trust = Trust(
-            me=node_id,
-            swarm=config.swarm,
-            members=members,
-            state=state,
-            reputation=Reputation(config.reputation, limits.max_peers),
-            recorder=recorder,
-            clock=clock,
-            rng=rng,
-            authenticates=transport.authenticates,
-            signer=signer,
-            revocations=revocations,
-            on_proof=None if evidence is None else self._on_proof,
+        self.rest = Rest(config.train.rest_s if may_rest else 0.0, clock())
+
+    def _build_peers(
+        self, saved: Checkpoint, signer: Signer | None, first_seq: int, home: str
+    ) -> None:
+        limit = self.config.limits.max_peers
+        self.members = Membership(
+            self.id, self.incarnation, self.config.membership, self._rng, max_peers=limit
         )
-        self.peers = peers = PeerTable(
-            node_id,
-            members,
-            limit=limits.max_peers,
-            is_banned=trust.is_banned,
+        self.trust = Trust(
+            me=self.id,
+            swarm=self.config.swarm,
+            members=self.members,
+            state=self.state,
+            reputation=Reputation(self.config.reputation, limit),
+            recorder=self.recorder,
+            clock=self.clock,
+            rng=self._rng,
+            authenticates=self.transport.authenticates,
+            signer=signer,
+            revocations=self._revocations,
+            on_proof=None if self._evidence is None else self._on_proof,
+        )
+        self.peers = PeerTable(
+            self.id,
+            self.members,
+            limit=limit,
+            is_banned=self.trust.is_banned,
             last_addresses=saved.peers,
         )
-        self.incompatible = incompatible = Incompatible(
-            me=node_id,
-            swarm=config.swarm,
+        self.incompatible = Incompatible(
+            me=self.id,
+            swarm=self.config.swarm,
             layout=self.layout,
-            is_keyed=transport.authenticates,
-            limit=limits.max_peers,
+            is_keyed=self.transport.authenticates,
+            limit=limit,
             first_seq=first_seq,
             home=home,
-            members=members,
-            recorder=recorder,
-            clock=clock,
+            members=self.members,
+            recorder=self.recorder,
+            clock=self.clock,
         )
         self.status: SharedStatus | None = None
-        if config.status.enabled:
+        if self.config.status.enabled:
             self.status = SharedStatus(
-                me=node_id,
-                incarnation=incarnation,
-                config=config,
+                me=self.id,
+                incarnation=self.incarnation,
+                config=self.config,
                 layout=self.layout.digest,
-                state=state,
-                clock=clock,
+                state=self.state,
+                clock=self.clock,
                 read_fields=lambda: read_fields(self),
-                is_live=peers.is_member,
-                relies_on_us=peers.reachability.relies_on_us,
+                is_live=self.peers.is_member,
+                relies_on_us=self.peers.reachability.relies_on_us,
             )
-        self.rpc = rpc = Rpc(
-            me=node_id,
-            incarnation=incarnation,
-            config=config,
+        self.rpc = Rpc(
+            me=self.id,
+            incarnation=self.incarnation,
+            config=self.config,
             layout=self.layout,
-            state=state,
-            members=members,
-            trust=trust,
-            incompatible=incompatible,
+            state=self.state,
+            members=self.members,
+            trust=self.trust,
+            incompatible=self.incompatible,
             status=self.status,
-            learner=learner,
-            throttle=throttle,
-            rest=rest,
-            recorder=recorder,
-            transport=transport,
-            clock=clock,
-            peers=peers,
-        )
-        moments = state.rule.shared_moments
-        swaps = MomentSwaps(moments=moments, peers=peers, rpc=rpc, rng=rng, spawn=self._spawn)
-        self.initiator = Initiator(
-            me=node_id,
-            config=config,
-            rule=parse_rule(config.topology),
-            state=state,
-            members=members,
-            trust=trust,
-            throttle=throttle,
-            peers=peers,
-            rpc=rpc,
-            swaps=swaps,
-            recorder=recorder,
-            clock=clock,
-            rng=rng,
-            spawn=self._spawn,
-        )
-        self.puller = Puller(
-            state=state,
-            members=members,
-            trust=trust,
-            peers=peers,
-            rpc=rpc,
-            recorder=recorder,
-            rng=rng,
-            spawn=self._spawn,
+            learner=self.learner,
+            throttle=self.throttle,
+            rest=self.rest,
+            recorder=self.recorder,
+            transport=self.transport,
+            clock=self.clock,
+            peers=self.peers,
         )
         self.one_way = OneWayLinks(
-            members=members,
-            peers=peers,
-            rpc=rpc,
-            clock=clock,
+            members=self.members,
+            peers=self.peers,
+            rpc=self.rpc,
+            clock=self.clock,
             spawn=self._spawn,
             exchange=lambda: self._spawn(self.initiator.after_cycle(), name="exchanges"),
         )
-        self.peering = Peering(
-            me=node_id,
-            config=config,
-            state=state,
-            members=members,
-            trust=trust,
-            incompatible=incompatible,
-            catch_up=_keep_model if is_in_lockstep else self.puller.catch_up,
-            one_way=self.one_way,
-            peers=peers,
-            rpc=rpc,
-            recorder=recorder,
-            clock=clock,
-            rng=rng,
-            spawn=self._spawn,
-        )
         self.documents = DocumentGossip(
-            me=node_id,
-            incarnation=incarnation,
-            config=config,
-            members=members,
-            trust=trust,
-            incompatible=incompatible,
-            peers=peers,
-            rpc=rpc,
-            clock=clock,
-            rng=rng,
+            me=self.id,
+            incarnation=self.incarnation,
+            config=self.config,
+            members=self.members,
+            trust=self.trust,
+            incompatible=self.incompatible,
+            peers=self.peers,
+            rpc=self.rpc,
+            clock=self.clock,
+            rng=self._rng,
             spawn=self._spawn,
         )
-        copies = Copies(
-            layout=self.layout, peers=peers, rpc=rpc, throttle=throttle, spawn=self._spawn
+
+    def _build_exchanges(self) -> None:
+        self._swaps = MomentSwaps(
+            moments=self.state.rule.shared_moments,
+            peers=self.peers,
+            rpc=self.rpc,
+            rng=self._rng,
+            spawn=self._spawn,
         )
-        self.rounds = None
-        if is_in_lockstep or not learner.has_data:
-            self.rounds = RoundLinks(
-                me=node_id, peers=peers, rpc=rpc, clock=clock, spawn=self._spawn
-            )
-        self.responder = Responder(
-            copies=copies,
-            rounds=self.rounds,
-            is_in_lockstep=is_in_lockstep,
-            documents=self.documents,
-            me=node_id,
-            config=config,
-            layout=self.layout,
-            state=state,
-            members=members,
-            trust=trust,
-            throttle=throttle,
-            incompatible=incompatible,
-            one_way=self.one_way,
-            uploads=self.puller.uploads,
-            peers=peers,
-            rpc=rpc,
-            swaps=swaps,
-            recorder=recorder,
-            clock=clock,
-            describe=lambda: describe(self),
+        self.initiator = Initiator(
+            me=self.id,
+            config=self.config,
+            rule=parse_rule(self.config.topology),
+            state=self.state,
+            members=self.members,
+            trust=self.trust,
+            throttle=self.throttle,
+            peers=self.peers,
+            rpc=self.rpc,
+            swaps=self._swaps,
+            recorder=self.recorder,
+            clock=self.clock,
+            rng=self._rng,
+            spawn=self._spawn,
         )
+        self.puller = Puller(
+            state=self.state,
+            members=self.members,
+            trust=self.trust,
+            peers=self.peers,
+            rpc=self.rpc,
+            recorder=self.recorder,
+            rng=self._rng,
+            spawn=self._spawn,
+        )
+
+    def _build_storage(
+        self,
+        saved: Checkpoint,
+        pace: CheckpointPace,
+        store: Store | None,
+        models: ModelStore | None,
+    ) -> None:
         self.keeper = None
         if models is not None:
             self.keeper = Keeper(
-                me=node_id,
-                config=config,
+                me=self.id,
+                config=self.config,
                 store=models,
-                state=state,
-                learner=learner,
-                peers=peers,
-                recorder=recorder,
-                clock=clock,
-                executor=executor,
+                state=self.state,
+                learner=self.learner,
+                peers=self.peers,
+                recorder=self.recorder,
+                clock=self.clock,
+                executor=self._executor,
                 saved=saved,
             )
-        self.progress = Progress(
-            config=config,
-            state=state,
-            recorder=recorder,
-            clock=clock,
-            cycles=saved.cycles,
-            last_cycle_at=clock(),
-        )
         self.checkpointer = Checkpointer(
-            config=config,
+            config=self.config,
             store=store,
-            keeper=self.keeper,
             pace=pace,
-            state=state,
-            learner=learner,
-            rest=rest,
-            recorder=recorder,
-            clock=clock,
-            executor=executor,
+            state=self.state,
+            learner=self.learner,
+            rest=self.rest,
+            recorder=self.recorder,
+            clock=self.clock,
+            executor=self._executor,
             cycles=lambda: self.progress.cycles,
-            peers=self.peering.remembered_peers,
+            peers=lambda: self.peering.remembered_peers(),
+            provenance=lambda: self.mode.provenance(),
         )
-        serial = Serial(executor)
-        self.trainer = Trainer(
-            before_update=self._before_update,
-            is_halted=self._is_halted,
-            config=config,
-            learner=learner,
-            peers=peers,
-            rest=rest,
-            before_end=self.initiator.mix_whole,
-            rng=rng,
-            executor=serial,
-            state=state,
-            throttle=throttle,
-            recorder=recorder,
-            clock=clock,
-            neighbours=self.initiator.neighbours,
-            after_cycle=lambda: self._spawn(self.initiator.after_cycle(), name="exchanges"),
-            after_half=lambda: self._spawn(
-                self.initiator.after_cycle(is_half=True), name="exchanges"
-            ),
-            can_mix_midway=lambda: self.initiator.can_mix_midway,
-            before_pause=self.checkpointer.save_if_due,
-            progress=self.progress,
-            keeper=self.keeper,
+
+    def _choose_mode(self, models: ModelStore | None, queued_s: Clock) -> None:
+        if self.config.stop.members and self.learner.is_loop:
+            self.mode = lockstep = LockstepMode(self, swaps=self._swaps, spawn=self._spawn)
+            self.trainer, self.sealer, self.lockstep = self.progress, None, lockstep.member
+            return
+        keeps_models = models is not None and models.is_enabled
+        self.mode = gossip = GossipMode(
+            self,
+            can_seal=self.config.seal and keeps_models and not self.learner.is_loop,
+            executor=self._executor,
+            rng=self._rng,
+            spawn=self._spawn,
             queued_s=queued_s,
         )
-        self.lockstep = None
-        if is_in_lockstep and self.rounds is not None and self.keeper is not None:
-            self.lockstep = Member(
-                me=node_id,
-                config=config,
-                state=state,
-                learner=learner,
-                peers=peers,
-                links=self.rounds,
-                swap_moments=swaps.after_exchange,
-                trust=trust,
-                progress=self.progress,
-                keeper=self.keeper,
-                recorder=recorder,
-                clock=clock,
-            )
-            self.checkpointer.provenance = self.lockstep.provenance
-        self.sealer = None
-        can_seal = models is not None and models.is_enabled and not learner.is_loop
-        if config.seal and can_seal and self.keeper is not None:
-            rpc.announced |= Capability.SEALS.value
-            self.documents.is_active = True
-            self.sealer = Sealer(
-                me=node_id,
-                config=config,
-                state=state,
-                learner=learner,
-                peers=peers,
-                documents=self.documents.store,
-                copies=copies,
-                keeper=self.keeper,
-                signer=signer,
-                throttle=throttle,
-                traffic=transport.traffic,
-                serial=serial,
-                clock=clock,
-                finished=self.trainer.finished,
-            )
+        self.trainer, self.sealer, self.lockstep = gossip.trainer, gossip.sealer, None
+
+    def _build_what_calls_the_mode(self) -> None:
+        self.peering = Peering(
+            me=self.id,
+            config=self.config,
+            state=self.state,
+            members=self.members,
+            trust=self.trust,
+            incompatible=self.incompatible,
+            catch_up=self.mode.catch_up,
+            one_way=self.one_way,
+            peers=self.peers,
+            rpc=self.rpc,
+            recorder=self.recorder,
+            clock=self.clock,
+            rng=self._rng,
+            spawn=self._spawn,
+        )
+        self.responder = Responder(
+            documents=self.documents,
+            me=self.id,
+            config=self.config,
+            layout=self.layout,
+            state=self.state,
+            members=self.members,
+            trust=self.trust,
+            throttle=self.throttle,
+            incompatible=self.incompatible,
+            one_way=self.one_way,
+            uploads=self.puller.uploads,
+            peers=self.peers,
+            rpc=self.rpc,
+            handlers={SwapMoments: self._swaps, **self.mode.handlers},
+            takes_exchanges=self.mode.takes_exchanges,
+            recorder=self.recorder,
+            clock=self.clock,
+            describe=lambda: describe(self),
+        )
+
+    # --- running --------------------------------------------------------------------------------
 
     async def run(self) -> str:
         """Run until cancelled or until a condition of `config.stop` holds; return the reason.
@@ -477,24 +489,14 @@ class Node:
             try:
                 async with asyncio.TaskGroup() as tasks:
                     self._tasks = tasks
-                    gossips = self.lockstep is None
-                    train = self.trainer.train if self.lockstep is None else self.lockstep.run
-                    tasks.create_task(self._until_stop(train), name="train")
+                    tasks.create_task(self._until_stop(self.mode.train), name="train")
                     tasks.create_task(self._discover(), name="watch")
                     tasks.create_task(self._upkeep(), name="upkeep")
-                    if gossips:  # a member of a lockstep gets the model back from the others
-                        tasks.create_task(self.checkpointer.run(), name="checkpoints")
                     tasks.create_task(self._until_stop(self._deadline), name="deadline")
-                    if self.rounds is not None:
-                        tasks.create_task(self.rounds.run(), name="rounds")
-                    if self.keeper is not None and gossips:
-                        tasks.create_task(self.keeper.run(), name="keeper")
-                    if self.sealer is not None:
-                        tasks.create_task(self.sealer.run(), name="sealer")
+                    for name, loop in self.mode.loops.items():
+                        tasks.create_task(loop(), name=name)
                     if self.documents.is_active:
                         tasks.create_task(self.documents.run(), name="documents")
-                    if self.status is not None and gossips:
-                        tasks.create_task(self.status.sketch(), name="sketches")
                     if self._monitor is not None:
                         tasks.create_task(self._sample_device(self._monitor), name="device")
             except* Finished as finished:
@@ -506,8 +508,7 @@ class Node:
 
     async def prepare_export(self) -> None:
         """Mix whole models if exchanges are compressed, and write a checkpoint."""
-        if self.lockstep is None:
-            await self._guarded(self.initiator.mix_whole(), "export")
+        await self._guarded(self.mode.before_export(), "export")
         if not self.responder.is_leaving:
             await self._save()
 
@@ -516,13 +517,6 @@ class Node:
         await self.checkpointer.save(is_last=is_last)
         if self.keeper is not None:
             await self.keeper.flush()
-
-    def _before_update(self) -> None:
-        if self.sealer is not None:
-            self.sealer.before_update()
-
-    def _is_halted(self) -> bool:
-        return self.sealer is not None and self.sealer.departure.halts_training
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
         """Start a per-peer task in the node's TaskGroup; does nothing during shutdown."""
@@ -559,12 +553,11 @@ class Node:
     # --- loops ----------------------------------------------------------------------------------
 
     async def _until_stop(self, loop: Callable[[], Awaitable[None]]) -> None:
-        """Run a loop that watches stop conditions; the sealer may put the node's end off."""
+        """Run a loop that watches stop conditions; the mode may put the node's end off."""
         try:
             await loop()
         except Finished as finished:
-            sealer = self.sealer
-            if sealer is None or not sealer.departure.on_stop(str(finished), self.clock()):
+            if not self.mode.stays(str(finished)):
                 raise
 
     async def _discover(self) -> None:
@@ -659,7 +652,3 @@ class Node:
             for peer in peers:
                 self._start_task(tasks, self.peering.send_leave(peer), name=f"goodbye {peer[:8]}")
         self.recorder.record(events.Stopped(self.clock(), reason))
-
-
-async def _keep_model(peer: str, age: int) -> None:
-    """A member of a lockstep takes no model for its age."""

@@ -20,7 +20,6 @@ from p2pfl.core.results.score_watch import CHANCE, FALL
 from p2pfl.core.wire import Value
 from p2pfl.node import member_status
 from p2pfl.node.components import Components
-from p2pfl.node.results.run_status import describe_run
 from p2pfl.ports import Evaluation
 from p2pfl.support.text import LINE_MAX
 from p2pfl.support.units import size_text
@@ -35,9 +34,9 @@ def state_of(node: Components) -> str:
         return "leaving"
     if node.throttle.throttled and not node.throttle.is_only_rate_limited:
         return "throttled"
-    if not node.trainer.learner.has_data:
+    if not node.learner.has_data:
         return NO_DATA
-    if (spending := node.trainer.spending) and not spending.is_stepping:
+    if (spending := node.mode.spending) and not spending.is_stepping:
         return "spent" if spending.is_over else "waiting"
     if node.state.is_downloading:
         return "downloading"
@@ -57,14 +56,8 @@ def format_metrics(found: Evaluated | Evaluation | None) -> str:
     return "  ".join(f"{name} {value:.3g}" for name, value in figures.items())
 
 
-def _progress(node: Components) -> dict[str, Any] | None:
-    if node.lockstep is not None:
-        return node.lockstep.describe()
-    return describe_run(node.sealer) if node.sealer else None
-
-
 def _privacy(node: Components) -> dict[str, Any]:
-    if (spending := node.trainer.spending) is None:
+    if (spending := node.mode.spending) is None:
         return {}
     budget = spending.budget
     figures = {key: getattr(budget, key) for key in ("spent", "steps_left", "share_left", "sigma")}
@@ -126,10 +119,10 @@ def describe(node: Components) -> dict[str, Any]:
         "since_cycle_s": round(now - node.progress.last_cycle_at, 3),
         "metrics": dict(measured.metrics) if measured else {},
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
-        "update_rule": ["lockstep"] if node.lockstep else state.rule.names,
+        "update_rule": node.mode.update_rule,
         "update_share": state.rule.factors.share,
         "privacy": _privacy(node) or None,
-        "progress": _progress(node),
+        "progress": node.mode.describe(),
         "generation": generation_of(state.age),
         "topology": node.config.topology,
         "codec": node.config.gossip.codec,

@@ -71,7 +71,7 @@ class MomentSwaps:
         finally:
             self._is_swapping = False
 
-    def refusal(self, request: SwapMoments) -> Refused | Busy | None:
+    def refusal(self, sender: str, request: SwapMoments) -> Refused | Busy | None:
         """Check a request before its payload is read."""
         count = request.payload.size
         size = self.rpc.layout.size
@@ -87,7 +87,7 @@ class MomentSwaps:
             return Busy(_BUSY_RETRY_S)
         return None
 
-    def on_request(self, request: SwapMoments) -> tuple[Moments, Mixing]:
+    def on_request(self, sender: str, request: SwapMoments) -> tuple[Moments, Mixing]:
         """Keep an admitted request's moments; our own overwrite them as the reply's payload."""
         moments = self.moments
         payload = request.payload

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Protocol, TypeAlias, get_args
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes, codec_of
@@ -30,7 +30,6 @@ from p2pfl.core.wire.messages import (
     Ack,
     Body,
     Busy,
-    CopyModel,
     Exchange,
     Packet,
     Probe,
@@ -38,32 +37,43 @@ from p2pfl.core.wire.messages import (
     QueryOutcome,
     Reason,
     Refused,
-    RoundSync,
+    Request,
     SignedDigest,
-    SwapMoments,
     Sync,
     mismatch,
     payload_of,
 )
 from p2pfl.node.exchange.fault_models import FaultModelWatch
-from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.uploads import Uploads
-from p2pfl.node.lockstep.links import RoundLinks
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.results.copies import Copies
 from p2pfl.node.throttle import Throttle
 from p2pfl.ports import Clock, HandlerResult, Relay, Response
 
 _BUSY_RETRY_S = 0.5
 _CROSSED_RETRY_S, _DOWNLOADING_RETRY_S = 0.05, 3.0
-_LOCKSTEP_RETRY_S = 60.0
+_NO_EXCHANGES_RETRY_S = 60.0
 _ARRIVING_SHARE = 0.5
 """Share of the reply cache that one peer's incoming payloads may reserve."""
+_OF_FEATURES = frozenset(get_args(Request)) - {Exchange, QueryOutcome, Probe, Pull, Sync}
+"""The requests that a `Handler` answers; the responder knows the others itself."""
+
+
+class Handler(Protocol):
+    """Answers one type of request that belongs to a feature, such as sealing or lockstep."""
+
+    def refusal(self, sender: str, request: Any) -> Refused | Busy | None:
+        """Check a request before its payload is read; None accepts it."""
+
+    def on_request(self, sender: str, request: Any) -> tuple[Body, Mixing | None]:
+        """Return the reply, and the work that takes in the payload if there is one."""
+
+
+Handlers: TypeAlias = dict[type[Body], Handler]
 
 
 @dataclass(kw_only=True)
@@ -71,8 +81,8 @@ class Responder:
     """The `Service` that a transport serves.
 
     Attributes:
-        rounds: None unless the node takes part in a lockstep, or may host one.
-        is_in_lockstep: only its rounds change the model.
+        handlers: answer the features' requests, by type; without its handler one gets `Busy`.
+        takes_exchanges: whether peers may mix their models with this node's.
         describe: returns the node's public status.
         is_leaving: the node is shutting down and accepts no new exchanges.
     """
@@ -90,10 +100,8 @@ class Responder:
     uploads: Uploads
     peers: PeerTable
     rpc: Rpc
-    swaps: MomentSwaps
-    copies: Copies
-    rounds: RoundLinks | None = None
-    is_in_lockstep: bool = False
+    handlers: Handlers
+    takes_exchanges: bool
     recorder: Recorder
     clock: Clock
     describe: Callable[[], dict[str, Any]]
@@ -181,17 +189,9 @@ class Responder:
             self.throttle.on_download()
             if not self.throttle.can_afford(codec_of(body.codec).nbytes(size)):
                 return Refused(Reason.METERED, "this node's data plan is used up")
-        if isinstance(body, RoundSync):
-            has_room = body.payload is None or self.state.reply_cache.has_room(body.payload.nbytes)
-            return None if self.rounds is not None and has_room else Busy(_BUSY_RETRY_S)
-        if isinstance(body, SwapMoments):
-            return self.swaps.refusal(body)
-        if isinstance(body, CopyModel):
-            return (
-                Busy(_BUSY_RETRY_S)
-                if self.rpc.settings.differs(sender)
-                else self.copies.refusal(body)
-            )
+        if type(body) in _OF_FEATURES:
+            handler = self.handlers.get(type(body))
+            return handler.refusal(sender, body) if handler else Busy(_BUSY_RETRY_S)
         payload = payload_of(body)
         if payload is None:
             return None
@@ -214,9 +214,8 @@ class Responder:
         trust, sender = self.trust, packet.sender
         if sender in trust.denied:
             return Refused(Reason.DENIED, "the sender is revoked or on the deny list")
-        is_about_models = isinstance(
-            packet.body, Exchange | Pull | SwapMoments | CopyModel | RoundSync
-        )
+        body = packet.body
+        is_about_models = isinstance(body, Exchange | Pull) or type(body) in _OF_FEATURES
         if trust.is_blocked(sender) if is_about_models else trust.is_banned(sender):
             return Refused(Reason.SUSPENDED, "the sender is suspended or banned for its faults")
         return None
@@ -244,8 +243,8 @@ class Responder:
             return None  # a duplicate gets the cached reply
         arriving = self._arriving[peer]
         callers = len(self.peers.reachability.outbound_only)
-        if self.is_in_lockstep:
-            pause_s = _LOCKSTEP_RETRY_S
+        if not self.takes_exchanges:
+            pause_s = _NO_EXCHANGES_RETRY_S
         elif self.state.max_reply_weight() == 0:
             pause_s = _DOWNLOADING_RETRY_S if self.state.is_downloading else _CROSSED_RETRY_S
         elif (
@@ -322,13 +321,10 @@ class Responder:
                 self._attach_hooks(mixing, sender, body, mixed, reply)
             case QueryOutcome():
                 reply = state.on_query_outcome(sender, packet.incarnation, body, now)
-            case SwapMoments():
-                reply, mixing = self.swaps.on_request(body)
-                mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
-            case CopyModel():
-                reply, mixing = self.copies.on_request(body)
-            case RoundSync() if self.rounds is not None:
-                reply, mixing = self.rounds.on_request(sender, body)
+            case _ if handler := self.handlers.get(type(body)):
+                reply, mixing = handler.on_request(sender, body)
+                if mixing is not None:
+                    mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
             case Probe(target=None):
                 reply = Ack(state.age, state.own_steps)
             case Probe(target=str(target)) if (

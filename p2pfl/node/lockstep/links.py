@@ -24,6 +24,7 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import (
     BLOB_PART_BYTES_MAX,
     WANTS_MAX,
+    Busy,
     NoteVersion,
     Offset,
     Reason,
@@ -38,6 +39,7 @@ from p2pfl.ports import Clock
 
 TICK_S = 0.25
 _IDLE_S = 2.0
+_BUSY_RETRY_S = 0.5
 _POLL_MIN_S = 0.02
 _POLL_MAX_S = 1.0
 _HEADER_S = 3.0
@@ -281,6 +283,11 @@ class RoundLinks:
         )[:WANTS_MAX]
 
     # --- replies ---------------------------------------------------------------------------------
+
+    def refusal(self, sender: str, request: RoundSync) -> Busy | None:
+        """Check a request before its payload is read."""
+        cache, payload = self.rpc.state.reply_cache, request.payload
+        return None if payload is None or cache.has_room(payload.nbytes) else Busy(_BUSY_RETRY_S)
 
     def on_request(self, sender: str, request: RoundSync) -> tuple[RoundSynced, Mixing | None]:
         """Take the caller's notes, and take its part or hand one out."""

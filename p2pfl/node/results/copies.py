@@ -29,6 +29,7 @@ _PART_S = 0.5
 """Parts grow while they take less."""
 _RETRY_S = 0.2
 _RETRY_MAX_S = 10.0
+_BUSY_RETRY_S = 0.5
 _HEADER_S = 5.0
 
 
@@ -154,8 +155,10 @@ class Copies:
 
     # --- replies ---------------------------------------------------------------------------------
 
-    def refusal(self, request: CopyModel) -> Refused | Busy | None:
+    def refusal(self, sender: str, request: CopyModel) -> Refused | Busy | None:
         """Check a request before its payload is read."""
+        if self.rpc.settings.differs(sender):
+            return Busy(_BUSY_RETRY_S)
         count = request.payload.size if request.payload else request.count
         if request.start + count > self.layout.size:
             detail = f"values end at {request.start + count}, expected at most {self.layout.size}"
@@ -163,7 +166,7 @@ class Copies:
         is_known = request.model in self._wanted or request.model in self._whole
         return None if is_known and self.throttle.can_afford(4 * count) else Busy(_RETRY_S)
 
-    def on_request(self, request: CopyModel) -> tuple[Copied, Mixing | None]:
+    def on_request(self, sender: str, request: CopyModel) -> tuple[Copied, Mixing | None]:
         """Hand out the values that are asked for, or take those that arrive."""
         digest, start, payload = request.model, request.start, request.payload
         held = self._held(digest)

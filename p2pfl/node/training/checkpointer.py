@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.core.results.provenance import UNKNOWN, Provenance
+from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.update.rest import Rest
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.training.keeper import Keeper
 from p2pfl.ports import Checkpoint, Clock, Executor, Learner, Store
 
 log = logging.getLogger(__name__)
@@ -28,12 +27,11 @@ class Checkpointer:
         executor: writes off the event loop.
         cycles: returns the number of completed training cycles.
         peers: returns the addresses to try after a restart, by node id.
-        provenance: describes the model in place of the keeper.
+        provenance: describes the model.
     """
 
     config: NodeConfig
     store: Store | None
-    keeper: Keeper | None
     pace: CheckpointPace
     state: GossipState
     learner: Learner
@@ -43,7 +41,7 @@ class Checkpointer:
     executor: Executor
     cycles: Callable[[], int]
     peers: Callable[[], Mapping[str, str]]
-    provenance: Callable[[], Provenance] | None = None
+    provenance: Callable[[], Awaitable[Provenance]]
     _is_saving: bool = False
     _has_large_moments: bool = False
 
@@ -80,8 +78,7 @@ class Checkpointer:
         """Write a checkpoint; return the bytes of the learner's state in it."""
         if self.store is None:
             return 0
-        provenance = UNKNOWN if self.keeper is None else await self.keeper.before_checkpoint()
-        provenance = self.provenance() if self.provenance else provenance
+        provenance = await self.provenance()
         terms = self.state.rule.saved(has_room=self.pace.is_whole, is_last=is_last)
         state = self.state
         peers = self.peers()

@@ -1,0 +1,78 @@
+"""The `Mode` of a training loop in lockstep, whose model changes only in common rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.core.wire.messages import RoundSync
+from p2pfl.node.components import Components
+from p2pfl.node.exchange.moments import MomentSwaps
+from p2pfl.node.exchange.responder import Handlers
+from p2pfl.node.lockstep.links import RoundLinks
+from p2pfl.node.lockstep.member import Member
+from p2pfl.node.mode import Loop
+from p2pfl.node.training.privacy import Spending
+from p2pfl.node.work import Spawn
+
+
+class LockstepMode:
+    """Takes part in rounds.
+
+    It writes no periodic checkpoints, since after a crash it gets the model from the other members.
+
+    Args:
+        node: all of its components but the mode and the responder exist already.
+
+    Attributes:
+        member: the node's side of the rounds.
+    """
+
+    takes_exchanges = False
+    spending: Spending | None = None
+
+    def __init__(self, node: Components, *, swaps: MomentSwaps, spawn: Spawn) -> None:
+        assert node.keeper is not None
+        links = RoundLinks(
+            me=node.id, peers=node.peers, rpc=node.rpc, clock=node.clock, spawn=spawn
+        )
+        self.member = Member(
+            me=node.id,
+            config=node.config,
+            state=node.state,
+            learner=node.learner,
+            peers=node.peers,
+            links=links,
+            swap_moments=swaps.after_exchange,
+            trust=node.trust,
+            progress=node.progress,
+            keeper=node.keeper,
+            recorder=node.recorder,
+            clock=node.clock,
+        )
+        self.handlers: Handlers = {RoundSync: links}
+        self.loops: Mapping[str, Loop] = {"rounds": links.run}
+        self.update_rule = ["lockstep"]
+
+    async def train(self) -> None:
+        """Follow the rounds; the user's loop supplies the updates."""
+        await self.member.run()
+
+    def stays(self, reason: str) -> bool:
+        """Return False, since the loop waits for the seal before it stops its node."""
+        return False
+
+    async def catch_up(self, peer: str, age: int) -> None:
+        """Do nothing, since only the rounds say which model is the common one."""
+
+    async def before_export(self) -> None:
+        """Do nothing, since all members have the model of the last round."""
+
+    async def provenance(self) -> Provenance:
+        """Tell which members' updates are in the model."""
+        return self.member.provenance()
+
+    def describe(self) -> dict[str, Any] | None:
+        """Tell the round, and for whom it waits."""
+        return self.member.describe()

@@ -1,0 +1,55 @@
+"""The way in which a node trains with the others: by gossip, or in lockstep.
+
+A node chooses its mode once, when it is built. Nothing else in the node asks which one it has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Protocol, TypeAlias
+
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.node.exchange.responder import Handlers
+from p2pfl.node.training.privacy import Spending
+
+Loop: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
+
+
+class Mode(Protocol):
+    """Everything in which gossip and lockstep differ.
+
+    Attributes:
+        handlers: answer the requests that only this mode knows.
+        loops: run beside `train` for as long as the node does, by the names of their tasks.
+        update_rule: names the stages that an update goes through.
+        takes_exchanges: whether peers may mix their models with this node's.
+        spending: schedules the steps of a private node; None without privacy.
+    """
+
+    handlers: Handlers
+    loops: Mapping[str, Loop]
+    update_rule: list[str]
+    takes_exchanges: bool
+    spending: Spending | None
+
+    async def train(self) -> None:
+        """Train until cancelled.
+
+        Raises:
+            Finished: a stop condition holds.
+        """
+
+    def stays(self, reason: str) -> bool:
+        """Return whether the node stays for now, although this stop condition holds."""
+
+    async def catch_up(self, peer: str, age: int) -> None:
+        """Take the model of a peer that was just met, if its age calls for that."""
+
+    async def before_export(self) -> None:
+        """Bring the model into the state in which a user may take it away."""
+
+    async def provenance(self) -> Provenance:
+        """Describe the model as it is now, for a checkpoint."""
+
+    def describe(self) -> dict[str, Any] | None:
+        """Return the entry `progress` of the status, which tells how far the run is."""
