@@ -212,7 +212,7 @@ class GossipLoop:
         This runs in the node's thread.
         """
         node = self._thread.node
-        self._keeper.after_last_update()
+        self._keeper.shared.after_last_update()
         peers = node.peers
         neighbours = filter(peers.has_data, node.initiator.neighbours())
         steps = {peer: peers.peer(peer).steps for peer in neighbours}

@@ -171,7 +171,7 @@ class LockstepLoop:
     @property
     def provenance(self) -> Provenance:
         """That of the common model."""
-        sealed = self._member.keeper.sealed
+        sealed = self._member.results.sealed
         return sealed.provenance if sealed and self._member.seal else self._member.provenance()
 
     @property

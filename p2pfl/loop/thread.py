@@ -101,7 +101,7 @@ class NodeThread:
             if kept is None:
                 self.keeper.on_evaluation(found, age, lambda: cast(Vector, weights))
             else:
-                self.keeper.on_shared_evaluation(kept, found)
+                self.keeper.shared.on_evaluation(kept, found)
 
         self.call(record)
 

@@ -112,13 +112,15 @@ class GossipMode:
             peers=node.peers,
             documents=node.documents.store,
             copies=copies,
-            keeper=keeper,
+            results=keeper.results,
             signer=node.trust.signer,
             throttle=node.throttle,
             traffic=node.transport.traffic,
             serial=self._serial,
             clock=node.clock,
             finished=self.trainer.finished,
+            has_outgrown_seal=keeper.has_outgrown_seal,
+            on_run=keeper.shared.on_run,
         )
 
     def _before_update(self) -> None:

@@ -47,7 +47,7 @@ class LockstepMode:
             swap_moments=swaps.after_exchange,
             trust=node.trust,
             progress=node.progress,
-            keeper=node.keeper,
+            results=node.keeper.results,
             recorder=node.recorder,
             clock=node.clock,
         )

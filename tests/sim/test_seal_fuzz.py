@@ -4,7 +4,7 @@ import pytest
 
 from p2pfl.core.results.sealing import Sealing
 from p2pfl.node.results.departure import Departure
-from p2pfl.node.training.keeper import Keeper
+from p2pfl.node.training.result_store import ResultStore
 from tests.sim.seal_fuzz import failures_of
 
 SLOW = pytest.mark.slow
@@ -15,7 +15,7 @@ def test_all_sites_end_with_one_model(seed):
     assert failures_of(seed) == []
 
 
-async def stating_without_writing(keeper, weights, seal, found):
+async def stating_without_writing(results, weights, seal, found):
     return True
 
 
@@ -24,7 +24,7 @@ def taking_any_other_seal(sealing):
 
 
 PLANTED = {
-    "is not on its disk": (Keeper, "keep_sealed", stating_without_writing),
+    "is not on its disk": (ResultStore, "keep_sealed", stating_without_writing),
     "has lost its result": (Sealing, "better_seals", taking_any_other_seal),
     "has not ended": (Departure, "lacking", lambda departure, seal: []),
     "is not signed by all": (Sealing, "waiting_left_s", -1.0),

@@ -35,8 +35,8 @@ from p2pfl.node.lockstep.links import TICK_S, RoundLinks
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.results.answers import Answers
-from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.progress import Progress
+from p2pfl.node.training.result_store import ResultStore
 from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Evaluation, Examination, Learner
 from p2pfl.support.text import printable
@@ -70,7 +70,7 @@ class Member:
     swap_moments: Callable[[str, Encoded], None]
     trust: Trust
     progress: Progress
-    keeper: Keeper
+    results: ResultStore
     recorder: Recorder
     clock: Clock
     rounds: Rounds | None = None
@@ -87,7 +87,7 @@ class Member:
 
     async def begin(self, steps: int, round_steps: int, optimizer: str, adds: bool) -> None:
         """Look for the other members; the arguments are fields of `Note`."""
-        config, stored = self.config, self.keeper.sealed
+        config, stored = self.config, self.results.sealed
         settings = self.learner.settings.encoded
         model = self.links.blobs.hold(self.state.x.view(np.uint8))
         own = Note(
@@ -159,7 +159,7 @@ class Member:
 
     def provenance(self) -> Provenance:
         """Describe the common model."""
-        now = self.keeper.today()
+        now = self.results.today()
         own = self.rounds.own if self.rounds else None
         if own is None or own.plan is None or not own.position.round:
             return Provenance(now, self.state.age)
@@ -321,7 +321,7 @@ class Member:
             updates.append(coding.Weighted(data, trained, statistics))
         is_complete = sum(not term.is_stand_in for term in terms) == len(own.plan.seats)
         if not is_complete and self.provenance().is_shared:
-            await self.keeper.keep(x, self.provenance(), SHARED)
+            await self.results.keep(x, self.provenance(), SHARED)
         hasher = blobs.hasher()
 
         def add_and_hash() -> Iterator[None]:
@@ -375,10 +375,10 @@ class Member:
         seal = None if rounds.own.is_sealed else ending.seal()
         if seal is not None:
             found = None if self._evaluation is _UNSCORED else self._evaluation
-            await self.keeper.keep_sealed(self.state.x, seal, found)
+            await self.results.keep_sealed(self.state.x, seal, found)
             self.seal = seal
             rounds.state(is_sealed=True)
-        elif (candidate := ending.to_sign(self.keeper.today())) is not None:
+        elif (candidate := ending.to_sign(self.results.today())) is not None:
             told = self._evaluation if self.config.shares_stats else _UNSCORED
             receipt = self._answers().receipt(candidate, Examination(told))
             rounds.state(candidate=candidate, receipt=receipt)

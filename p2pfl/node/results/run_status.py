@@ -16,7 +16,7 @@ _MAIN_SCORES = {"auc": "AUC", "r2": "R²", "accuracy": "accuracy"}
 
 def describe_run(sealer: Sealer) -> dict[str, Any]:
     """Return the entry `progress` of the status."""
-    sealing, stored = sealer.sealing, sealer.keeper.sealed
+    sealing, stored = sealer.sealing, sealer.results.sealed
     state, text = _state(sealer)
     result = None
     if (seal := sealing.ledger.result) is not None and stored is not None:
@@ -24,7 +24,7 @@ def describe_run(sealer: Sealer) -> dict[str, Any]:
             "id": seal.model_id,
             "sites": sorted(site.name for site in seal.candidate.sites),
             "score": score_text(seal),
-            "ago_s": round(sealer.keeper.today() - stored.provenance.at, 3),
+            "ago_s": round(sealer.results.today() - stored.provenance.at, 3),
         }
     return {"state": state, "text": text, "members": sealing.members or None, "result": result}
 

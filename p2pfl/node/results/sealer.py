@@ -31,7 +31,7 @@ from p2pfl.node.results.answers import Answers
 from p2pfl.node.results.copies import Copies
 from p2pfl.node.results.departure import Departure
 from p2pfl.node.throttle import Throttle
-from p2pfl.node.training.keeper import Keeper
+from p2pfl.node.training.result_store import ResultStore
 from p2pfl.node.training.stop import Finished
 from p2pfl.node.work import Serial
 from p2pfl.ports import Clock, Evaluation, Learner, Signer, Traffic
@@ -55,6 +55,8 @@ class Sealer:
         documents: where statements are published and read.
         serial: runs the learner between its steps.
         finished: returns why the node has nothing more to learn; empty if it has.
+        has_outgrown_seal: returns whether its sealed model is from before most of the learning.
+        on_run: is told the number of the run, for the provenance of the models that are kept.
         sealing: the decisions.
         departure: decides when the node may leave.
     """
@@ -66,13 +68,15 @@ class Sealer:
     peers: PeerTable
     documents: DocumentStore
     copies: Copies
-    keeper: Keeper
+    results: ResultStore
     signer: Signer | None
     throttle: Throttle
     traffic: Traffic
     serial: Serial
     clock: Clock
     finished: Callable[[], str]
+    has_outgrown_seal: Callable[[], bool]
+    on_run: Callable[[int], None]
     sealing: Sealing = field(init=False)
     departure: Departure = field(init=False)
     _answers: Answers = field(init=False)
@@ -111,7 +115,7 @@ class Sealer:
             self._situation(),
             wait_s=60 * config.stop.wait_minutes,
             is_costly=learner.layout.size > LARGE_VALUES,
-            result_at=self.keeper.sealed.provenance.at if self.keeper.sealed else math.inf,
+            result_at=self.results.sealed.provenance.at if self.results.sealed else math.inf,
         )
         self.departure = Departure(self.sealing, self.peers, config, self.clock())
 
@@ -135,7 +139,7 @@ class Sealer:
             if len(self.peers.trainers()) >= SITES_MAX:
                 self._withdraw()
             sealing.observe(self._statements.read(self.documents), self._situation())
-            self.keeper.run_number = sealing.ledger.own.run
+            self.on_run(sealing.ledger.own.run)
             self._move_models()
             await self._adopt()
             self._propose()
@@ -156,9 +160,9 @@ class Sealer:
             rows=self._answers.rows,
             is_paused=self.throttle.is_paused,
             finished=self.finished(),
-            has_outgrown_result=self.keeper.has_outgrown_seal(),
+            has_outgrown_result=self.has_outgrown_seal(),
             now=self.clock(),
-            today=self.keeper.today(),
+            today=self.results.today(),
         )
 
     def _resume_requests(self) -> None:
@@ -181,7 +185,7 @@ class Sealer:
     # --- models ----------------------------------------------------------------------------------
 
     def _stored_result(self) -> Seal | None:
-        stored = self.keeper.sealed
+        stored = self.results.sealed
         if stored is None or stored.provenance.sealed is None:
             return None
         try:
@@ -240,7 +244,7 @@ class Sealer:
                 continue
             evaluated = self._evaluated
             found = evaluated[1] if evaluated and evaluated[0] == seal.candidate.model else None
-            if await self.keeper.keep_sealed(weights, seal, found):
+            if await self.results.keep_sealed(weights, seal, found):
                 self.sealing.state(result=seal)
             else:
                 self._write_due = self.clock() + _WRITE_RETRY_S

@@ -388,7 +388,7 @@ class Trainer:
         if not is_second_half:
             self.before_update()
         if self.keeper is not None:
-            await self.keeper.before_update(is_second_half=is_second_half)
+            await self.keeper.shared.before_update(is_second_half=is_second_half)
         began = self.clock()
         learning_rate = rule.factors.rate * update.learning_rate
         scale = rule.factors.gain * rule.factors.share
@@ -436,10 +436,10 @@ class Trainer:
                 self.keeper.on_evaluation(found, age, weights.copy)
         self._fault_once("evaluation", found.fault)
         self.progress.record_evaluation(found, age)
-        if self.keeper is not None and (shared := self.keeper.unscored()) is not None:
+        if self.keeper is not None and (shared := self.keeper.shared.unscored()) is not None:
             with suppress(LearnerError, TaskError):  # it then keeps its approximate score
                 found = await self.executor(self.learner.evaluate, read_only(shared.weights))
-                self.keeper.on_shared_evaluation(shared, found)
+                self.keeper.shared.on_evaluation(shared, found)
 
     async def _reload(self, reloads: Periodic) -> None:
         if (began := self.clock()) < reloads.due:

@@ -302,7 +302,7 @@ async def test_a_loop_that_has_ended_leaves_out_a_peers_later_cycle(swarm, tmp_p
     leader, follower = await loops_in_step(swarm, tmp_path)
     together = follower.state.x.copy()
     follower.trainer._wait_s = lambda: 60.0
-    follower.keeper.after_last_update()
+    follower.keeper.shared.after_last_update()
     await asyncio.sleep(8)
     assert follower.state.x == pytest.approx(together + 5, abs=0.01)
     assert await result_of(follower) == pytest.approx(together, abs=0.01)
@@ -343,7 +343,7 @@ async def test_a_large_swarm_is_not_scanned_in_every_cycle(swarm, tmp_path):
     node = start(swarm, tmp_path, "a1", Quadratic(np.ones(4, np.float32)), train=fast)
     members = [Peer(f"{at:08x}", f"n{at}", 1, is_member=True) for at in range(500)]
     scans = []
-    node.keeper._peers = SimpleNamespace(peers=lambda: scans.append(1) or members)
+    node.keeper.shared._peers = SimpleNamespace(peers=lambda: scans.append(1) or members)
     await asyncio.sleep(4)
     assert node.trainer.cycles > 60
     assert 8 <= len(scans) <= 24
