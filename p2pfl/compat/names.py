@@ -34,6 +34,7 @@ MOVED: Mapping[str, str] = {
     **_moved("core", "core.update", "rest"),
     **_moved("core", "core.membership", "members failure_detector reachability vouching"),
     **_moved("core", "core.replication", "status documents"),
+    **_moved("core.lockstep", "core.replication", "blobs"),
     **_moved("core", "core.links", "link_policy cpu_load repeats data_plan"),
     **_moved("core", "core.wire", "messages fields capabilities introduction layout_diff"),
     **_moved("core", "core.codecs", "near"),

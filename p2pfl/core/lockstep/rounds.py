@@ -19,9 +19,9 @@ from functools import lru_cache
 from typing import Any
 
 from p2pfl.core.lockstep.arithmetic import make_plan
-from p2pfl.core.lockstep.blobs import Blobs, Need
 from p2pfl.core.lockstep.notes import Note, Plan, Position, Term, Update
 from p2pfl.core.parameters.settings import Settings, compare
+from p2pfl.core.replication.blobs import Blobs, Need
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import WireError
 

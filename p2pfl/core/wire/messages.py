@@ -352,7 +352,7 @@ class SignedNote:
 
 @frozen
 class Offset:
-    """A place in an update or a model of a lockstep; see `lockstep/blobs.py`."""
+    """A place in an update or a model of a lockstep; see `replication/blobs.py`."""
 
     digest: Annotated[bytes, raw(32)]
     start: Count

@@ -17,9 +17,9 @@ from dataclasses import dataclass, field, replace
 from p2pfl.core.codecs import BYTES, Bytes, Encoded, largest_nbytes
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.limits import RateLimiter
-from p2pfl.core.lockstep.blobs import Blobs, Need
 from p2pfl.core.lockstep.notes import Board
 from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.replication.blobs import Blobs, Need
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import (
     BLOB_PART_BYTES_MAX,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -17,9 +18,10 @@ from p2pfl.core.codecs import Encoded
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout, Vector, read_only
-from p2pfl.core.results.seal import model_digest
+from p2pfl.core.replication.blobs import Blobs, Need
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import COPY_VALUES_MAX, Busy, Copied, CopyModel, Reason, Refused
+from p2pfl.errors import WireError
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.work import Spawn
@@ -31,12 +33,6 @@ _RETRY_S = 0.2
 _RETRY_MAX_S = 10.0
 _BUSY_RETRY_S = 0.5
 _HEADER_S = 5.0
-
-
-@dataclass(slots=True)
-class _Arriving:
-    weights: Vector
-    held: int = 0
 
 
 @dataclass(kw_only=True)
@@ -53,33 +49,32 @@ class Copies:
     throttle: Throttle
     spawn: Spawn
     received_values: int = 0
-    _whole: dict[bytes, Vector] = field(default_factory=dict)
-    _arriving: dict[bytes, _Arriving] = field(default_factory=dict)
+    _blobs: Blobs = field(init=False)
     _wanted: Collection[bytes] = ()
     _sources: dict[bytes, Sequence[str]] = field(default_factory=dict)
     _offered: set[tuple[bytes, str, int]] = field(default_factory=set)
 
+    def __post_init__(self) -> None:
+        self._blobs = Blobs(self.layout.digest)
+
     def get(self, digest: bytes) -> Vector | None:
         """The weights with this digest, (d,) float32 read-only, if they are here."""
-        return self._whole.get(digest)
+        data = self._blobs.get(digest)
+        return None if data is None else read_only(data.view(np.float32))
 
     def add(self, weights: Vector) -> bytes:
         """Hold weights that nobody changes any more; return their digest."""
-        digest = model_digest(self.layout.digest, weights)
-        self._whole[digest] = read_only(weights)
-        self._arriving.pop(digest, None)
-        return digest
+        return self._blobs.hold(np.ascontiguousarray(weights).view(np.uint8))
 
     def keep_only(self, wanted: Collection[bytes]) -> None:
         """Drop all other models, and take parts of these."""
         self._wanted = wanted
-        self._whole = {key: one for key, one in self._whole.items() if key in wanted}
-        self._arriving = {key: one for key, one in self._arriving.items() if key in wanted}
+        self._blobs.want(dict.fromkeys(wanted, Need(4 * self.layout.size, "")), ())
         self._offered = {offer for offer in self._offered if offer[0] in wanted}
 
     def spread(self, digest: bytes, holders: Sequence[str]) -> None:
         """Fetch a wanted model, first from these members; or offer it to this node's hosts."""
-        if digest in self._whole:
+        if self.get(digest) is not None:
             for host in filter(self._copies, self.peers.reachability.hosts):
                 offer = digest, host, self.peers.incarnation_of(host)
                 if offer not in self._offered:
@@ -99,7 +94,7 @@ class Copies:
     async def _fetch(self, digest: bytes) -> None:
         pause_s = _RETRY_S / 2
         try:
-            while digest in self._wanted and digest not in self._whole:
+            while digest in self._blobs.lacking():
                 reachability = self.peers.reachability
                 closed = reachability.cannot_be_called() | reachability.indirect.keys()
                 holders = self._sources[digest]
@@ -114,7 +109,7 @@ class Copies:
 
     async def _fetch_from(self, peer: str, digest: bytes) -> None:
         count = _FIRST_VALUES
-        while digest in self._wanted and digest not in self._whole and count >= _LEAST_VALUES:
+        while digest in self._blobs.lacking() and count >= _LEAST_VALUES:
             start = self._held(digest)
             request = CopyModel(digest, start, min(count, self.layout.size - start), None)
             reply, count = await self._call(peer, request, count)
@@ -163,14 +158,14 @@ class Copies:
         if request.start + count > self.layout.size:
             detail = f"values end at {request.start + count}, expected at most {self.layout.size}"
             return Refused(Reason.SHAPE, detail)
-        is_known = request.model in self._wanted or request.model in self._whole
+        is_known = request.model in self._wanted or self.get(request.model) is not None
         return None if is_known and self.throttle.can_afford(4 * count) else Busy(_RETRY_S)
 
     def on_request(self, sender: str, request: CopyModel) -> tuple[Copied, Mixing | None]:
         """Hand out the values that are asked for, or take those that arrive."""
         digest, start, payload = request.model, request.start, request.payload
         held = self._held(digest)
-        if payload is not None and start == held and digest not in self._whole:
+        if payload is not None and start == held and self.get(digest) is None:
 
             def finalize(is_whole: bool) -> None:
                 if is_whole:
@@ -183,22 +178,14 @@ class Copies:
         return Copied(held, _encoded(weights[start : start + request.count])), None
 
     def _held(self, digest: bytes) -> int:
-        if digest in self._whole:
-            return self.layout.size
-        return self._arriving[digest].held if digest in self._arriving else 0
+        """Return how many values of a model are here."""
+        return self._blobs.held(digest) // 4 if self.get(digest) is None else self.layout.size
 
     def _take(self, digest: bytes, start: int, part: Encoded) -> None:
-        if digest not in self._wanted or start != self._held(digest):
-            return
-        if digest not in self._arriving:
-            self._arriving[digest] = _Arriving(np.empty(self.layout.size, np.float32))
-        arriving = self._arriving[digest]
-        arriving.weights[start : start + part.size] = part.values()
-        arriving.held += part.size
-        self.received_values += part.size
-        if arriving.held == self.layout.size:
-            del self._arriving[digest]
-            self.add(arriving.weights)  # under another digest if a part was wrong, and soon dropped
+        # If a part was spoilt, the whole has another digest and is fetched anew.
+        with suppress(WireError):
+            if self._blobs.take(digest, 4 * start, part.values().view(np.uint8)):
+                self.received_values += part.size
 
 
 def _encoded(values: Vector) -> Encoded:

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from p2pfl.core.lockstep.arithmetic import factors, make_plan, steps_of_round
-from p2pfl.core.lockstep.blobs import Blobs, Need
 from p2pfl.core.lockstep.notes import Board, Note, Position, Term, Update, unpack_note
 from p2pfl.core.lockstep.rounds import Add, Rounds
 from p2pfl.core.parameters.settings import Kind, Setting, Settings
+from p2pfl.core.replication.blobs import Blobs, Need
 from p2pfl.core.results.seal import pack
 from p2pfl.errors import WireError
 
