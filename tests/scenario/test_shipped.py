@@ -17,6 +17,7 @@ from p2pfl.scenario.sim_engine.stage_sim import simulate
 NUMPY = "task.name=digits-numpy"
 SECTION_7_7 = {
     "clean-20": [NUMPY, "duration.cycles=80"],
+    "churn-30": ["seed=1"],
     "churn-50": [NUMPY, "duration.cycles=100", "seed=2"],
     "amnesia": [NUMPY, "duration.cycles=100"],
 }
@@ -38,6 +39,7 @@ OTHERS = {
         "duration.seconds=20",
         "faults.events=[{at=4, until=14, partition=0.5}]",
     ],
+    "adversary-sign-flip": [NUMPY, "duration.cycles=120"],
     "adversary-alie-churn": [NUMPY, "nodes=10", "adversary.who=2", "duration.cycles=180"],
 }
 NEAR_QUARTER = [NUMPY, "gossip.codec=near", "gossip.part=0.25", "expect.final_accuracy=>=0.955"]

@@ -63,7 +63,6 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
     check_seed(seed)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "seed",
     [

@@ -181,13 +181,13 @@ def test_6_equal_speeds_end_at_the_mean_of_all_optima() -> None:
     assert bias(0.9) < 0.11
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_6_twin_unequal_speeds_bias_the_mean() -> None:
     """Ours is between 1.4 and 2.3 (PROTOCOL: 1.8), without drift correction."""
     assert 1.0 < bias(0.9, distribution="lognormal", sigma=0.8) < 3.0
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_6_drift_correction_removes_most_of_the_bias_of_unequal_speeds() -> None:
     assert bias(0.9, corrects=True, distribution="lognormal", sigma=0.8) < 0.5
 
