@@ -225,6 +225,7 @@ def _open_state_directory(
         file.write(f"{transport.port}\n".encode())
     seeds = advertising.seed_addresses(transport.listening, config, config.peers)
     invitation = Invitation.to(config.swarm, learner.layout, ready.access, seeds)
+    invitation = replace(invitation, study=ready.study)
     invitation.keep(path)
     checkpoints = Checkpoints(
         path,

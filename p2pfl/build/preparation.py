@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import secrets
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -27,7 +28,7 @@ from p2pfl.lan.storage import tensorboard
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.checkpoint_file import newest
 from p2pfl.lan.storage.documents_file import load_documents
-from p2pfl.lan.storage.identity import device_path
+from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.slow_device import SlowDevice
@@ -56,6 +57,7 @@ class Prepared:
         role: what the device brings to the swarm.
         chosen: explains the choice of state directory to the user; usually empty.
         budget: of a private node; the one thing that is open, until `assemble` ends.
+        study: the text that the node's own invitation passes on; empty without a study.
         choose_start: returns what the node starts from in place of its checkpoint.
     """
 
@@ -68,6 +70,7 @@ class Prepared:
     role: Role
     chosen: str = ""
     budget: BudgetFile | None = None
+    study: str = ""
     choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
 
     def with_learner(self, learner: Learner) -> Prepared:
@@ -102,10 +105,13 @@ def prepare(
     )
     invitation = None if join is None else Invitation.parse(join)
     if invitation is not None:
+        if not config.no_data:
+            invitation.check_approved(config.study)
         config = invitation.apply_to(config)
         ours = invitation.access(ours)
     denied = tuple(parse_node(text) for text in config.deny)
     _check_options(config)
+    _check_study(config)
     seed = secrets.randbits(63) if config.seed is None else config.seed
     if config.roster is not None:
         role = _with_roster(config, ours, is_loop=make_learner is not None)
@@ -145,6 +151,7 @@ def prepare(
         role,
         chosen=chosen,
         budget=budget,
+        study=invitation.study if invitation else "",
     )
 
 
@@ -162,6 +169,19 @@ def _check_options(config: DeviceConfig) -> None:
         parse_partition(config.partition)
         raise ConfigError(
             f"partition {config.partition} does nothing without a shard; add --shard I/N, as in 1/3"
+        )
+
+
+def _check_study(config: DeviceConfig) -> None:
+    """Refuse a site's state directory to a start that would not keep to its study."""
+    if (
+        not config.study
+        and config.state_dir
+        and os.path.isdir(Path(config.state_dir, STUDY_FOLDER))
+    ):
+        raise ConfigError(
+            f"state directory {config.state_dir} belongs to a study; start it with `p2pfl join`, "
+            "or give another --state-dir"
         )
 
 

@@ -7,8 +7,9 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -99,6 +100,8 @@ _TABLE_OPTIONS = (
     ("--subgroup", "COLUMN", ""),
     ("--share-stats/--no-share-stats", "", ""),
 )
+OPTIONS = (*_OPTIONS, *READING_OPTIONS, *_TABLE_OPTIONS)
+"""All that set a key of the configuration; `p2pfl join` takes them too."""
 _COMPLETE = {"swarm": swarms, "topology": rules, "codec": codecs, "partition": partitions}
 
 
@@ -126,7 +129,7 @@ Examples:
     help="Invitation printed by `p2pfl invite` on another device, or a file containing it. It "
     "holds the swarm's name, its key if any, and node addresses.",
 )
-@config_options(*_OPTIONS, *READING_OPTIONS, *_TABLE_OPTIONS, complete=_COMPLETE)
+@config_options(*OPTIONS, complete=_COMPLETE)
 @click.option(
     "--config",
     "config_file",
@@ -169,17 +172,30 @@ def node(
     """
     with gc_paused():
         from p2pfl.build import prepare
-        from p2pfl.build.options import state_path
-        from p2pfl.learning.data.workers import end_workers
 
     is_task_explicit = options["task"] is not None or any(
         parse_override(one)[0] == "task" for one in settings
     )
     config = load_config(config_file, settings, options, join)
+    load = partial(prepare, config, key, join=join, allow_code=allow_code or is_task_explicit)
+    exit_now(run_here(config, load, network, quiet=quiet, verbose=verbose))
+
+
+def run_here(
+    config: DeviceConfig,
+    load: Callable[[], Prepared],
+    network: Path | None = None,
+    *,
+    quiet: bool,
+    verbose: bool,
+) -> int:
+    """Load a node and run it in this process until it stops; return the exit status."""
+    from p2pfl.build.options import state_path
+
     _renice(config.nice)
     try:
         with gc_slowed():
-            ready = prepare(config, key, join=join, allow_code=allow_code or is_task_explicit)
+            ready = load()
     except KeyboardInterrupt:
         cache = Path(config.table.embedding_cache or state_path(config) / "embeddings")
         kept = "the embeddings so far are kept" if cache.is_dir() else "nothing was written"
@@ -188,6 +204,13 @@ def node(
     reason, code = system.run(_run(ready, network, quiet=quiet, verbose=verbose))
     if not quiet:
         _report(f"stopped: {reason}")
+    return code
+
+
+def exit_now(code: int) -> NoReturn:
+    """End the process after its node has stopped."""
+    from p2pfl.learning.data.workers import end_workers
+
     with suppress(OSError):
         sys.stdout.flush()
     # all state is saved: do not wait for an abandoned training step, or for a model library that
@@ -217,7 +240,9 @@ def load_config(
             from p2pfl.cli.task_hint import task_hint
             from p2pfl.lan.credentials.invitation import Invitation
 
-            raise ConfigError(f"no TASK given: {task_hint(Invitation.parse(join))}")
+            invitation = Invitation.parse(join)
+            invitation.check_approved("")
+            raise ConfigError(f"no TASK given: {task_hint(invitation)}")
         raise ConfigError(
             "no TASK given; try `p2pfl node digits-numpy`, a table with --label, or your own "
             "file from `p2pfl init my_task.py`"

@@ -86,6 +86,12 @@ class TableConfig(Frozen):
         description="file from `p2pfl spec` that pins the preprocessing; without it the sites "
         "agree on one by themselves",
     )
+    outline: str | None = Field(
+        None,
+        min_length=1,
+        description="spec file of which only the label, the classes and the columns count; "
+        "`p2pfl join` writes it from the study",
+    )
     holdout: float | None = Field(
         None,
         ge=0,
@@ -107,7 +113,7 @@ class TableConfig(Frozen):
     def _as_list(cls, value: object) -> object:
         return (value,) if isinstance(value, str | int | float) else value
 
-    @field_validator("spec", *MEDIA_KEYS, mode="before")
+    @field_validator("spec", "outline", *MEDIA_KEYS, mode="before")
     @classmethod
     def _emptied(cls, value: object) -> object:
         """TOML has no None with which to take back an option of the last start."""

@@ -39,6 +39,11 @@ class NodeConfig(Frozen):
         max_length=64,
         description="display name of the node; need not be unique",
     )
+    study: str = Field(
+        "",
+        pattern="^([0-9a-f]{32})?$",
+        description="digest of the study that this site has approved; `p2pfl join` sets it",
+    )
     topology: str = Field(
         "random-2",
         description="neighbour rule over the members: full, ring, random-S, exponential, torus, "

@@ -6,7 +6,7 @@ import re
 
 _DASH = r"\-\u2010-\u2015"
 _GROUP = r"[0-9A-HJKMNP-TV-Z]{4}"
-_PREFIX = rf"p2pfl[{_DASH} ]?(?:run|admit|invite)"
+_PREFIX = rf"p2pfl[{_DASH} ]?(?:run|admit|invite|study)"
 _REST = rf"(?:(?:\.\.\.|(?:\s|\\[nr])+)[0-9A-Z{_DASH}]+(?!\w))*"
 """What follows a line break, a space or the dots of an abbreviation."""
 
@@ -41,6 +41,8 @@ def misplaced_secret(text: str) -> str:
     prefix = found[0][: len("p2pfl-invite")].lower()
     if "invite" in prefix:
         return "an invitation; give it with --join"
+    if "study" in prefix:
+        return "an invitation to a study; give the path of its file"
     if "admit" in prefix:
         return "an admission key, which stays offline; a node takes --cert"
     return "a swarm key; give it with --key, or put it in a file for --key-file"

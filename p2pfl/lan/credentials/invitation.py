@@ -4,11 +4,16 @@ An invitation (`p2pfl-invite-...`) encodes the swarm's name, the model's digest 
 addresses. For a keyed swarm it includes the key, so anybody who has it can join; for a strict swarm
 it includes only the tag. Each node saves one in a private file in its state directory, and `p2pfl
 invite` prints it.
+
+An invitation to a study (`p2pfl-study-...`) has the same first line, and then the study's text. The
+swarm's name ends with the digest of that text. Earlier releases refuse the prefix, so none of them
+can join without showing the study.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 import time
 from collections.abc import Callable, Iterable
@@ -27,6 +32,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.certificates import Chain, Credentials, read_pem
 from p2pfl.lan.credentials.keys import (
     INVITATION,
+    STUDY,
     NodeKey,
     SwarmKey,
     decode,
@@ -35,6 +41,7 @@ from p2pfl.lan.credentials.keys import (
     read_key_file,
 )
 from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.files import read_user_text
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +52,11 @@ ADDRESSES_MAX = 3
 """A few seed addresses suffice: gossip supplies the other members."""
 _UPDATE_EVERY_S = 5.0
 
+STUDY_BYTES_MAX = 500_000
+"""Of a study's text, with its task file."""
+STUDY_FILE_BYTES_MAX = 4 * STUDY_BYTES_MAX
+"""Leaves room for the first line, and for a text that was saved as UTF-16 with CRLF."""
+
 _FIELDS = TypeAdapter(
     tuple[
         Annotated[str, Field(min_length=1, max_length=64)],
@@ -54,6 +66,17 @@ _FIELDS = TypeAdapter(
         Annotated[tuple[str, ...], Field(max_length=ADDRESSES_MAX)],
     ]
 )
+
+
+def study_text(text: str) -> str:
+    """Return a study's text without what an editor or a mail changes unseen."""
+    lines = text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
+    return lines.strip() + "\n"
+
+
+def study_digest(text: str) -> str:
+    """Return the 32 hex digits that identify a study's text."""
+    return hashlib.sha256(study_text(text).encode(errors="replace")).hexdigest()[:32]
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +164,7 @@ class Invitation:
         key: set for a keyed swarm.
         tag: set for a strict swarm.
         addresses: `host:port` of nodes, best first.
+        study: the text of the study that a site must approve; empty without one.
     """
 
     swarm: str
@@ -149,6 +173,7 @@ class Invitation:
     key: SwarmKey | None = field(default=None, repr=False)
     tag: str | None = None
     addresses: tuple[str, ...] = ()
+    study: str = field(default="", repr=False)
 
     @classmethod
     def to(cls, swarm: str, layout: Layout, access: Access, addresses: Iterable[str]) -> Invitation:
@@ -173,8 +198,20 @@ class Invitation:
         """
         if kind_of(given) is None:
             with suppress(OSError):  # too long for a file name
-                given = read_key_file(Path(given)) if Path(given).is_file() else given
-        data = decode(INVITATION, given)
+                given = _read_file(Path(given)) if Path(given).is_file() else given
+        if kind_of(given) is not STUDY:
+            return cls._unpack(decode(INVITATION, given))
+        first, _, text = study_text(given).partition("\n")
+        found = cls._unpack(decode(STUDY, first))
+        if not found.swarm.endswith(f"-{study_digest(text)}"):
+            raise ConfigError(
+                "the study in this invitation was changed or cut off after the invitation was "
+                "made; ask for the file again, and do not edit it"
+            )
+        return replace(found, study=study_text(text))
+
+    @classmethod
+    def _unpack(cls, data: bytes) -> Invitation:
         try:
             fields = msgpack.unpackb(data, use_list=False)
             swarm, layout, values, secret, addresses = _FIELDS.validate_python(fields, strict=True)
@@ -191,7 +228,17 @@ class Invitation:
         """The encoded invitation."""
         secret = bytes.fromhex(self.tag or "") if self.key is None else self.key.secret
         fields = self.swarm, bytes.fromhex(self.layout), self.values, secret, self.addresses
+        if self.study:
+            return f"{encode(STUDY, msgpack.packb(fields))}\n{self.study.rstrip()}"
         return encode(INVITATION, msgpack.packb(fields))
+
+    def check_approved(self, digest: str) -> None:
+        """Raise `ConfigError` if this invites to a study, unless that has the given digest."""
+        if self.study and digest != study_digest(self.study):
+            raise ConfigError(
+                "this invitation is to a study, which a site reads and approves first; use "
+                "`p2pfl join INVITATION DATA --name SITE`, or --no-data on a host"
+            )
 
     def keep(self, state_dir: Path) -> None:
         """Save the invitation for `p2pfl invite`; a failure only logs a warning."""
@@ -261,3 +308,9 @@ class Invitation:
                 f"{self.layout}), than this task, of {layout.size:,} values (layout "
                 f"{layout.digest}); give the task file of whoever invited you"
             )
+
+
+def _read_file(path: Path) -> str:
+    """Return the invitation in a file: all of a study's, and of another only its own lines."""
+    text = read_user_text(path, "invitation", STUDY_FILE_BYTES_MAX)
+    return text if kind_of(text) is STUDY else read_key_file(path)

@@ -77,8 +77,9 @@ SWARM = Kind("p2pfl-run", "swarm key", 16)
 ADMISSION = Kind("p2pfl-admit", "admission key", 16)
 REQUEST = Kind("p2pfl-request", "certificate request", PUBLIC_BYTES)
 INVITATION = Kind("p2pfl-invite", "invitation")
+STUDY = Kind("p2pfl-study", "invitation to a study")
 REQUEST_OF_0_1 = Kind("p2pfl-join", "certificate request", PUBLIC_BYTES, check_bytes=3)
-KINDS = (SWARM, ADMISSION, REQUEST, REQUEST_OF_0_1, INVITATION)
+KINDS = (SWARM, ADMISSION, REQUEST, REQUEST_OF_0_1, INVITATION, STUDY)
 
 OFFLINE = (
     "this is an admission key, which stays offline, on no node; a node takes --cert with what "

@@ -6,6 +6,7 @@
     checkpoint*.safetensors   checkpoint_file.py
     journal.sqlite            journal.py
     protection.json           protection.py
+    approved-study/           p2pfl/study/approval.py
 
 The incarnation is incremented and synced before the node sends anything: peers trust the highest
 one (SWIM, Das et al., DSN 2002), and reusing one would sign two models with the same number. If
@@ -44,6 +45,7 @@ from p2pfl.support.system import LockFile, sync_directory
 IDENTITY = "identity.json"
 LOCK = "lock"
 JOURNAL = "journal.sqlite"
+STUDY_FOLDER = "approved-study"
 FORMAT = 2
 
 NAME_BYTES_MAX = 200
@@ -189,6 +191,23 @@ def node_key(path: Path, *, swarm: str) -> NodeKey:
             key = NodeKey.create(path / NODE_KEY)
             _write(path, Identity(node=key.node, incarnation=0, swarm=swarm))
     return key
+
+
+@contextmanager
+def locked(path: Path) -> Iterator[None]:
+    """Keep every node out of a state directory, which is created if necessary.
+
+    Raises:
+        StateError: a node runs there, or the block meets an `OSError`.
+    """
+    with _as_state_error(path), closing(_acquire_lock(path)):
+        yield
+
+
+def change_swarm(path: Path, swarm: str) -> None:
+    """Let the node of a `locked` directory join another swarm and model, with the same id."""
+    if (stored := _read_identity(path)) is not None:
+        _write(path, stored.model_copy(update={"swarm": swarm, "layout": "", "values": 0}))
 
 
 # --- location ------------------------------------------------------------------------------------

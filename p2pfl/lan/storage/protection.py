@@ -216,6 +216,23 @@ def has_roster(path: Path) -> bool:
     return stored is not None and stored.roster is not None
 
 
+def carry_to_amended_study(path: Path) -> None:
+    """Forget the key and the weights of the last start, but not its epsilon or its roster.
+
+    Approving an amended study accepts its new key. It must not weaken a promise about the rows.
+
+    Raises:
+        OSError, StateError: the file cannot be written, or is damaged.
+    """
+    stored = _read(path)
+    if stored is None or not (stored.roster or (stored.privacy and stored.privacy.is_on)):
+        (path / PROTECTION).unlink(missing_ok=True)
+        return
+    kept = stored.model_copy(update={"tag": None, "mark": "", "is_robust": False})
+    with atomic_write(path / PROTECTION, private=True) as file:
+        file.write(kept.model_dump_json(indent=2).encode())
+
+
 def _marks(path: Path, before: Protection) -> set[str]:
     """The marks of all weights that the node may continue from."""
     files = [file for pattern in _MODELS for file in path.glob(pattern)]

@@ -118,6 +118,7 @@ class Answers:
         facts = {
             "version": p2pfl.__version__,
             "task": self.learner.task_digest,
+            "study": config.study,
             "fault_model": config.fault_model,
             "statistics": "shared" if config.shares_stats else "withheld",
         }

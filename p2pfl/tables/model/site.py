@@ -30,7 +30,9 @@ from p2pfl.tables.model.encoding import Encoder
 from p2pfl.tables.model.network import Targets
 from p2pfl.tables.reading.folder import CLASS, FolderWatch, is_folder
 from p2pfl.tables.reading.reading import read_table
+from p2pfl.tables.spec.outline import check_classes, outlined_summary
 from p2pfl.tables.spec.spec import ClassLabel, NumberLabel, Spec
+from p2pfl.tables.spec.spec_file import read_spec
 from p2pfl.tables.spec.summary import Summary, summarize
 
 log = logging.getLogger(__name__)
@@ -97,6 +99,7 @@ class Site:
 
     Attributes:
         table: as it was read last.
+        outline: of a study; it says what the columns are, and no other's name is published.
         split: which rows are held out together.
         summary: follows the table once `CELL_ROWS` rows have changed, so that two summaries do not
             give a single row away.
@@ -117,6 +120,7 @@ class Site:
     ) -> None:
         self.config = config
         self.pinned = pinned
+        self.outline = None if config.outline is None else read_spec(Path(config.outline))
         self._source = source
         self._name = name
         self._is_private = is_private
@@ -185,6 +189,10 @@ class Site:
         if self._reading is None or not self._reading.done():
             return ""
         read, self._reading = self._reading, None
+        if self.outline is not None and isinstance(error := read.exception(), TaskError):
+            # Members can read what is raised here, and the reason may quote cells or other columns.
+            log.warning("%s", error)
+            raise TaskError("the changed data do not fit the study")
         table, hashes = read.result()
         labelled = holdout.with_labels(table, hashes)
         if len(np.setxor1d(labelled, self._summarized, assume_unique=True)) >= CELL_ROWS:
@@ -199,7 +207,7 @@ class Site:
             for warning in self._split_warnings:
                 log.warning("%s: %s", table.source, printable(warning))
         counts = f"{table.rows:,} rows, {new:,} new, {gone:,} gone"
-        if not self.is_embedded:
+        if not self.is_embedded and self.outline is None:
             return f"{table.source} was read again: {counts}"
         for warning in (one for one in table.warnings if one not in warned):
             log.warning("%s", warning)
@@ -269,10 +277,10 @@ class Site:
         return replace(table, notes=notes, warnings=(*table.warnings, *named))
 
     def _read(self) -> _Read:
-        if self.pinned is None:
-            table = read_table(self._source, self._options)
-        else:
-            table = self._read_as(self.pinned)
+        spec = self.pinned or self.outline
+        table = read_table(self._source, self._options) if spec is None else self._read_as(spec)
+        if self.outline is not None:
+            check_classes(self.outline, table)
         if self._is_private:
             return table, holdout.row_hashes(table, with_label=True, spec=self.pinned)
         return table, holdout.row_hashes(table)
@@ -312,9 +320,10 @@ class Site:
     def _summarize(self, table: Table) -> Summary:
         negative = self._options.negative or (_negative(self.pinned) if self.pinned else ())
         try:
-            return summarize(table, self._name, negative)
+            summary = summarize(table, self._name, negative)
         except ValidationError as error:
             raise TaskError(explain(error, Summary, f"the summary of {table.source}")) from None
+        return summary if self.outline is None else outlined_summary(self.outline, summary)
 
     def _report_class(self, table: Table, spec: Spec, rows: NDArray[np.intp]) -> None:
         """Raises `TaskError` if the spec is pinned here; another spec may yet get the class."""

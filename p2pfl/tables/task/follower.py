@@ -13,6 +13,7 @@ from p2pfl.node.model_change import NodeView
 from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.tables.spec.agreement import UNKNOWN_SITE, Offer, conflict, decide, misfit
 from p2pfl.tables.spec.fitting import fit_spec
+from p2pfl.tables.spec.outline import keeps_to, outlined_spec
 from p2pfl.tables.spec.published import OFFER, SUMMARY, reader_of
 from p2pfl.tables.spec.spec import VERSION, Spec
 from p2pfl.tables.spec.summary import Summary
@@ -64,6 +65,7 @@ class SpecFollower:
         is_pinned: it never takes another.
         is_resumed: it comes from a checkpoint, so other sites may have had a part in it.
         shares: whether the summary's figures are published.
+        outline: of a study; specs and summaries with another label or other columns are ignored.
     """
 
     def __init__(
@@ -74,8 +76,10 @@ class SpecFollower:
         is_pinned: bool = False,
         is_resumed: bool = False,
         shares: bool = True,
+        outline: Spec | None = None,
     ) -> None:
-        self.spec = spec
+        self._outline = outline
+        self.spec = spec if outline is None else outlined_spec(outline, spec)
         self._participant = participant
         self._is_pinned = is_pinned
         self._is_resumed = is_resumed
@@ -176,6 +180,11 @@ class SpecFollower:
         own = self._shared(self._participant.summary)
         summaries = self._summaries.read(documents) | {me: own}
         offers = self._offers.read(documents)
+        if (outline := self._outline) is not None:
+            for node in [at for at, one in summaries.items() if not keeps_to(outline, one)]:
+                name = summaries.pop(node).site[:64]
+                self._warn(f"site '{name}' ({node[:8]}) has not the study's columns and classes")
+            offers = {at: one for at, one in offers.items() if keeps_to(outline, one.spec)}
         fellows = []
         for node, site in summaries.items():
             if why := conflict(own, site, summaries.values()):
@@ -193,7 +202,10 @@ class SpecFollower:
             offers = self._with_same_layers(
                 {at: one for at, one in offers.items() if not misfit(own, one.spec)}
             )
-        return decide(me, summaries, offers.values(), version)
+        offer = decide(me, summaries, offers.values(), version)
+        if outline is None:
+            return offer
+        return offer.model_copy(update={"spec": outlined_spec(outline, offer.spec)})
 
     def _with_same_layers(self, offers: Mapping[str, Offer]) -> dict[str, Offer]:
         """The offers to which a trained model can be carried over."""

@@ -44,13 +44,14 @@ _REMEMBERED = (
     "kind",
     *MEDIA_KEYS,
     "spec",
+    "outline",
     "holdout",
     "subgroup",
     "share_stats",
 )
 """Not those that describe the form of one file, such as its encoding."""
 _FORMS = ("decimal", "dates", "encoding", "sheet")
-_PATHS = ("spec", "image_folder", "backbones", "embedding_cache")
+_PATHS = ("spec", "outline", "image_folder", "backbones", "embedding_cache")
 
 EMBEDDINGS = "embeddings"
 """The folder of a state directory in which they are kept."""
@@ -76,7 +77,8 @@ def recipe(config: TableConfig, site: Site, source: str) -> str:
             options[key] = _absolute(value)
     if site.options.kind:
         options["kind"] = site.options.kind
-    if site.pinned is None and any(one.kind == "text" for one in site.summary.columns):
+    is_prescribed = site.pinned is not None or site.outline is not None
+    if not is_prescribed and any(one.kind == "text" for one in site.summary.columns):
         # this default depends on what is installed
         options.setdefault("text_model", site.options.embedders.named("text").backbone.name)
     forms = config.model_dump(include=set(_FORMS), exclude_defaults=True)

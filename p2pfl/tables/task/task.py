@@ -92,6 +92,7 @@ class TableTask:
             is_pinned=pinned is not None,
             is_resumed=resumed is not None,
             shares=self._shares,
+            outline=None if pinned else self.site.outline,
         )
 
     @property
