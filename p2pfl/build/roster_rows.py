@@ -32,7 +32,7 @@ class RosterRows:
         options: of the table, with those.
         recipe: what the next start takes over.
         label: of their privacy budget, unless the user gives one.
-        spec_json: all sites need the same.
+        spec, spec_json: all sites need the same.
         hashes: of the rows as they were read last.
 
     Raises:
@@ -68,6 +68,7 @@ class RosterRows:
             log.warning("%s", warning)
         self.recipe = resuming.recipe(self.options, self._site, config.task)
         self.label = self._site.table.source
+        self.spec = spec
         self.spec_json = spec.model_dump_json()
         self.hashes = holdout.row_hashes(self._site.table, with_label=True)
 

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -24,7 +24,7 @@ from p2pfl.core.replication.kinds import may_tell_of_data
 from p2pfl.core.sums import wording
 from p2pfl.core.sums.accounts import Accounts
 from p2pfl.core.sums.protocol import digest
-from p2pfl.core.sums.question import Plan, Question
+from p2pfl.core.sums.question import Plan, Question, Roster
 from p2pfl.core.sums.respondent import Respondent
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import ConfigError, P2pflError, StateError, SumError, TaskError
@@ -58,6 +58,7 @@ class RosterSite(Role):
         config: has a roster.
         access: to the swarm.
         state_dir: as far as it is known; it has the table's options of the last start.
+        roster: is used in place of the file that `config` names.
 
     Attributes:
         config: with those options.
@@ -71,11 +72,17 @@ class RosterSite(Role):
     _sums: Sums
     _folder: QuestionsFolder
     _status: Status
+    _state_dir: Path
+    _access: Access
+    _budget: BudgetFile | None
 
-    def __init__(self, config: DeviceConfig, access: Access, state_dir: Path) -> None:
+    def __init__(
+        self, config: DeviceConfig, access: Access, state_dir: Path, roster: Roster | None = None
+    ) -> None:
         assert config.roster is not None
-        self._path = Path(config.roster).expanduser()
-        self.roster = read_roster(self._path)
+        file = Path(config.roster).expanduser()
+        self._file = file if roster is None else None
+        self.roster = roster or read_roster(file)
         _check_options(config, access)
         self.rows: RosterRows | None = None
         if config.task != NO_TASK:
@@ -110,17 +117,11 @@ class RosterSite(Role):
             StateError: a ledger is damaged, or the directory cannot be written.
             ProtectionError: the rows are bound to another roster, or see `protect`.
         """
-        if me not in self.roster.names:
-            raise ConfigError(
-                f"--roster {self._path} does not list this node, {group_digits(me)}, of {path}; "
-                "give the --state-dir for which `p2pfl id` printed this site's id"
-            )
+        self._state_dir, self._access, self._budget = path, access, budget
         self._folder = QuestionsFolder(path)
         stack.callback(self._folder.close)
-        try:
-            return self._open(path, me, access, budget)
-        except OSError as error:
-            raise StateError(f"{error.filename or path}: {error.strerror}") from None
+        self._sums = Sums(None, asyncio.to_thread, time.time)
+        return self._guarded(partial(self._open, me))
 
     def services(self, node: Node, path: Path) -> dict[str, Job]:
         """What runs beside the node, by name."""
@@ -137,18 +138,40 @@ class RosterSite(Role):
 
     def banner_lines(self, readers: str, *, verbose: bool) -> dict[str, str]:
         """What was read and who sees what, by the name of its line in the node's banner."""
-        approval = "each question waits for your approval"
-        if self.config.approve_all:
-            approval = "--approve-all: a question waits for you only after a warning"
         return {
             "table: ": "\n".join(self.rows.describe(verbose=verbose)) if self.rows else "",
             "model: ": "",
-            "data:  ": f"no model, statistic or score is sent; {approval}",
+            "data:  ": f"no model, statistic or score is sent; {self._approval_text()}",
             "sums:  ": "\n".join(self.limits),
         }
 
-    def _open(self, path: Path, me: str, access: Access, budget: BudgetFile | None) -> Protected:
-        config = self.config
+    def _approval_text(self) -> str:
+        if self.config.approve_all:
+            return "--approve-all: a question waits for you only after a warning"
+        return "each question waits for your approval"
+
+    def _questions(self) -> list[Question]:
+        """Those that are approved in advance."""
+        return []
+
+    def _guarded(self, step: Callable[[], Protected]) -> Protected:
+        try:
+            return step()
+        except OSError as error:
+            raise StateError(f"{error.filename or self._state_dir}: {error.strerror}") from None
+
+    def _open(self, me: str) -> Protected:
+        if me not in self.roster.names:
+            raise ConfigError(
+                f"--roster {self._file} does not list this node, {group_digits(me)}, of "
+                f"{self._state_dir}; give the --state-dir for which `p2pfl id` printed this "
+                "site's id"
+            )
+        return self._take_seat(me)
+
+    def _take_seat(self, me: str) -> Protected:
+        """Bind the rows to the roster, and begin to answer its questions."""
+        config, budget = self.config, self._budget
         ledgers = LedgerFiles(self._folder, me)
         accounts = Accounts(
             self.roster,
@@ -167,33 +190,50 @@ class RosterSite(Role):
             accounts=accounts,
             random_bytes=os.urandom,
             approves_all=config.approve_all,
+            listed=self._questions(),
         )
         has_answered = any(record.keys for record in respondent.records.values())
         start = RosterStart(
             self.roster,
-            self._path,
+            self._file,
             others=accounts.other_rosters(),
             lacks_ledger=has_answered and accounts.ledger is None,
         )
-        protected = protect(path, config, access, budget, start)
-        self._folder.open()
+        protected = protect(self._state_dir, config, self._access, budget, start)
+        if not self._folder.is_open:
+            self._folder.open()
         if start.others or start.lacks_ledger:
             accounts.accept_other_rosters()
         if budget is not None and self.rows is not None:
             self.rows.recognise(budget)
-        limits = wording.limits(me, self.roster, accounts.budget)
+        has_exact_answers = budget is not None and accounts.has_exact_answers()
+        self._sums.begin(respondent)
+        self._save_first_status(me, has_exact_answers=has_exact_answers)
+        return protected
+
+    def _save_first_status(self, me: str, *, has_exact_answers: bool) -> None:
+        budget = self._budget
+        limits = wording.limits(me, self.roster, budget.budget if budget else None)
         if budget is not None:
-            limits.append(_not_covered(budget, accounts))
+            limits.append(_not_covered(budget, has_exact_answers=has_exact_answers))
         self._status = Status(
             spec=self.rows.spec_json if self.rows else "",
-            epsilon=config.privacy.epsilon,
-            delta=config.privacy.delta,
+            epsilon=self.config.privacy.epsilon,
+            delta=self.config.privacy.delta,
             limits=limits,
-            unheard=respondent.unheard(),
+            **self._news(),
         )
         self._folder.save_status(self._status)
-        self._sums = Sums(respondent, asyncio.to_thread, time.time)
-        return protected
+
+    def _news(self) -> dict[str, Any]:
+        """The fields of the status that change while the node runs."""
+        now = self.sums.overview
+        return {
+            "waiting": now.waiting,
+            "notes": now.notes,
+            "unheard": now.unheard,
+            "listed": now.listed,
+        }
 
     def _hashes(self) -> Hashes:
         return self.rows.hashes if self.rows else NO_HASHES
@@ -209,16 +249,18 @@ class RosterSite(Role):
             await self._save_status()
             for request, command in await asyncio.to_thread(self._folder.commands):
                 try:
-                    reply = Reply(number=await self.sums.submit(partial(_carry_out, command)))
+                    reply = Reply(number=await self._carry_out(command))
                 except P2pflError as error:
                     reply = Reply(error=str(error))
                 await self._save_status()
                 await asyncio.to_thread(self._folder.reply, request, reply)
 
+    async def _carry_out(self, command: Command | None) -> int:
+        """Return the number of the command's question, or raise `P2pflError`."""
+        return await self.sums.submit(partial(_carry_out, command))
+
     async def _save_status(self) -> None:
-        now = self.sums.overview
-        news = {"waiting": now.waiting, "notes": now.notes, "unheard": now.unheard}
-        status = self._status.model_copy(update=news)
+        status = self._status.model_copy(update=self._news())
         if status != self._status:
             with suppress(OSError):
                 await asyncio.to_thread(self._folder.save_status, status)
@@ -232,6 +274,8 @@ class RosterSite(Role):
             for document in list(store):
                 if document.author == node.id and may_tell_of_data(document.name):
                     store.publish(document.name, b"", node.clock())
+            if self.sums.roster is None:
+                continue
             try:
                 await self.sums.submit(self._refresh)
             except (TaskError, SumError) as error:
@@ -254,14 +298,16 @@ def _carry_out(command: Command | None, respondent: Respondent, now: float) -> i
         return respondent.ask(Question(command.program, command.arguments), now)
     if command.verb == "approve":
         respondent.approve(command.number, now, accepts=command.accepts)
-    else:
+    elif command.verb == "decline":
         respondent.decline(command.number, now)
+    else:
+        raise SumError("this node has its roster from a file, and no roll call")
     return command.number
 
 
-def _not_covered(budget: BudgetFile, accounts: Accounts) -> str:
+def _not_covered(budget: BudgetFile, *, has_exact_answers: bool) -> str:
     uses = "any other use of the rows"
-    if accounts.has_exact_answers():
+    if has_exact_answers:
         uses = f"the exact totals that these rows have given before, {uses}"
     return (
         f"Not covered: figures in the spec, further rows of one person, {uses}. What is spent: "

@@ -35,6 +35,7 @@ _COMMANDS = {
     "key": ("p2pfl.cli.trust", "Create or identify a swarm's key."),
     "id": ("p2pfl.cli.trust:identify", "Show this node's id and its certificate request."),
     "questions": ("p2pfl.cli.questions", "Approve or decline what the sites of a roster ask."),
+    "roll-call": ("p2pfl.cli.roll_call:roll_call", "Show and enter the digits of a study's sites."),
     "regress": ("p2pfl.cli.regress", "Get odds ratios or a linear fit over a roster's sites."),
     "train": ("p2pfl.cli.train", "Train a model on a roster's sites, by secure sums."),
     "cert": ("p2pfl.cli.trust", "Issue and revoke certificates of a strict swarm."),

@@ -15,7 +15,7 @@ COMMANDS: Sections = {
     "Use the result": "report predict serve models export restore",
     "Watch and troubleshoot": "status stats page watch peers doctor",
     "Access and privacy": "key id cert evidence peek",
-    "Secure sums (--roster)": "questions regress train",
+    "Secure sums": "roll-call questions regress train",
     "Experiments": "run sweep replay record topology",
 }
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -68,12 +67,11 @@ def regress(
     question open.
     """
     from p2pfl.core.sums.question import Question
-    from p2pfl.tables.sums.fit import Fit
+    from p2pfl.tables.sums.fit import Fit, parse_increases, parse_references
     from p2pfl.tables.sums.fit_sheet import fit_sheet
 
     output = answers.Output(**outputs)
-    levels = _pairs("--reference", references, "sex=female")
-    sizes = {name: _size(size) for name, size in _pairs("--per", increases, "age=10").items()}
+    levels, sizes = parse_references(references), parse_increases(increases)
     if number is not None:
         if columns or by_site or rows_of is not None:
             raise ConfigError("--question asks nothing; leave out columns, --by-site and --rows-of")
@@ -87,26 +85,6 @@ def regress(
         raise ConfigError("name the columns to fit, as in `p2pfl regress north age sex`")
     fit = answers.parsed(Fit, values).restated(levels, sizes)
     output.show(fit, fit_sheet(fit))
-
-
-def _pairs(option: str, given: Sequence[str], example: str) -> dict[str, str]:
-    pairs = {}
-    for text in given:
-        name, is_pair, value = text.partition("=")
-        if not (name and is_pair and value):
-            raise ConfigError(f"{option} {text}: write it as in {option} {example}")
-        pairs[name.strip()] = value.strip()
-    return pairs
-
-
-def _size(text: str) -> float:
-    try:
-        size = float(text)
-    except ValueError:
-        size = math.nan
-    if not 1e-12 <= size <= 1e12:
-        raise ConfigError(f"--per: '{text}' is no increase; give a number above 0, as in age=10")
-    return size
 
 
 def _check_named(names: Sequence[str], columns: Sequence[str]) -> None:

@@ -34,7 +34,7 @@ class RosterNews:
             texts += self._texts(record, overview.waiting.get(record.number))
         new = [text for text in texts if text not in self._told]
         self._told = set(texts)
-        names = self._sums.roster.names
+        names = self._sums.roster.names if self._sums.roster else {}
         members = [
             {**one, "name": names.get(one["node"], one["name"])} for one in status["members"]
         ]

@@ -21,7 +21,7 @@ from p2pfl.core.replication.documents import Document
 from p2pfl.core.sums import calls
 from p2pfl.core.sums.archive import Record
 from p2pfl.core.sums.protocol import digest, encode
-from p2pfl.core.sums.question import Values
+from p2pfl.core.sums.question import Roster, Values
 from p2pfl.core.sums.respondent import Respondent
 from p2pfl.core.sums.wording import Waiting
 from p2pfl.errors import P2pflError, SumError
@@ -51,11 +51,18 @@ class Overview:
     waiting: dict[int, Waiting]
     notes: list[str]
     unheard: list[str]
+    listed: list[int]
 
     @classmethod
     def of(cls, site: Respondent) -> Overview:
         """A copy of how they stand now."""
-        return cls(dict(site.records), dict(site.waiting), site.notes(), site.unheard())
+        return cls(
+            dict(site.records),
+            dict(site.waiting),
+            site.notes(),
+            site.unheard(),
+            site.listed_numbers(),
+        )
 
 
 @dataclass(slots=True)
@@ -71,19 +78,21 @@ class Sums:
     """The questions of one site.
 
     Args:
-        respondent: is used by nobody else.
+        respondent: is used by nobody else. Without one, all waits for `begin`.
         executor: runs it.
         wall_clock: Unix seconds.
 
     Attributes:
-        roster: that of the respondent.
+        roster: that of the respondent; None while there is none.
         overview: is replaced after every step; for this site's people only.
     """
 
-    def __init__(self, respondent: Respondent, executor: Executor, wall_clock: Clock) -> None:
-        self.overview = Overview.of(respondent)
-        self.roster = respondent.roster
-        self._respondent = respondent
+    def __init__(
+        self, respondent: Respondent | None, executor: Executor, wall_clock: Clock
+    ) -> None:
+        self.overview = Overview({}, {}, [], [], [])
+        self.roster: Roster | None = None
+        self._respondent: Respondent | None = None
         self._executor = executor
         self._wall_clock = wall_clock
         self._jobs: deque[tuple[Callable[[Respondent, float], Any], asyncio.Future[Any]]] = deque()
@@ -91,12 +100,22 @@ class Sums:
         self._has_job = asyncio.Event()
         self._has_stepped = asyncio.Event()
         self._has_stopped = False
+        if respondent is not None:
+            self.begin(respondent)
+
+    def begin(self, respondent: Respondent) -> None:
+        """Answer questions with this respondent from now on; it may be called from any thread."""
+        self.overview = Overview.of(respondent)
+        self.roster = respondent.roster
+        self._respondent = respondent
 
     async def run(self, gossip: DocumentGossip) -> None:
         """Answer questions until cancelled."""
         store = gossip.store
         seen, due = None, -math.inf
         try:
+            while self._respondent is None:  # noqa: ASYNC110 (an event is not thread-safe)
+                await asyncio.sleep(_POLL_S)
             while True:
                 if self._jobs or store.changes != seen or gossip.clock() >= due:
                     seen, due = store.changes, gossip.clock() + _RETRY_S
@@ -203,6 +222,7 @@ class Sums:
     ) -> tuple[Any, dict[str, bytes], Overview]:
         """In the executor: what the job returns or raises, what to publish, and the overview."""
         site = self._respondent
+        assert site is not None
         site.advance(documents, now)  # so that a job finds what others have asked meanwhile
         returned = None
         if job is not None:

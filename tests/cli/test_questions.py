@@ -33,11 +33,11 @@ async def test_a_question_is_listed_approved_shown_warned_of_and_declined(clinic
         return asyncio.to_thread(command, "questions", state_dir, *options)
 
     def has(name, number, claim):
-        records = started[name][0].roster.sums.overview.records
+        records = started[name][0].role.sums.overview.records
         return number in records and claim(records[number])
 
     async with clinics.running() as started:
-        news = RosterNews(started["south"][0].roster.sums, south)
+        news = RosterNews(started["south"][0].role.sums, south)
         await asyncio.to_thread(asking.send, north, ASK)
         for name in NAMES[1:]:
             await until(lambda name=name: has(name, 1, lambda record: record.rows))
@@ -62,7 +62,7 @@ async def test_a_question_is_listed_approved_shown_warned_of_and_declined(clinic
 
         await until(lambda: has("north", 1, lambda record: record.has_result))
         write(clinics.folder / "north.csv", patients(60, 0)[1:])
-        await until(lambda: len(started["north"][0].roster.rows.hashes) == 59)
+        await until(lambda: len(started["north"][0].role.rows.hashes) == 59)
         with pytest.raises(SumError, match=r"question 1 has summed.*--approve 2 --accept-warning"):
             await asyncio.to_thread(asking.ask, north, AGE)
         assert "WARNING: question 1 has summed" in await run(output, north)

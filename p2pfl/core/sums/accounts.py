@@ -4,6 +4,7 @@ The difference of two exact totals is the data of the sites or rows that are in 
 rows are bound to one roster, and a person has to accept a question that sums a column over almost
 the rows of an earlier one, or that this site drops out of, or comes into. All is saved before a
 question's first answer leaves, and counts from then on, whether or not the question gets a result.
+Only a question that stops after counting its rows is taken to have summed no column.
 
 So et al., "Securing Secure Aggregation: Mitigating Multi-Round Privacy Leakage in Federated
 Learning", arXiv:2106.03328.
@@ -11,6 +12,7 @@ Learning", arXiv:2106.03328.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -95,6 +97,7 @@ class Accounts:
         self._save = save
         self._others = others
         self.rows = rows
+        self._refundable: dict[bytes, list[Shown]] = {}
 
     def other_rosters(self) -> list[Mapping[str, str]]:
         """The sites of each other roster to which some of the rows are bound."""
@@ -146,19 +149,58 @@ class Accounts:
             self._check_budget(self.budget, plan, key)
             self.budget.take_shared(self._noise(plan, key))
         ledger = self._own()
-        present = np.concatenate([self.rows(), *(rows for _, rows in _row_sets(plan))])
+        present = np.concatenate([self.rows(), *(rows for _, rows in _row_sets(plan.rows))])
         hashes = np.concatenate([ledger.hashes, np.setdiff1d(present, ledger.hashes)])
-        shown = list(ledger.shown)
-        for columns, rows in () if plan.releases else _row_sets(plan):
-            bits = np.packbits(np.isin(hashes, rows)).tobytes()
-            if not any((one.columns, one.rows) == (columns, bits) for one in shown):
-                shown.append(Shown(number, columns, bits))
+        added = self._not_in(ledger.shown, number, {} if plan.releases else plan.rows, hashes, key)
         update = {
             "rows": hashes.astype("<u8").tobytes(),
-            "shown": tuple(shown),
+            "shown": (*ledger.shown, *added),
             "is_exact": ledger.is_exact or not plan.releases,
         }
         self._commit(ledger.model_copy(update=update))
+        self._refundable.setdefault(key, []).extend(added)
+
+    def keep(self, key: bytes) -> None:
+        """Note that a question has got past its first sum, so that its charge is final."""
+        self._refundable.pop(key, None)
+
+    def refund(self, plan: Plan, number: int, key: bytes) -> None:
+        """Charge a question that has stopped after its first sum only for what that has counted.
+
+        After a restart in between, the whole charge stays.
+
+        Raises:
+            OSError: the ledger cannot be saved.
+        """
+        added = self._refundable.pop(key, [])
+        if plan.counted is None or not added:
+            return
+        ledger = self._own()
+        shown = list(ledger.shown)
+        for one in added:
+            shown.remove(one)
+        counted = {name: plan.rows[name] for name in plan.counted}
+        shown += self._not_in(shown, number, counted, ledger.hashes, key)
+        self._commit(ledger.model_copy(update={"shown": tuple(shown)}))
+
+    def _not_in(
+        self,
+        shown: Sequence[Shown],
+        number: int,
+        summed: Mapping[str, Hashes],
+        hashes: Hashes,
+        key: bytes,
+    ) -> list[Shown]:
+        """The entries that a question needs, unless equal ones stand in the ledger to stay."""
+        standing = Counter((one.columns, one.rows) for one in shown)
+        for other, entries in self._refundable.items():
+            if other != key:
+                standing.subtract((one.columns, one.rows) for one in entries)
+        needed = (
+            Shown(number, columns, np.packbits(np.isin(hashes, rows)).tobytes())
+            for columns, rows in _row_sets(summed)
+        )
+        return [one for one in needed if not standing[one.columns, one.rows]]
 
     def _check_budget(self, budget: Budget, plan: Plan, key: bytes) -> None:
         if not plan.releases:
@@ -182,7 +224,7 @@ class Accounts:
         """A warning for the earlier question whose rows are closest, and for one of this site."""
         of_rows, of_site = [], []
         for ledger in filter(None, (self.ledger, *self._sharing())):
-            for columns, rows in _row_sets(plan):
+            for columns, rows in _row_sets(plan.rows):
                 is_used = np.isin(ledger.hashes, rows)
                 for shown in ledger.shown:
                     if not (common := sorted({*columns} & {*shown.columns})):
@@ -237,10 +279,10 @@ def roster_change(before: Mapping[str, str], now: Mapping[str, str]) -> str:
     return " and ".join(f"{list_text(who)} {verb}" for verb, who in changes.items() if who)
 
 
-def _row_sets(plan: Plan) -> list[tuple[tuple[str, ...], Hashes]]:
+def _row_sets(summed: Mapping[str, Hashes]) -> list[tuple[tuple[str, ...], Hashes]]:
     """Each distinct set of rows, with the columns that are summed over it."""
     columns: dict[bytes, list[str]] = {}
-    for column, rows in sorted(plan.rows.items()):
+    for column, rows in sorted(summed.items()):
         columns.setdefault(np.unique(rows).tobytes(), []).append(printable(column))
     return [(tuple(names), np.frombuffer(rows, np.uint64)) for rows, names in columns.items()]
 

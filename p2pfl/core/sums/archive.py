@@ -63,6 +63,8 @@ class Record(BaseModel):
         warnings: what a person has to accept before the first answer leaves.
         accepted: those that one has.
         secret: is drawn when the site approves, and deleted at the end.
+        offered: the edition of the programs that the site has offered with its key.
+        edition: the lowest that a site has offered, from the first answer on.
         keys: of all sites, from the first answer on.
         sums: the number of totals so far.
         answers: the last two, exactly as they may have left.
@@ -83,6 +85,8 @@ class Record(BaseModel):
     warnings: tuple[str, ...] = ()
     accepted: tuple[str, ...] = ()
     secret: bytes = b""
+    offered: int = 0
+    edition: int = 0
     keys: dict[str, bytes] = {}
     sums: int = 0
     answers: tuple[Answer, ...] = ()

@@ -83,13 +83,18 @@ class Stance(NamedTuple):
 
     Attributes:
         key: its public key, while it consents.
-        sums: how many there were, once it is done.
+        sums: how many there were, once it is done. While it consents, this is its `edition`.
     """
 
     question: _Digest
     kind: Kind
     key: _Digest = b""
     sums: int = 0
+
+    @property
+    def edition(self) -> int:
+        """The newest programs that a consenting site runs; release 0.4 leaves the field at 0."""
+        return max(self.sums, 0)
 
 
 class Notice(NamedTuple):
@@ -109,7 +114,8 @@ class Answer(NamedTuple):
     sealed: bytes
 
 
-def _parse(adapter: TypeAdapter[T], data: bytes) -> T:
+def parse_document(adapter: TypeAdapter[T], data: bytes) -> T:
+    """Return the fields of a document of sums, or raise `WireError`."""
     try:
         form, fields = msgpack.unpackb(data, use_list=False)
         if form == FORMAT:
@@ -119,11 +125,11 @@ def _parse(adapter: TypeAdapter[T], data: bytes) -> T:
     raise WireError("it is of another format")
 
 
-NOTICE = declare("sum-ask", partial(_parse, TypeAdapter(Notice)), tells_of_data=False)
-_parse_answers = partial(_parse, TypeAdapter(tuple[Answer, ...]))
+NOTICE = declare("sum-ask", partial(parse_document, TypeAdapter(Notice)), tells_of_data=False)
+_parse_answers = partial(parse_document, TypeAdapter(tuple[Answer, ...]))
 ANSWERS = tuple(declare(name, _parse_answers, tells_of_data=False) for name in ("sum-0", "sum-1"))
 """An answer is masked, so by itself it tells nothing of its author's rows."""
-DOCUMENTS = tuple(kind.name for kind in (NOTICE, *ANSWERS))
+DOCUMENTS = NOTICE.name, *(kind.name for kind in ANSWERS)
 
 
 def roster_digest(swarm: str, roster: Roster) -> bytes:
@@ -189,8 +195,8 @@ class Inbox:
         of_sites = [one for one in found if one.author in self._others]
         self.notices = dict(sorted(self._notice_reader.read(of_sites).items()))
         self._answers = [reader.read(of_sites) for reader in self._answer_readers]
-        readers = self._notice_reader, *self._answer_readers
-        self.unreadable = {site for reader in readers for site in reader.invalid}
+        of_answers = (reader.invalid for reader in self._answer_readers)
+        self.unreadable = self._notice_reader.invalid.union(*of_answers)
 
     def stances(self, question: bytes) -> dict[str, Stance]:
         """Of the sites that have one on a question."""

@@ -15,7 +15,7 @@ deterministic. A write that fails changes nothing, and is tried again.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -29,7 +29,7 @@ from p2pfl.core.sums.accounts import Accounts
 from p2pfl.core.sums.archive import Archive, Record
 from p2pfl.core.sums.messages import OPEN_MAX, Answer, Inbox, Notice, Request, Stance
 from p2pfl.core.sums.protocol import SECRET_BYTES, Party, digest, public_key
-from p2pfl.core.sums.question import Plan, Planner, Question, Result, Values
+from p2pfl.core.sums.question import EDITION, Plan, Planner, Question, Result, Values
 from p2pfl.core.sums.session import Session
 from p2pfl.core.sums.wording import Waiting, names_text
 from p2pfl.errors import StateError, SumError
@@ -42,6 +42,7 @@ PATIENCE_S = 7 * 24 * 3600.0
 """A question that does not get on for so long ends, so that no secret is kept for ever."""
 _ENDS_PUBLISHED = 32
 _NONCE_BYTES = 16
+_STUDY = "the study"
 
 
 @dataclass(slots=True)
@@ -71,6 +72,8 @@ class Respondent:
         accounts: has the roster.
         random_bytes: the source of secrets.
         approves_all: wait for a person only after a warning.
+        listed: the questions that all sites have approved with their study. Each site asks them by
+            itself, once and in this order; they too wait for a person after a warning.
 
     Attributes:
         records: all questions, by number.
@@ -92,6 +95,7 @@ class Respondent:
         accounts: Accounts,
         random_bytes: RandomBytes,
         approves_all: bool = False,
+        listed: Sequence[Question] = (),
     ) -> None:
         self.me = me
         self.roster = accounts.roster
@@ -105,6 +109,7 @@ class Respondent:
         self._archive = archive
         self._random_bytes = random_bytes
         self._approves_all = approves_all
+        self._listed = [self._listed_request(*one) for one in enumerate(listed)]
         self._others = [site for site in self.roster.names if site != me]
         self._inbox = Inbox(self._others)
         self._work: dict[int, _Work] = {}
@@ -198,6 +203,7 @@ class Respondent:
         self._inbox.read(one for one in documents if one.author != self.me)
         try:
             self._take_requests(now)
+            self._ask_listed(now)
             for record in list(self.records.values()):
                 if not record.end:
                     self._advance(record, now)
@@ -241,7 +247,27 @@ class Respondent:
         heard = {*self._inbox.notices, *self._inbox.unreadable}
         return [self.roster.names[site] for site in self._others if site not in heard]
 
+    def listed_numbers(self) -> list[int]:
+        """The numbers of the listed questions that have been asked so far, in the study's order."""
+        if not self._listed:
+            return []
+        numbers = {record.request: number for number, record in self.records.items()}
+        return [numbers[request] for request in self._listed if request in numbers]
+
     # --- from arrival to approval ----------------------------------------------------------------
+
+    def _listed_request(self, place: int, question: Question) -> Request:
+        """All sites make the same one, so they meet in it although nobody has sent it."""
+        arguments = messages.arguments_text(question)
+        nonce = digest("listed", place)
+        return Request(self._roster_digest, self._spec, "", question.program, arguments, nonce)
+
+    def _ask_listed(self, now: float) -> None:
+        """One at a time, since the warnings of a question depend on those answered before it."""
+        if any(record.request in self._listed for record in self._open()):
+            return
+        if request := next((one for one in self._listed if one.id not in self._known), None):
+            self._add(request, self.me, now)
 
     def _take_requests(self, now: float) -> None:
         for site, notice in self._inbox.notices.items():
@@ -263,7 +289,7 @@ class Respondent:
             number=self._last_number + 1,
             request=request,
             source=source,
-            asker=self.roster.names[source],
+            asker=_STUDY if request in self._listed else self.roster.names[source],
             asked_at=now,
             changed_at=now,
             words=(one_line(calls.title(request)),),
@@ -311,8 +337,10 @@ class Respondent:
     def _consent(self, record: Record, now: float) -> Record:
         if record.is_approved:
             return record
-        secret = record.secret or self._random_bytes(SECRET_BYTES)
-        return self._save(record, secret=secret, accepted=record.warnings, changed_at=now)
+        if not record.secret:  # the others may rely on key and edition, so neither ever changes
+            secret = self._random_bytes(SECRET_BYTES)
+            record = record.model_copy(update={"secret": secret, "offered": EDITION})
+        return self._save(record, accepted=record.warnings, changed_at=now)
 
     # --- from approval to the end ----------------------------------------------------------------
 
@@ -343,7 +371,7 @@ class Respondent:
     def _go_on(self, record: Record, stances: dict[str, Stance], now: float) -> None:
         if not record.answers and any(one.kind == "done" for one in stances.values()):
             raise SumError("the others have finished it with answers that this site has forgotten")
-        if self._approves_all and not record.warnings:
+        if (self._approves_all or record.request in self._listed) and not record.warnings:
             record = self._consent(record, now)
         if not record.is_approved:
             return
@@ -354,6 +382,8 @@ class Respondent:
             self._work[record.number].checked = None  # other nodes may have summed the rows since
             if not (record := self._checked(record)).is_approved:
                 return
+            edition = min(record.offered, *(one.edition for one in stances.values()))
+            record = record.model_copy(update={"edition": edition})
             record = self._first_answer(record, keys | {self.me: public_key(record.secret)}, now)
         while not record.end:
             self._check_stances(record, stances)
@@ -374,7 +404,12 @@ class Respondent:
         try:
             session.on_total(total)
         except SumError as error:  # decided from totals, so the others need our answer to see it
-            return self._end(record.number, "done", str(error), now, sums=session.sums)
+            plan = self._work[record.number].plan
+            ended = self._end(record.number, "done", str(error), now, sums=session.sums)
+            if session.sums == 1:
+                self.accounts.refund(plan, record.number, record.keys[self.me])
+            return ended
+        self.accounts.keep(record.keys[self.me])
         if isinstance(session.pending, Result):
             self._archive.save_result(record.number, session.pending)
             return self._end(record.number, "done", "", now, sums=session.sums)
@@ -389,7 +424,8 @@ class Respondent:
             if record.answers:  # the node may have been restarted with a budget
                 self.accounts.charge(work.plan, record.number, keys[self.me])
             party = Party(self.me, self.roster, record.request.id, record.secret, keys)
-            session = Session(party, self.roster, work.plan.start(), work.plan.noised_sums)
+            program = work.plan.program(record.edition)
+            session = Session(party, self.roster, program, work.plan.noised_sums)
             for of_sum in range(record.sums):
                 session.on_total(self._archive.total(record.number, of_sum))
             work.session = session
@@ -508,4 +544,4 @@ def _stance(record: Record) -> Stance:
     if record.end:
         return Stance(record.request.id, record.end, sums=record.sums * (record.end == "done"))
     key = public_key(record.secret) if record.secret else b""
-    return Stance(record.request.id, "consents", key)
+    return Stance(record.request.id, "consents", key, record.offered)

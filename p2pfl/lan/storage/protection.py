@@ -50,7 +50,10 @@ _GOSSIPED = (*_MODELS, "documents*")
 
 
 class PinnedRoster(BaseModel):
-    """A `Roster`, and the file that it was read from."""
+    """A `Roster`, and the file that it was read from.
+
+    A study's has no file, and no sites before its first roll call has ended.
+    """
 
     model_config = ConfigDict(frozen=True)
 
@@ -106,12 +109,14 @@ class RosterStart:
     """What a start with `--roster` brings.
 
     Attributes:
+        roster: None while a roll call has yet to give it.
+        file: None if it is from a roll call.
         others: the sites of each other roster that has summed some of its rows.
         lacks_ledger: it has answered questions, and its ledger of them is gone.
     """
 
-    roster: Roster
-    file: Path
+    roster: Roster | None
+    file: Path | None
     others: Sequence[Mapping[str, str]] = ()
     lacks_ledger: bool = False
 
@@ -161,7 +166,7 @@ def protect(
     """
     stored = _read(path)
     before = stored or _inferred(path)
-    now = _of_start(config, access, budget, roster)
+    now = _of_start(config, access, budget, _pinned(roster, before.roster))
     marks = _marks(path, before)
     losses = _access_losses(before, now, path) + _privacy_losses(before, now, config)
     losses += _roster_losses(before.roster, roster)
@@ -181,7 +186,7 @@ def protect(
         _report(change, before, budget, config.swarm)
         log.warning("%s", change)
         changes += (f"{datetime.now(UTC).isoformat(timespec='seconds')} {change}",)
-    elif config.change_protection:
+    elif config.change_protection and not (roster and roster.roster is None):
         log.warning("--change-protection changes nothing; leave it out, or it will hide a mistake")
     elif stored is None and marks and (before.access == "unknown" or before.privacy is None):
         log.warning(
@@ -260,8 +265,17 @@ def _protected(marks: set[str], budget: BudgetFile | None) -> Protected:
 # --- comparing -----------------------------------------------------------------------------------
 
 
+def _pinned(start: RosterStart | None, before: PinnedRoster | None) -> PinnedRoster | None:
+    if start is None:
+        return None
+    if start.roster is None:
+        return before or PinnedRoster(sites={}, colluding=1, file="")
+    file = str(start.file.absolute()) if start.file else ""
+    return PinnedRoster(sites=dict(start.roster.names), colluding=start.roster.colluding, file=file)
+
+
 def _of_start(
-    config: DeviceConfig, access: Access, budget: BudgetFile | None, start: RosterStart | None
+    config: DeviceConfig, access: Access, budget: BudgetFile | None, roster: PinnedRoster | None
 ) -> Protection:
     privacy = config.privacy
     if budget is not None:
@@ -277,10 +291,6 @@ def _of_start(
         if config.key_file is not None:
             options = "--key-file", str(Path(config.key_file).absolute())
     ledger = "" if budget is None else budget.id
-    roster = None
-    if start is not None:
-        sites, file = dict(start.roster.names), str(start.file.absolute())
-        roster = PinnedRoster(sites=sites, colluding=start.roster.colluding, file=file)
     return Protection(
         format=ROSTER_FORMAT if roster else FORMAT,
         roster=roster,
@@ -336,17 +346,24 @@ def _roster_losses(before: PinnedRoster | None, start: RosterStart | None) -> li
     if start is None:
         if before is None:
             return []
+        if not before.file:
+            return [_Loss(_GOSSIPING, remedy="start it with `p2pfl join` and its study")]
         return [_Loss(_GOSSIPING, ("--roster", before.file))]
+    if start.roster is None:
+        return []  # it is compared when the roll call has ended
     losses = [_FORGETFUL] if start.lacks_ledger else []
     names = start.roster.names
-    is_changed = before is not None and before.sites.keys() != names.keys()
+    is_changed = before is not None and before.sites and before.sites.keys() != names.keys()
     if earlier := [*start.others, *([before.sites] if before and is_changed else [])]:
         had = "has rows like some that were summed under" if start.others else "had"
         text = (
             f"{had} another roster, since which {roster_change(earlier[0], names)}: the difference "
             "between the totals of both would show their data"
         )
-        losses.append(_Loss(text, remedy="give the earlier roster"))
+        remedy = (
+            "give the earlier roster" if start.file else "keep the earlier sites and their keys"
+        )
+        losses.append(_Loss(text, remedy=remedy))
     elif before is not None and start.roster.colluding < before.colluding:
         text = (
             f"shared its noise against {before.colluding} colluding sites, and this start would "

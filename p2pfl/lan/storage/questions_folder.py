@@ -2,6 +2,7 @@
 
     N.question, N.T.total, N.result   see `core/sums/archive.py`
     ledger                            see `roster_ledger.py`
+    roll-call                         see `core/sums/roll_call.py`; only in a study
     status.json                       the node's `Status`, for commands
     requests/TOKEN.request, .reply    a `Command`, and the node's `Reply` to it
 
@@ -21,6 +22,7 @@ from pydantic import BaseModel, ValidationError
 
 from p2pfl.core.sums.archive import Archive
 from p2pfl.core.sums.question import Result
+from p2pfl.core.sums.roll_call import Standing
 from p2pfl.core.sums.wording import Waiting
 from p2pfl.errors import StateError
 from p2pfl.lan.storage.identity import is_in_use
@@ -28,6 +30,7 @@ from p2pfl.support.atomic_write import TEMPORARY, atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
 
 QUESTIONS = "questions"
+ROLL_CALL = "roll-call"
 _STATUS = "status.json"
 _REQUESTS = "requests"
 _POLL_S = 0.05
@@ -42,6 +45,9 @@ class Status(BaseModel):
         spec: as JSON; empty without a table.
         limits: who sees what, in plain words.
         waiting, notes, unheard: see `Respondent`.
+        roll_call: None if the roster is from a file.
+        listed_lines: the questions of its study, as that words them.
+        listed: the numbers of those that have been asked so far, in the same order.
     """
 
     format: Literal[1] = 1
@@ -52,6 +58,9 @@ class Status(BaseModel):
     waiting: dict[int, Waiting] = {}
     notes: list[str] = []
     unheard: list[str] = []
+    roll_call: Standing | None = None
+    listed_lines: list[str] = []
+    listed: list[int] = []
 
 
 class Command(BaseModel):
@@ -61,14 +70,17 @@ class Command(BaseModel):
         number: of the question to approve or decline.
         accepts: the warnings that the person has read.
         program, arguments: of the question to ask.
+        site, digits: what a person has heard in the roll call, to confirm.
     """
 
     format: Literal[1] = 1
-    verb: Literal["ask", "approve", "decline"]
+    verb: Literal["ask", "approve", "decline", "confirm", "call-again"]
     number: int = 0
     accepts: tuple[str, ...] = ()
     program: str = ""
     arguments: dict[str, Any] = {}
+    site: str = ""
+    digits: str = ""
 
 
 class Reply(BaseModel):
@@ -105,6 +117,11 @@ class QuestionsFolder:
         for file in (*self.path.glob(TEMPORARY), *self._requests.iterdir()):
             file.unlink(missing_ok=True)
         self._is_open = True
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the node may write."""
+        return self._is_open
 
     def close(self) -> None:
         """Refuse all further writes, or a worker thread could overwrite those of the next node."""
@@ -203,7 +220,10 @@ class QuestionsFolder:
                 with suppress(OSError):
                     file.unlink()
         if reply is None:
-            why = "does not run; start it with `p2pfl node ... --roster FILE`, then ask again"
+            how = "`p2pfl node ... --roster FILE`"
+            if (self.path / ROLL_CALL).exists():
+                how = "`p2pfl join ... --stay`"
+            why = f"does not run; start it with {how}, then ask again"
             if self.is_served():
                 why = "has not replied; try again"
             raise StateError(f"the node of {self.path.parent} {why}")

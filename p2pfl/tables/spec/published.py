@@ -7,7 +7,7 @@ when the first one is parsed, which a node without a table never does.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.replication.kinds import DocumentKind, declare
@@ -49,7 +49,7 @@ SUMMARY = declare("summary", _parse_summary, tells_of_data=True)
 OFFER = declare("spec", _parse_offer, tells_of_data=True)
 FINDINGS = declare("findings", SiteName.unpack, tells_of_data=True)
 """The analytics, which build on this package, parse the rest of it."""
-TABLE_KINDS = SUMMARY, OFFER, FINDINGS
+TABLE_KINDS: tuple[DocumentKind[Any], ...] = SUMMARY, OFFER, FINDINGS
 
 
 def reader_of(kind: DocumentKind[T]) -> Reader[T]:

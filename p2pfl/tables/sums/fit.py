@@ -152,3 +152,33 @@ class Fit(Record):
 
     def _odds(self, log_odds: float) -> float | None:
         return math.exp(log_odds) if self.classes and log_odds < _LOG_MAX else None
+
+
+def parse_references(given: Sequence[str]) -> dict[str, str]:
+    """Return the levels that `--reference` names, by column, or raise `ConfigError`."""
+    return _pairs("--reference", given, "sex=female")
+
+
+def parse_increases(given: Sequence[str]) -> dict[str, float]:
+    """Return the increases that `--per` names, by column, or raise `ConfigError`."""
+    return {name: _size(size) for name, size in _pairs("--per", given, "age=10").items()}
+
+
+def _pairs(option: str, given: Sequence[str], example: str) -> dict[str, str]:
+    pairs = {}
+    for text in given:
+        name, is_pair, value = text.partition("=")
+        if not (name and is_pair and value):
+            raise ConfigError(f"{option} {text}: write it as in {option} {example}")
+        pairs[name.strip()] = value.strip()
+    return pairs
+
+
+def _size(text: str) -> float:
+    try:
+        size = float(text)
+    except ValueError:
+        size = math.nan
+    if not 1e-12 <= size <= 1e12:
+        raise ConfigError(f"--per: '{text}' is no increase; give a number above 0, as in age=10")
+    return size

@@ -81,6 +81,25 @@ def check(question: Question, spec: Spec) -> Stats | Regress | Train:
     raise SumError(f"there is no question '{question.program[:40]}'; a newer p2pfl may know it")
 
 
+def title(arguments: Stats | Regress | Train, spec: Spec) -> str:
+    """Say in one line what checked arguments ask for."""
+    label = spec.label
+    match arguments:
+        case Stats(columns=()):
+            return "statistics of all columns"
+        case Stats():
+            columns = [label.as_column(), *_described(arguments, spec).values()]
+            return f"statistics of {_names(columns)}"
+        case Regress():
+            model = "odds ratios for" if spec.classes else "a linear fit of"
+            by_site = ", each site with its own intercept" if arguments.by_site else ""
+            columns = list(find_columns(spec, arguments.columns).values())
+            return f"{model} {label.name} by {_names(columns)}{by_site}"
+        case Train(epsilon=epsilon):
+            how = "without noise" if epsilon is None else f"with epsilon {epsilon:g}"
+            return f"a model that predicts {label.name} from all columns, {how}"
+
+
 def _described(arguments: Stats, spec: Spec) -> dict[str, ColumnSpec]:
     names = [name for name in arguments.columns if name_key(name) != name_key(spec.label.name)]
     return find_columns(spec, names) if arguments.columns else spec.features
@@ -99,7 +118,7 @@ def _stats(arguments: Stats, site: Site, spec: Spec, roster: Roster) -> Plan:
     }
     rows |= _counted(table)
     words = (
-        f"statistics of {_names(specs) if arguments.columns else 'all columns'}",
+        title(arguments, spec),
         "Totals show, of each column by itself: how many values there are, the rows of each "
         "level, and of numbers the mean, the deviation and a histogram.",
         "A level or a bin can hold a single row. Of a column in which fewer than 3 sites have "
@@ -122,9 +141,7 @@ def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster) -> Plan
     rows = {one.name: cases.hashes for one in (cases.label, *cases.columns)} | _counted(table)
 
     def words() -> Iterator[str]:
-        model = "odds ratios for" if spec.classes else "a linear fit of"
-        by_site = ", each site with its own intercept" if arguments.by_site else ""
-        yield f"{model} {spec.label.name} by {_names(list(columns.values()))}{by_site}"
+        yield title(arguments, spec)
         if others := [one for key, one in further.items() if key not in columns]:
             yield f"Rows also need a value in {_names(others)}."
         steps = f" at each of up to {newton.STEPS_MAX} steps" if spec.classes else ""
@@ -158,8 +175,7 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster) -> Plan:
     reading = reading_of(site.config)
 
     def words() -> Iterator[str]:
-        how = f"with epsilon {arguments.epsilon:g}" if is_private else "without noise"
-        yield f"a model that predicts {spec.label.name} from all columns, {how}"
+        yield title(arguments, spec)
         steps = count_text(arguments.steps, "step")
         if is_private:
             yield (
