@@ -147,6 +147,27 @@ class Examiner(Protocol):
         ...
 
 
+@runtime_checkable
+class Scaler(Protocol):
+    """An `Examiner` that also fits a factor on the logits of a classifier, from the tallies."""
+
+    @property
+    def gives_test_rows(self) -> bool:
+        """Whether its tallies have sums over its test rows, which the report must then say."""
+        ...
+
+    def scale(
+        self, weights: Vector, tallies: Sequence[bytes], factor_so_far: float
+    ) -> tuple[Vector, float] | None:
+        """Return better weights and their further factor; None if there is nothing to gain.
+
+        Args:
+            tallies: of all sites, for these weights; they are untrusted.
+            factor_so_far: by which earlier steps have multiplied the logits of this model.
+        """
+        ...
+
+
 class Learner(Protocol):
     """A model and its data. Its methods run off the event loop and, but for `state`, one at a time.
 

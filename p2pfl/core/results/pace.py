@@ -45,6 +45,10 @@ class SealPace:
         self._proposed_at = steps
         self._bytes_due = traffic_bytes + cost_bytes / COST_SHARE
 
+    def on_further_draft(self, cost_bytes: int) -> None:
+        """The seal that is begun takes one more round, which costs about so many bytes."""
+        self._bytes_due += cost_bytes / COST_SHARE
+
     def on_work(self, began: float, now: float) -> None:
         """The learner was busy with a candidate."""
         self._time_due = max(self._time_due, began) + (now - began) / COST_SHARE

@@ -10,7 +10,10 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+import numpy as np
 
 import p2pfl
 from p2pfl.config import NodeConfig
@@ -24,16 +27,26 @@ from p2pfl.core.results.seal import (
     Receipt,
     Site,
 )
-from p2pfl.core.results.statement import Answer, Proposal
+from p2pfl.core.results.statement import Answer, Proposal, shifted
 from p2pfl.core.wire.fields import REAL_MAX
 from p2pfl.errors import LearnerError, TaskError
-from p2pfl.ports import Evaluation, Examination, Learner, Signer
+from p2pfl.ports import Evaluation, Examination, Learner, Scaler, Signer
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
 
-_DRAFTS = 2
+_DRAFTS_MAX = 6
+"""The first and the last only shift the bias; those between may also scale the logits."""
 _UNSCORED = Examination(Evaluation(math.nan, None, 0))
+
+
+class Draft(NamedTuple):
+    """The model to propose next; the fields are those of `Proposal`, with the base as weights."""
+
+    base: Vector
+    shift_at: int
+    shift: bytes
+    drafts: int
 
 
 @dataclass(kw_only=True)
@@ -44,6 +57,7 @@ class Answers:
     config: NodeConfig
     learner: Learner
     signer: Signer | None
+    _factor: float = field(default=1.0, init=False)
 
     @property
     def rows(self) -> int:
@@ -57,9 +71,30 @@ class Answers:
         return self.config.shares_stats and not self.config.privacy.is_on
 
     def drafts_among(self, sites: Sequence[Site]) -> int:
-        """How often a model is shifted: never by the figures of only some, or of liars."""
+        """How often a model may be adjusted: never by the figures of only some, or of liars."""
         can_shift = self.learner.examiner is not None and self.config.fault_model == "crash"
-        return _DRAFTS if can_shift and all(site.rows for site in sites) else 0
+        return _DRAFTS_MAX if can_shift and all(site.rows for site in sites) else 0
+
+    def next_draft(self, draft: Proposal, base: Vector, tallies: Sequence[bytes]) -> Draft:
+        """Adjust this node's own draft, whose base has these weights, by the tallies of all sites.
+
+        A factor changes most of the weights, so its result is a new base that the others fetch.
+        The first draft that needs no factor, after the very first, is also the last.
+        """
+        examiner = self.learner.examiner
+        assert examiner is not None
+        is_first = draft.drafts == _DRAFTS_MAX
+        if is_first:
+            self._factor = 1.0
+        elif draft.drafts > 1 and isinstance(examiner, Scaler):
+            weights = shifted(base, draft.shift_at, draft.shift)
+            if (scaled := examiner.scale(weights, tallies, self._factor)) is not None:
+                self._factor *= scaled[1]
+                return Draft(scaled[0], 0, b"", draft.drafts - 1)
+        at, shift = examiner.shift(tallies)
+        if draft.shift:
+            shift += np.frombuffer(draft.shift, "<f4")
+        return Draft(base, at, shift.astype("<f4").tobytes(), draft.drafts - 1 if is_first else 0)
 
     def answer(self, proposal: Proposal, weights: Vector) -> tuple[Answer, Evaluation]:
         """Return the answer to a proposal with these weights, and their evaluation."""
@@ -105,7 +140,7 @@ class Answers:
             test_rows=int(evaluation.samples),
             loss=float(evaluation.loss) if may_choose_by else None,
             scores=tuple(scores[:ENTRIES_MAX]),
-            facts=self._facts(),
+            facts=self._facts(candidate),
             figures=_bounded(found.figures),
             proof=b"",
         )
@@ -113,7 +148,7 @@ class Answers:
             return receipt
         return replace(receipt, proof=self.signer.sign(receipt.signed_bytes()))
 
-    def _facts(self) -> tuple[Fact, ...]:
+    def _facts(self, candidate: Candidate) -> tuple[Fact, ...]:
         config, privacy = self.config, self.config.privacy
         facts = {
             "version": p2pfl.__version__,
@@ -122,6 +157,11 @@ class Answers:
             "fault_model": config.fault_model,
             "statistics": "shared" if config.shares_stats else "withheld",
         }
+        if self.signer is not None:
+            facts["signed"] = "yes"
+        examiner = self.learner.examiner
+        if isinstance(examiner, Scaler) and self.drafts_among(candidate.sites):
+            facts["calibration"] = "test rows" if examiner.gives_test_rows else "no rows"
         if privacy.is_on:
             facts["epsilon"] = f"{privacy.epsilon:g}"
             facts["delta"] = f"{privacy.delta:g}"

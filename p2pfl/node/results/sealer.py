@@ -11,8 +11,6 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-import numpy as np
-
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.generations import generation_of
@@ -274,17 +272,16 @@ class Sealer:
         return Proposal(candidate, model, drafts=self._answers.drafts_among(candidate.sites))
 
     def _next_draft(self, draft: Proposal) -> Proposal:
-        examiner, base = self.learner.examiner, self.copies.get(draft.base)
-        assert examiner is not None
+        base = self.copies.get(draft.base)
         assert base is not None
         answers = self.sealing.ledger.answers(draft.candidate).values()
-        at, values = examiner.shift([answer.tally or b"" for answer in answers])
-        if draft.shift:
-            values += np.frombuffer(draft.shift, "<f4")
-        shift = values.astype("<f4").tobytes()
+        tallies = [answer.tally or b"" for answer in answers]
+        base, at, shift, drafts = self._answers.next_draft(draft, base, tallies)
+        if not shift:  # a new base, which all have to fetch
+            self.sealing.pace.on_further_draft(2 * base.nbytes + _ROUND_BYTES // 3)
         model = self.copies.add(shifted(base, at, shift))
         candidate = self.sealing.candidate(Step.NEXT_DRAFT, model)
-        return Proposal(candidate, draft.base, at, shift, draft.drafts - 1)
+        return Proposal(candidate, self.copies.add(base), at, shift, drafts)
 
     async def _answer(self) -> None:
         proposal = None if self.departure.is_parting else self.sealing.to_answer()

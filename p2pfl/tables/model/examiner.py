@@ -2,7 +2,8 @@
 
 Where sites have other shares of the classes, the error of a model that is frozen at one moment
 lies almost wholly in the output's bias. So each site tallies its labels and the model's mean
-prediction for them, and the bias is shifted until the two agree over all sites.
+prediction for them, and the bias is shifted until the two agree over all sites. A
+classifier also gets a factor on its logits, from the held-out rows (`calibration.py`).
 
 Like a summary, all figures follow a changing file only once `CELL_ROWS` rows differ.
 """
@@ -18,13 +19,14 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.core.results.seal import FIGURES_BYTES_MAX
 from p2pfl.errors import WireError
 from p2pfl.ports import Evaluation, Examination
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.schema import Count, Number, Record
 from p2pfl.tables.model import scores
+from p2pfl.tables.model.calibration import ScaleSums, next_scaling, scale_sums
 from p2pfl.tables.model.figures.measuring import measure
 from p2pfl.tables.model.figures.records import WARNINGS_MAX, Figures, Gain
 from p2pfl.tables.model.network import Network
@@ -33,6 +35,7 @@ from p2pfl.tables.reading.leaks import leaking
 from p2pfl.tables.spec.spec import NumberLabel
 
 _TALLIED_ROWS = 1000
+_SCALED_ROWS = 2000
 _SHIFT_MAX = 4.0
 _SHARE_MIN = 1e-6
 _WARNING_MAX = 300
@@ -43,11 +46,15 @@ class Tally(Record):
 
     Attributes:
         true, predicted: the mean of the labels, and of the model's predictions.
+        can_scale: the site knows of factors, which one of release 0.4 does not.
+        sums: for the factor; None if the site has no held-out rows to give.
     """
 
     rows: Count
     true: tuple[Number, ...]
     predicted: tuple[Number, ...]
+    can_scale: bool = False
+    sums: ScaleSums | None = None
 
 
 class Analytics(Protocol):
@@ -63,7 +70,7 @@ class Analytics(Protocol):
 
 
 class TableExaminer:
-    """The `Examiner` of a table.
+    """The `Examiner` and `Scaler` of a table.
 
     Args:
         examples: returns the rows that the learner has at present.
@@ -85,6 +92,12 @@ class TableExaminer:
         """The training rows, as they may be published."""
         return len(self._examples.train)
 
+    @property
+    def gives_test_rows(self) -> bool:
+        """Whether its tallies have sums over the held-out rows."""
+        has_classes = len(self._network.spec.classes) > 1
+        return has_classes and len(self._examples.held_out) >= CELL_ROWS
+
     def tally(self, weights: Vector) -> bytes:
         """Say how this site's labels differ from what the model predicts for them."""
         examples = self._published()
@@ -95,7 +108,16 @@ class TableExaminer:
             true, predicted = means(weights, examples)
         if not np.isfinite(predicted).all():
             return b""
-        return Tally(rows=self.rows, true=true.tolist(), predicted=predicted.tolist()).pack()
+        tally = Tally(
+            rows=self.rows,
+            true=true.tolist(),
+            predicted=predicted.tolist(),
+            can_scale=True,
+            sums=self._scale_sums(weights, examples),
+        )
+        if len(tally.pack()) > FIGURES_BYTES_MAX:  # with many hundreds of classes
+            tally = tally.model_copy(update={"sums": None})
+        return tally.pack()
 
     def shift(self, tallies: Sequence[bytes]) -> tuple[int, Vector]:
         """From untrusted tallies: where the output's bias lies in the weights, and what to add."""
@@ -110,6 +132,27 @@ class TableExaminer:
             predicted = np.average([one.predicted for one in usable], axis=0, weights=rows)
             shift += self._gap(true, predicted)
         return int(places[0]), shift.clip(-_SHIFT_MAX, _SHIFT_MAX).astype(np.float32)
+
+    def scale(
+        self, weights: Vector, tallies: Sequence[bytes], factor_so_far: float
+    ) -> tuple[Vector, float] | None:
+        """See `Scaler`. As with the bias, no factor is fitted to only some of the sites."""
+        network, usable = self._network, self._usable(tallies)
+        classes = len(network.spec.classes)
+        sums = [one.sums for one in usable if one.sums and one.sums.has_classes(classes)]
+        if classes < 2 or not sums or not all(one.can_scale for one in usable):
+            return None
+        if (scaling := next_scaling(sums, factor_so_far)) is None:
+            return None
+        scaled = weights.copy()
+        views = network.layout.views(scaled)
+        bias = views[network.output_weights[-1]]
+        bias += self.shift(tallies)[1]
+        with np.errstate(over="ignore"):
+            for name in network.output_weights:
+                views[name] *= scaling.factor
+        bias += scaling.shifts if classes > 2 else np.diff(scaling.shifts)
+        return (scaled, scaling.factor) if is_finite(scaled) else None
 
     def examine(self, weights: Vector, *, in_detail: bool) -> Examination:
         """Score the model on the held-out rows."""
@@ -153,6 +196,16 @@ class TableExaminer:
             self._summary = self._site.summary
             self._examples = self._latest()
         return self._examples
+
+    def _scale_sums(self, weights: Vector, examples: Examples) -> ScaleSums | None:
+        if not self.gives_test_rows:
+            return None
+        rows = _spread(examples.held_out, _SCALED_ROWS)
+        with np.errstate(all="ignore"):
+            probabilities = self._network.predict(weights, examples.encoder, rows)
+        if not np.isfinite(probabilities).all():
+            return None
+        return scale_sums(examples.targets[rows].astype(np.int64), probabilities)
 
     def _class_means(
         self, weights: Vector, examples: Examples
