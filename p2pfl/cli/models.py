@@ -113,7 +113,7 @@ def _row(model: Listed, listing: Listing) -> dict[str, str]:
         "name": ", ".join(_names(model, listing)),
         "time": f"{datetime.fromtimestamp(provenance.at, UTC).astimezone():%Y-%m-%d %H:%M:%S}",
         "age": f"{steps_of(provenance.age):,}",
-        "score": str(provenance.score or "-"),
+        "score here": str(provenance.score or "-"),
         "trained by": _trained_by(provenance),
     }
 
@@ -131,6 +131,7 @@ def _trained_by(provenance: Provenance) -> str:
 
 def describe_model(found: CheckpointFile) -> str:
     """Say which model was chosen, how good it is, and who trained it."""
+    from p2pfl.cli.model_score import score_text
     from p2pfl.lan.storage.checkpoint_file import CHOSEN_AS
 
     provenance = found.saved.provenance
@@ -138,8 +139,8 @@ def describe_model(found: CheckpointFile) -> str:
     if provenance.sealed is not None:
         kind = "final" if provenance.sealed.is_final else "sealed"
         parts = [f"{kind} model {provenance.sealed.model_id}"]
-    if provenance.score is not None:
-        parts.append(str(provenance.score))
+    if score := score_text(provenance):
+        parts.append(score)
     if provenance.contributors:
         parts.append(f"trained by {_trained_by(provenance)}")
     return ", ".join(parts)
@@ -171,7 +172,7 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
             "them, and may have forgotten what they knew; --model latest takes it"
         )
     if listing.best is not None and (gain(listing.best.provenance, chosen) or 0.0) > 2 * TOLERANCE:
-        notes.append(f"--model best has {listing.best.provenance.score}")
+        notes.append(f"--model best has {listing.best.provenance.score} on this node's test data")
     return notes
 
 
