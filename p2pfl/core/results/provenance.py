@@ -10,6 +10,7 @@ from __future__ import annotations
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 from p2pfl.core.generations import generation_of, is_behind, steps_of
 from p2pfl.core.results.seal import Seal, pack, unpack_seal
@@ -90,7 +91,22 @@ class Sealed:
         """The form in which a seal is stored."""
         return cls(seal.model_id, seal.is_final, b64encode(pack(seal)).decode())
 
+    @property
+    def seal(self) -> Seal | None:
+        """The parsed record, which is not checked; None if it is damaged."""
+        try:
+            return decode_seal(self.record)
+        except WireError:
+            return None
 
+    @property
+    def shortfall(self) -> str:
+        """Why the end that it records is partial; empty if it is complete, or is no end."""
+        seal = self.seal
+        return seal.shortfall if seal is not None and seal.is_final else ""
+
+
+@lru_cache(maxsize=32)
 def decode_seal(record: str) -> Seal:
     """Parse a `Sealed.record`; that does not check it.
 

@@ -8,7 +8,7 @@ later release adds goes into `Receipt.facts` or `Receipt.figures`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import astuple, dataclass, replace
 from enum import StrEnum
 from functools import cached_property
@@ -35,6 +35,7 @@ from p2pfl.core.wire.fields import (
 from p2pfl.core.wire.messages import Age, Count, NodeId, Real
 from p2pfl.errors import WireError
 from p2pfl.support.frozen import frozen
+from p2pfl.support.units import list_text
 
 T = TypeVar("T")
 
@@ -44,6 +45,17 @@ FIGURES_BYTES_MAX = 16_000
 ENTRIES_MAX = 16
 """Of a receipt's scores, and of its facts."""
 _ID_DIGITS = 12
+
+TRAINED = "trained"
+"""The fact that says whose steps are in the model: a 1 or a 0 for each of `Candidate.named`."""
+FORMER = "former"
+"""The fact that marks, in the same way, those who have trained but are no sites of the run."""
+UNCONFIRMED = "unconfirmed"
+"""The fact that too few sites were present at an end to rule out that the others made another."""
+SINCE = "since"
+"""The fact that gives the time at which a site first signed in this run, in Unix seconds."""
+RECORD_FACTS = (TRAINED, FORMER, UNCONFIRMED, SINCE)
+"""The facts that describe the run, and not a site's settings."""
 
 Digest: TypeAlias = Annotated[bytes, raw(32)]
 Name: TypeAlias = Annotated[str, label(64)]
@@ -123,6 +135,17 @@ class Candidate:
         return self.run, generation_of(self.age)
 
     @property
+    def named(self) -> dict[str, str]:
+        """Names by id of all that it names, those who are to sign first."""
+        return {one.node: one.name for one in self.sites} | {
+            one.node: one.name for one in self.unsigned
+        }
+
+    def marks(self, fact: str, nodes: Collection[str]) -> Fact:
+        """Return a fact that marks these among `named`."""
+        return Fact(fact, "".join("1" if node in nodes else "0" for node in self.named))
+
+    @property
     def roster(self) -> dict[str, str]:
         """Names by id, of the sites that make up the swarm."""
         expected = {one.node: one.name for one in self.unsigned if one.why is not Why.DROPPED}
@@ -169,6 +192,10 @@ class Receipt:
     figures: Annotated[bytes, packed(FIGURES_BYTES_MAX)]
     proof: Annotated[bytes, raw(0, 96)]
 
+    def fact(self, name: str) -> str:
+        """Return the value of a fact; empty if the site does not state it."""
+        return next((fact.value for fact in self.facts if fact.name == name), "")
+
     def signed_bytes(self) -> bytes:
         """What the site signs."""
         return b"p2pfl-receipt-1" + pack(replace(self, proof=b""))
@@ -193,8 +220,74 @@ class Seal:
 
     @property
     def is_final(self) -> bool:
-        """Whether the run ends with it."""
+        """Whether its signers have ended with it, be that a complete or a partial end."""
         return bool(self.candidate.ending)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it is the one result of its run, and so ends the run for every site."""
+        return self.is_final and not self.shortfall
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether only its signers have ended with it; `shortfall` says why."""
+        return self.is_final and bool(self.shortfall)
+
+    @property
+    def signers(self) -> dict[str, str]:
+        """Names by id of those who have signed the model, now or before they left."""
+        return {one.node: one.name for one in self.receipts}
+
+    @cached_property
+    def trainers(self) -> dict[str, str]:
+        """Names by id of those whose steps are in the model.
+
+        Release 0.4 did not record that. For its seals, these are the sites that it names.
+        """
+        marked = self._marked(TRAINED)
+        return self.candidate.roster | self.signers if marked is None else marked
+
+    @cached_property
+    def sites(self) -> dict[str, str]:
+        """Names by id of the run's sites, whose signatures a complete end needs."""
+        candidate = self.candidate
+        others = {one.node for one in candidate.unsigned if one.why is Why.UNABLE}
+        others |= (self._marked(FORMER) or {}).keys()
+        return {node: name for node, name in candidate.named.items() if node not in others}
+
+    @cached_property
+    def gap(self) -> str:
+        """Say why the model is not that of all the run's sites; empty if it is."""
+        members, signers = self.candidate.members, self.signers
+        if lacking := [name for node, name in self.sites.items() if node not in signers]:
+            return f"{list_text(sorted(lacking))} did not sign it"
+        if len(signers) < members:
+            return f"only {len(signers)} of {members} sites signed it"
+        if len(self.trainers) < members:
+            idle = [name for node, name in signers.items() if node not in self.trainers]
+            return f"{list_text(sorted(idle))} signed it, but had not trained it"
+        return ""
+
+    @cached_property
+    def shortfall(self) -> str:
+        """Say why an end with this seal is partial; empty if it is complete."""
+        if self.gap or not self._stated(UNCONFIRMED):
+            return self.gap
+        present = {site.node for site in self.candidate.sites}
+        away = sorted(name for node, name in self.sites.items() if node not in present)
+        return f"{list_text(away)} signed it earlier, but may have ended with another model"
+
+    def _stated(self, fact: str) -> str:
+        """Return the first value of a fact among the receipts for this very candidate."""
+        digest = self.candidate.digest
+        values = (one.fact(fact) for one in self.receipts if one.candidate == digest)
+        return next(filter(None, values), "")
+
+    def _marked(self, fact: str) -> dict[str, str] | None:
+        named, marks = self.candidate.named, self._stated(fact)
+        if len(marks) != len(named):
+            return None
+        return {node: named[node] for node, mark in zip(named, marks, strict=True) if mark == "1"}
 
     @property
     def loss(self) -> float | None:
