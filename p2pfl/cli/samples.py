@@ -53,7 +53,7 @@ def samples(
 ) -> None:
     """Write tables to try p2pfl with into FOLDER: three clinics, and new patients.
 
-    The data are made up: skin lesions, of whose patterns each clinic knows only a third well.
+    The data are made up: skin lesions at a hospital, a clinic and a small practice.
     """
     if images and text:
         raise ConfigError("give --images or --text, each with a folder of its own")
