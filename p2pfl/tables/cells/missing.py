@@ -34,12 +34,19 @@ class Missing:
         self._kept = set(map(level_key, values)) - {""}
         self.blanks = ((_EVERYWHERE | _AMONG_NUMBERS) - values) | set(texts)
         self.numbers = [value for value in map(parse_number, texts) if value is not None]
-        self._keys = (set(map(level_key, _EVERYWHERE)) - self._kept) | set(map(level_key, texts))
+        self._given = set(map(level_key, texts))
+        self._keys = (set(map(level_key, _EVERYWHERE)) - self._kept) | self._given
 
     def without_levels(self, is_level: Callable[[str], bool]) -> Missing:
-        """The same, but a word such as "none" that a model knows is a level in any company."""
+        """The same, but a word such as "none" or "NA" is a level if a spec lists it as one.
+
+        What the user has named as missing stays so.
+        """
+        usual = _AMONG_NUMBERS | (_EVERYWHERE - {""})
+        levels = {level_key(text) for text in usual if is_level(text)} - {""}
         found = copy.copy(self)
-        found._kept = self._kept | {level_key(text) for text in _AMONG_NUMBERS if is_level(text)}
+        found._kept = self._kept | levels
+        found._keys = (self._keys - levels) | self._given
         return found
 
     def is_blank(self, cell: str) -> bool:

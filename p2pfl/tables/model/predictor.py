@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
@@ -167,8 +168,9 @@ class Predictor:
             ),
         )
 
-    def _has_level(self, key: str, text: str) -> bool:
-        return self.spec.features[key].has_level(text)
+    @cached_property
+    def _has_level(self) -> Callable[[str, str], bool]:
+        return cache(self.spec.lists_level)  # every request asks about the same few words
 
 
 def require_readable(table: Table) -> None:

@@ -22,7 +22,7 @@ from p2pfl.learning.numpy_learner import Floats
 from p2pfl.support.atomic_write import FileWatch
 from p2pfl.support.text import printable
 from p2pfl.tables.cells.embedders import Embedders
-from p2pfl.tables.cells.options import EDITION, ReadOptions
+from p2pfl.tables.cells.options import EDITION, ReadOptions, Trained
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Numbers, Table, level_key, name_key
 from p2pfl.tables.model import holdout, split
@@ -294,6 +294,8 @@ class Site:
             negative=self._options.negative or _negative(spec),
             pins=spec.backbones,
         )
+        if self.pinned is not None:
+            options = replace(options, trained=Trained(has_level=spec.lists_level))
         skipped = set(map(name_key, options.ignore))
         if guessed is not None:  # the spec is a peer's
             skipped |= spec.backbones.keys() - guessed.features.keys()

@@ -137,6 +137,12 @@ class Spec(StrictRecord):
         """The kind of each column, by name."""
         return {column.name: column.kind for column in self.columns}
 
+    def lists_level(self, key: str, text: str) -> bool:
+        """Whether a text is a level of the column with this `name_key`, or a class of the label."""
+        is_label = key == name_key(self.label.name)
+        column = self.label.as_column() if is_label else self.features.get(key)
+        return column is not None and column.has_level(text)
+
     @property
     def backbones(self) -> dict[str, Backbone]:
         """Those of the columns that have one, by `name_key`."""
