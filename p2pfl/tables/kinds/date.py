@@ -6,11 +6,13 @@ Where many rows share a day, each day also has a bucket: a storm delays all flig
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from typing import ClassVar, Literal, Self
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import date
+from typing import Any, ClassVar, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
+from pydantic import model_validator
 
 from p2pfl.learning.numpy_learner import Floats
 from p2pfl.tables.columns.schema import Extended
@@ -24,6 +26,18 @@ _HOURS = 24
 _CALENDAR = _MONTHS + _WEEKDAYS + _HOURS
 _ROWS_PER_DAY_MIN = 10
 _DAYS_MIN = 32
+_RANGE_FORM = 'range must be [first, last], as in ["2015-01-01", "2024-12-31"]'
+
+
+def _days(end: object) -> float:
+    """Return an end of a range, which is a date, an ISO text or a number, as days since 1970."""
+    if isinstance(end, int | float):
+        return end
+    try:
+        day = end if isinstance(end, date) else date.fromisoformat(str(end))
+    except ValueError:
+        raise ValueError(_RANGE_FORM) from None
+    return day.toordinal() - date(1970, 1, 1).toordinal()
 
 
 class DateSummary(NumberSummary):
@@ -46,6 +60,18 @@ class DateSpec(NumberSpec, Extended):
     added: ClassVar = ("buckets",)
     kind: Literal["date"] = "date"  # type: ignore[assignment]
     buckets: Buckets = 0
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_dates(cls, values: Any) -> Any:
+        """Let the ends of `range` be dates. This runs before `NumberSpec` reads the range."""
+        ends = values.get("range") if isinstance(values, Mapping) else None
+        if not isinstance(ends, list | tuple):
+            return values
+        days = [_days(end) for end in ends]
+        if len(days) != 2 or not days[0] < days[1]:
+            raise ValueError(_RANGE_FORM)
+        return {**values, "range": days}
 
     @classmethod
     def fit(cls, summaries: Sequence[NumberSummary], fitting: Fitting) -> Self:
