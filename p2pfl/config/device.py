@@ -264,6 +264,8 @@ class DeviceConfig(NodeConfig):
             )
         if self.swarm_cert is not None and self.cert is None:
             raise ValueError("swarm_cert does nothing without cert, what `p2pfl cert issue` made")
+        if self.privacy.directory and not (self.privacy.is_on or self.roster):
+            raise ValueError("nothing is protected without epsilon; add it, as in epsilon = 3")
         if self.approve_all and self.roster is None:
             raise ValueError("approve_all does nothing without a roster; add --roster FILE")
         if self.stop.members and self.kept_models_bytes == 0:

@@ -404,7 +404,7 @@ class PrivacyConfig(Frozen):
 
     @model_validator(mode="after")
     def _has_epsilon(self) -> PrivacyConfig:
-        if not self.is_on and self.model_dump(exclude_defaults=True):
+        if not self.is_on and self.model_dump(exclude_defaults=True, exclude={"directory"}):
             raise ValueError("nothing is protected without epsilon; add it, as in epsilon = 3")
         return self
 
