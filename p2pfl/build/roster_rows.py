@@ -12,14 +12,18 @@ from p2pfl.core.sums.question import Plan, Question, Roster
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.data.data import fingerprints
+from p2pfl.support.text import one_line
 from p2pfl.tables.model import holdout
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.reading.description import describe, outline
 from p2pfl.tables.spec.spec_file import read_spec
+from p2pfl.tables.sums.cautions import outside_sentences
 from p2pfl.tables.task import resuming
 from p2pfl.tables.task.task import check_options
 
 log = logging.getLogger(__name__)
+
+_WARNINGS_MAX = 20
 
 
 class RosterRows:
@@ -66,9 +70,11 @@ class RosterRows:
             )
         for warning in self._site.table.warnings:
             log.warning("%s", warning)
+        self.spec = spec
+        self._told: set[str] = set()
+        self._warn_of_ranges()
         self.recipe = resuming.recipe(self.options, self._site, config.task)
         self.label = self._site.table.source
-        self.spec = spec
         self.spec_json = spec.model_dump_json()
         self.hashes = holdout.row_hashes(self._site.table, with_label=True)
 
@@ -87,6 +93,7 @@ class RosterRows:
         if not (news := self._site.refresh()):
             return False
         log.info("%s", news)
+        self._warn_of_ranges()
         self.hashes = holdout.row_hashes(self._site.table, with_label=True)
         return True
 
@@ -97,3 +104,10 @@ class RosterRows:
     def describe(self, *, verbose: bool) -> list[str]:
         """How the table was read."""
         return (describe if verbose else outline)(self._site.table)
+
+    def _warn_of_ranges(self) -> None:
+        table = self._site.table
+        sentences = [text for _, text in outside_sentences(table, self.spec)]
+        for text in [one for one in sentences if one not in self._told][:_WARNINGS_MAX]:
+            log.warning("%s", one_line(f"{table.source}: {text}"))
+        self._told = set(sentences)

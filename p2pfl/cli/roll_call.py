@@ -17,7 +17,7 @@ from p2pfl.support.text import json_text, one_line
     "roll-call",
     epilog="""\b
 Examples:
-  p2pfl roll-call north                        who is missing, and this site's digits
+  p2pfl roll-call north      who is missing, and this site's digits
   p2pfl roll-call north --heard south=525197
 """,
 )

@@ -144,7 +144,7 @@ def _of_sums(saved: SavedModel, path: Path, now: float) -> Report:
             f"what {path} says of its training is damaged, or from a newer p2pfl; upgrade, or get "
             "the model again from one of the sites"
         )
-    verification = verify_digest(saved, spec, training.digest)
+    verification = verify_digest(saved, spec, training)
     if verification.status == "failed":
         training = training.model_copy(update={"scores": None, "noised_score": None})
     sites = [all_together(training.scores)] if training.scores else []
@@ -155,7 +155,7 @@ def _of_sums(saved: SavedModel, path: Path, now: float) -> Report:
         overall = Overall(noised.rows, scores, baseline=noised.baseline)
     layout = Network(spec).layout.digest
     return Report(
-        model_id=training.digest[: len(training.model_id)],
+        model_id=training.model_id,
         made_at=time_text(now),
         made_by=f"p2pfl {__version__}",
         verification=verification,

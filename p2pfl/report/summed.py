@@ -25,10 +25,15 @@ def alerts(report: Report) -> Iterator[Alert]:
         return
     if report.subject.is_made_up:
         yield wording.MADE_UP
+    covered = "The id covers the weights and every figure here."
+    if training.has_id_of_weights:
+        covered = (
+            "A site ran p2pfl 0.4, so the id covers only the weights: compare the figures too."
+        )
     yield Alert(
         "Nothing is signed",
         "Anybody could have changed this file. Every site has its own copy: ask one whether its "
-        f"model is {report.model_id}, too.",
+        f"model is {report.model_id}, too. {covered}",
     )
     if training.is_drowned:
         yield Alert("Too few records", "The noise that protects them drowns what they could teach.")
@@ -152,10 +157,12 @@ def checks(report: Report) -> Element:
     finding = (
         "The fingerprint of the weights in this file was computed anew, and is the one that the "
         "file states. That rules out damage, but not forgery. Each site has computed the model for "
-        "itself, so compare the fingerprint with theirs."
+        "itself, so compare its id with theirs."
     )
     if verification.status == "failed":
-        finding = "The weights are not those that this file states. Nothing below is certain."
+        finding = (
+            "The weights or figures are not those that this file states. Nothing below is certain."
+        )
     sites: list[list[Content]] = [
         [name, tag("code", group_digits(site))] for site, name in _training(report).sites.items()
     ]

@@ -17,6 +17,7 @@ from p2pfl.lan.storage.model_file import SavedModel
 from p2pfl.lan.storage.provenance_text import MODEL_ID
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.sums.trained import KEY, Training, covering_id
 
 Signature = Literal["valid", "invalid", "none"]
 
@@ -63,16 +64,20 @@ def verify(saved: SavedModel, seal: Seal, spec: Spec | None) -> Verification:
     return Verification("failed" if problems else status, tuple(problems), sealed, digest, unsealed)
 
 
-def verify_digest(saved: SavedModel, spec: Spec, stated: str) -> Verification:
-    """Check a model that has no seal against the digest that its own file states."""
+def verify_digest(saved: SavedModel, spec: Spec, training: Training) -> Verification:
+    """Check a model of `p2pfl train`, which has no seal, against its own digest and id."""
+    stated = training.digest
     layout = Network(spec).layout
     try:
         digest = model_digest(layout.digest, layout.flatten(saved.arrays)).hex()
     except ConfigError as error:
         problem = f"the file's weights cannot be checked: {error}"
         return Verification("failed", (problem,), stated, "", 0)
-    if digest != stated or not digest.startswith(saved.about.get(MODEL_ID, "")):
+    if digest != stated or saved.about.get(MODEL_ID, training.model_id) != training.model_id:
         problem = "the weights or the columns in the file are not those that were trained"
+        return Verification("failed", (problem,), stated, digest, 0)
+    if not training.has_id_of_weights and training.model_id != covering_id(saved.about[KEY]):
+        problem = "the figures in the file are not those that the sites computed for this model"
         return Verification("failed", (problem,), stated, digest, 0)
     return Verification("unsigned", (), stated, digest, 0)
 

@@ -255,6 +255,7 @@ class Table:
         groups: the column of `--group`, or else the identifiers that repeat, the likeliest first.
         sides: (rows,) whether the source has each row for training or held out, as in `val/`.
         unreadable: why some rows to predict can get no prediction, by their number.
+        unlabelled: how many rows of the source were left out for lack of a label.
     """
 
     source: str
@@ -267,6 +268,7 @@ class Table:
     groups: tuple[Groups, ...] = ()
     sides: NDArray[np.int8] | None = None
     unreadable: Mapping[int, str] = field(default_factory=dict)
+    unlabelled: int = 0
 
     @property
     def rows(self) -> int:

@@ -245,6 +245,7 @@ class _Reading:
         return self._options.decimal or (min(marks) if len(marks) == 1 else usual)
 
     def table(self, source: str) -> Table:
+        rows = len(self._grid.row_numbers)
         label = None if self._label_at is None else self._label(self._label_at)
         self._grid.columns.clear()
         found = self._features()
@@ -259,6 +260,7 @@ class _Reading:
         table = Table(source, numbers, found, label, self._left_out, tuple(notes), warnings, groups)
         if label is None:
             return replace(table, unreadable=_without_images(table) | self._converter.unreadable)
+        table = replace(table, unlabelled=rows - len(numbers))
         if self._grid.sides is not None:
             table = replace(table, sides=self._grid.sides[numbers - 1])
         for key, sift, field in self._sifts:
@@ -384,7 +386,7 @@ class _Reading:
         grid = self._grid
         key = self._header.keys[at]
         missing = self._missing[key]
-        if self._kinds.get(key) == "category":
+        if self._kinds.get(key) == "category" or at == self._label_at:
             missing = missing.without_levels(partial(self._options.trained.has_level, key))
         is_category = at in grid.categories
         return Field(grid.header[at], grid.columns[at], grid.row_numbers, missing, is_category)

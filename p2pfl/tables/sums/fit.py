@@ -53,13 +53,18 @@ class Term(Record):
 
 
 class RowCounts(Record):
-    """The rows of all sites; see `terms.Cases`."""
+    """The rows of all sites; see `terms.Cases`.
+
+    Attributes:
+        outside: by column, the used values outside the spec's range; None if they were not counted.
+    """
 
     used: Count
     in_all: Count
     missing: dict[str, Count]
     unlisted: dict[str, Count]
     one_class: Count
+    outside: dict[str, Count] | None = None
 
 
 class Fit(Record):

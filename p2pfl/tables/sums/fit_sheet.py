@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator, Mapping
 
 from p2pfl.support.units import count_text
+from p2pfl.tables.sums.cautions import outside_note
 from p2pfl.tables.sums.fit import Fit, Term
 from p2pfl.tables.sums.sheet import Sheet, and_list
 
@@ -79,6 +80,8 @@ def _number(value: float, decimals: int) -> str:
 
 def _notes(fit: Fit) -> Iterator[str]:
     yield " ".join(_rows(fit))
+    if fit.rows.outside:
+        yield outside_note(fit.rows.outside)
     is_adjusted = len({term.column for term in fit.terms} - {None}) > 1
     adjusted = [*["the other columns"] * is_adjusted, *["the site"] * fit.by_site]
     how = f"adjusted for {' and for '.join(adjusted)}" if adjusted else "not adjusted"

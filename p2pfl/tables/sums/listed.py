@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -64,7 +65,17 @@ def parse_listed(
             found.append(_listed(line, spec, epsilon))
         except (ConfigError, SumError, ValueError) as error:
             raise ConfigError(one_line(f'the question "{line[:80]}": {error}')) from None
+    if epsilon is not None and not _is_affordable(found, epsilon):
+        raise ConfigError(
+            f"the questions spend more than the study's epsilon of {epsilon:g}; list fewer, or "
+            "give each a smaller --epsilon"
+        )
     return tuple(found)
+
+
+def _is_affordable(trainings: Sequence[Listed], epsilon: float) -> bool:
+    """Adding epsilons overstates what several spend together, so no site will have to refuse."""
+    return math.fsum(one.question.arguments["epsilon"] for one in trainings) <= epsilon
 
 
 def _listed(line: str, spec: Spec, budget: float | None) -> Listed:
@@ -93,8 +104,8 @@ def _listed(line: str, spec: Spec, budget: float | None) -> Listed:
     else:
         raise ConfigError("it must begin with stats, regress or train")
     checked = planner.check(Question(program, arguments), spec)
-    if budget is not None and not (isinstance(checked, Train) and (checked.epsilon or 0) <= budget):
-        raise ConfigError(f"with epsilon = {budget:g}, sites answer only train, within that budget")
+    if budget is not None and not isinstance(checked, Train):
+        raise ConfigError("in a study with epsilon, sites answer only train")
     return Listed(line, checked.question(), planner.title(checked, spec), references, increases)
 
 

@@ -6,7 +6,7 @@ depends on rows is decided later, from totals, and alike at every site.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
@@ -18,13 +18,13 @@ from p2pfl.core.sums.question import Plan, Program, Question, Result, Roster, Su
 from p2pfl.errors import SumError
 from p2pfl.support.units import count_text, list_text
 from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.table import Table, name_key
+from p2pfl.tables.columns.table import Categories, Table, name_key
 from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.model import holdout
 from p2pfl.tables.model.learner import READING, reading_of
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.spec.spec import Spec
-from p2pfl.tables.sums import newton, statistics, training
+from p2pfl.tables.sums import cautions, newton, statistics, training
 from p2pfl.tables.sums.arguments import Regress, Stats, Train, find_columns
 from p2pfl.tables.sums.fit import Fit
 from p2pfl.tables.sums.fit_sheet import fit_sheet
@@ -38,6 +38,7 @@ from p2pfl.tables.sums.trained import training_lines
 T = TypeVar("T")
 
 _NAMES_MAX = 40
+_COUNT = "the count of rows"
 _HOW_TO_SAVE = "`p2pfl train STATE_DIR --question N --out FILE` writes it to a file."
 
 
@@ -120,17 +121,20 @@ def _stats(arguments: Stats, site: Site, spec: Spec, roster: Roster) -> Plan:
     words = (
         title(arguments, spec),
         "Totals show, of each column by itself: how many values there are, the rows of each "
-        "level, and of numbers the mean, the deviation and a histogram.",
+        "level, and of numbers the mean, the deviation and a histogram, which is finer at the "
+        "quartiles.",
         "A level or a bin can hold a single row. Of a column in which fewer than 3 sites have "
         f"{CELL_ROWS} values, only their number is summed.",
+        *_cautions(table, spec, specs),
         f"This site has {count_text(table.rows, 'row')}.",
     )
 
     def result(found: statistics.Statistics) -> Result:
         return Result(statistics_sheet(found).text(), found.model_dump(mode="json"))
 
-    program = partial(statistics.statistics, specs, columns, list(roster.names.values()))
-    return Plan(words, rows, lambda: _finished(program(), result))
+    sites = list(roster.names.values())
+    program = partial(statistics.statistics, specs, columns, sites, unlabelled=table.unlabelled)
+    return _exact_plan(words, rows, program, result)
 
 
 def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster) -> Plan:
@@ -154,6 +158,7 @@ def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster) -> Plan
                 "Each site centres its terms on its own means. Among few sites, such totals can "
                 "give away a single site's counts, such as its rows or events of a level."
             )
+        yield from _cautions(table, spec, [spec.label.as_column(), *columns.values()])
         yield f"This site adds {len(cases.hashes):,} of its {count_text(table.rows, 'row')}."
 
     def result(fit: Fit) -> Result:
@@ -161,7 +166,7 @@ def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster) -> Plan
 
     sites = list(roster.names.values())
     program = partial(regression, cases, spec, sites, by_site=arguments.by_site)
-    return Plan(tuple(words()), rows, lambda: _finished(program(), result))
+    return _exact_plan(words(), rows, program, result)
 
 
 def _train(arguments: Train, site: Site, spec: Spec, roster: Roster) -> Plan:
@@ -206,21 +211,53 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster) -> Plan:
 
     if arguments.epsilon is None:
         exact = partial(training.train, network, examples, roster, arguments.steps)
-        return Plan(tuple(words()), rows, lambda: _finished(exact(), result))
+        return _exact_plan(words(), rows, exact, result)
     noise = Noise(arguments.epsilon, arguments.delta, arguments.steps)
     private = partial(training.train_privately, network, examples, roster, noise)
     return Plan(
         tuple(words()),
         rows,
         lambda: _finished(private(), result),
+        start_of_0_4=lambda: _finished(private(edition=0), result),
         releases=noise.releases,
         releases_apart={(1.0, noise.whole): 1},
     )
 
 
+def _exact_plan(
+    words: Iterable[str],
+    rows: dict[str, Hashes],
+    program: Callable[..., Summing[T]],
+    result: Callable[[T], Result],
+) -> Plan:
+    """The plan of a program that takes an `edition`, and whose first sum only counts."""
+    return Plan(
+        tuple(words),
+        rows,
+        lambda: _finished(program(), result),
+        start_of_0_4=lambda: _finished(program(edition=0), result),
+        counted=(_COUNT,),
+    )
+
+
+def _cautions(table: Table, spec: Spec, used: list[ColumnSpec]) -> Iterator[str]:
+    """What this site's people should know of the columns that a question uses."""
+    names = {one.name for one in used}
+    yield from (
+        f"{text}." for name, text in cautions.outside_sentences(table, spec) if name in names
+    )
+    for one in used:
+        column = table.features.get(name_key(one.name))
+        if isinstance(column, Categories) and len(column.levels) == 1:
+            yield (
+                f"All rows here have the same {one.name}. If no other site has that level, it is "
+                "not summed; but with a site on p2pfl 0.4, it shows this site's own figures."
+            )
+
+
 def _counted(table: Table) -> dict[str, Hashes]:
     """All rows by their label alone, so that edits of other cells do not hide an added row."""
-    return {"the count of rows": holdout.row_hashes(replace(table, features={}), with_label=True)}
+    return {_COUNT: holdout.row_hashes(replace(table, features={}), with_label=True)}
 
 
 def _names(columns: list[ColumnSpec]) -> str:

@@ -1,7 +1,8 @@
 """The program of `p2pfl regress`.
 
 Each sum shows more than the last, and is taken only if the last has passed its checks: the numbers
-of rows, those of levels, the means and the events of each level, and then the fit.
+of rows, those of the sites that have each level, the rows of each level, the means and the events
+of each level, and then the fit. With a site of release 0.4, the second is left out.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from dataclasses import replace
 
 import numpy as np
 
-from p2pfl.core.sums.question import Summing, Values
+from p2pfl.core.sums.question import EDITION, Summing, Values
 from p2pfl.errors import SumError
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.spec.spec import ClassLabel, Spec
-from p2pfl.tables.sums import newton
+from p2pfl.tables.sums import cautions, newton
 from p2pfl.tables.sums.fit import Fit, RowCounts, Term
 from p2pfl.tables.sums.terms import Cases, Factor, Quantity
 from p2pfl.tables.sums.totals import require_sites, summed, too_large
@@ -23,13 +24,18 @@ from p2pfl.tables.sums.totals import require_sites, summed, too_large
 ROWS_PER_TERM_MIN = 3
 
 
-def regression(cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool) -> Summing[Fit]:
+def regression(
+    cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool, edition: int = EDITION
+) -> Summing[Fit]:
     """Fit the label of all sites' cases: by logistic regression if it has classes.
 
     Raises:
         SumError: sites, rows or a level are too few, values are too large, or there is no fit.
     """
     rows, sites_with_rows = yield from _count_rows(cases)
+    if edition > 0:
+        outside = yield from _count_holders([cases.label, *cases.columns])
+        rows = rows.model_copy(update={"outside": outside})
     variables, counts = yield from _count_levels([cases.label, *cases.columns], rows.used)
     size = sum(column.width for column in variables[1:]) + (sites_with_rows if by_site else 1)
     if rows.used < ROWS_PER_TERM_MIN * size:
@@ -91,6 +97,30 @@ def _count_rows(cases: Cases) -> Summing[tuple[RowCounts, int]]:
         used=used, in_all=in_all, missing=missing, unlisted=unlisted, one_class=one_class
     )
     return counts, sites
+
+
+def _count_holders(variables: Sequence[Quantity | Factor]) -> Summing[dict[str, int]]:
+    """Stop at what one site alone has; return the values outside their range, by column."""
+    outside = [one.outside if isinstance(one, Quantity) else 0 for one in variables]
+    # A number that is 0 at all sites but one tells that site from the others, as a level does.
+    counts = (
+        len(one.values) - one.counts if isinstance(one, Quantity) else one.counts
+        for one in variables
+    )
+    beyond, *totals = yield from summed(outside, *map(cautions.holdings, counts))
+    for one, total in zip(variables, totals, strict=True):
+        if not (alone := cautions.held_by_one_site(total)):
+            continue
+        if isinstance(one, Quantity):
+            what = f"other than {one.usual[alone[0]]:g}"
+        else:
+            what = f"'{one.levels[alone[0]]}'"
+        fix = "leave the column out, or merge levels; --by-site adjusts for the site"
+        raise SumError(
+            f"'{one.name}' is {what} at one site only, so the fit would show that site's own "
+            f"figures; {'another site needs such rows' if one is variables[0] else fix}"
+        )
+    return {one.name: round(rows) for one, rows in zip(variables, beyond, strict=True) if rows}
 
 
 def _count_levels(

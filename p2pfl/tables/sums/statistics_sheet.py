@@ -9,12 +9,15 @@ from datetime import date, timedelta
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Dates
+from p2pfl.tables.sums.cautions import outside_note
+from p2pfl.tables.sums.quartiles import Histogram
 from p2pfl.tables.sums.sheet import Sheet, and_list
-from p2pfl.tables.sums.statistics import ColumnFigures, Histogram, Statistics
+from p2pfl.tables.sums.statistics import ColumnFigures, Statistics
 
 _HEADER = ("column", "rows", "share", "missing", "mean", "SD", "25%", "median", "75%")
 _BARS_MAX = 16
 _NAMES_MAX = 40
+_FEW_BINS = 5
 
 
 def statistics_sheet(
@@ -24,7 +27,8 @@ def statistics_sheet(
     header = [*_HEADER, "histogram"] if draw else _HEADER
     rows = []
     for column in found.columns:
-        rows.append([column.name, str(column.values), "", str(column.missing), *_numbers(column)])
+        missing = "" if column.missing is None else str(column.missing)
+        rows.append([column.name, str(column.values), "", missing, *_numbers(column)])
         if draw and column.histogram:
             rows[-1].append(draw(_coarse(column.histogram)).ljust(_BARS_MAX + 2))
         rows += _levels(column)
@@ -77,9 +81,33 @@ def _coarse(histogram: Histogram) -> list[int]:
 
 
 def _notes(found: Statistics) -> Iterator[str]:
-    steps = [f"{one.name} {one.histogram.width:g}" for one in found.columns if one.histogram]
-    if steps:
+    label = found.columns[0]
+    if label.missing:
+        yield f"The {label.missing:,} rows without a value of {label.name} are in no other figure."
+    if steps := [f"{one.name} {_steps(one)}" for one in found.columns if one.histogram]:
         yield f"Quartiles are rounded to multiples of: {list_text(steps, _NAMES_MAX)}."
+    if rough := [one.name for one in found.columns if _may_be_far_off(one)]:
+        yield (
+            f"The quartiles of {list_text(rough, _NAMES_MAX)} lie too close together for that, and "
+            "may be far off. They are precise once all sites run p2pfl 0.5 or later."
+        )
+    if outside := {one.name: one.outside for one in found.columns if one.outside}:
+        yield outside_note(outside)
     for column in found.columns:
         if column.withheld:
             yield f"No figures of {column.name}: {column.withheld}."
+
+
+def _steps(column: ColumnFigures) -> str:
+    assert column.histogram is not None
+    steps = column.quartile_steps or (column.histogram.width,)
+    return f"{min(steps):g}" if min(steps) == max(steps) else f"{min(steps):g} to {max(steps):g}"
+
+
+def _may_be_far_off(column: ColumnFigures) -> bool:
+    """Whether quartiles that were not narrowed down lie within a few bins, though values differ."""
+    if column.quartile_steps or not (column.quartiles and column.histogram):
+        return False
+    is_varied = sum(rows > 0 for rows in column.histogram.counts) > _FEW_BINS
+    low, _, high = column.quartiles
+    return is_varied and high - low < _FEW_BINS * column.histogram.width

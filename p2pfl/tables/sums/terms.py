@@ -18,6 +18,7 @@ from p2pfl.tables.kinds.number import NumberSpec
 from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.model import holdout
 from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.sums.cautions import is_outside
 from p2pfl.tables.sums.totals import Scale
 
 TERMS_MAX = 300
@@ -32,6 +33,7 @@ class Quantity:
     Attributes:
         values: (n,) in its own unit; dates in days.
         usual: values that nearly all rows have if the column is really a rare flag.
+        outside: how many values lie outside the spec's range.
     """
 
     name: str
@@ -39,6 +41,7 @@ class Quantity:
     scale: Scale
     usual: tuple[float, ...]
     is_date: bool = False
+    outside: int = 0
 
     @property
     def counts(self) -> NDArray[np.intp]:
@@ -178,4 +181,5 @@ def _variable(spec: ColumnSpec, column: Column) -> Quantity | Factor:
     assert isinstance(spec, NumberSpec) and isinstance(column, Numbers | Dates)
     usual = (0.0, 1.0, *spec.knots[:1], *spec.knots[-1:])
     scale = Scale(spec.mean, spec.deviation)
-    return Quantity(spec.name, column.values, scale, usual, is_date=spec.kind == Dates.kind)
+    outside = int(is_outside(spec, column.values).sum())
+    return Quantity(spec.name, column.values, scale, usual, spec.kind == Dates.kind, outside)

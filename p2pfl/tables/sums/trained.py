@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
+from hashlib import sha256
 from typing import Annotated, Literal
 
 from pydantic import Field
@@ -16,6 +18,9 @@ from p2pfl.tables.model.figures.records import Figures, Rows, Share, Size
 
 KEY = "sums"
 Z = 1.96
+ID_DIGITS = 12
+_FIGURE_FORMAT = ".6g"
+"""Each site computes the figures for itself, and machines differ in the last digits."""
 
 
 class Scores(Record):
@@ -73,6 +78,7 @@ class Training(Record):
     """How a model was trained; a later release may add keys.
 
     Attributes:
+        model_id: `covering_id`; with a site of release 0.4, the beginning of `digest`.
         digest: of the layout and the weights, in hex.
         sites: their names by node id.
         steps: the sums of gradients.
@@ -92,6 +98,11 @@ class Training(Record):
     noised_score: NoisedScore | None = None
 
     @property
+    def has_id_of_weights(self) -> bool:
+        """Whether the id is one of release 0.4, which says nothing of the figures."""
+        return self.model_id == self.digest[:ID_DIGITS]
+
+    @property
     def is_drowned(self) -> bool:
         """Whether the noise is so large that not even the number of rows can be told."""
         return self.privacy is not None and self.rows < 3 * self.privacy.rows_noise
@@ -102,6 +113,17 @@ class Training(Record):
         if self.privacy:
             return "the sites hold out too few rows to score it through the noise"
         return f"fewer than 3 sites hold out {CELL_ROWS} rows"
+
+
+def covering_id(training_json: str) -> str:
+    """Return an id that changes with the weights, the sites' ids, and every figure of a `Training`.
+
+    It leaves out the names of the sites, which each site may choose for itself. It is made from the
+    JSON, so that it also covers the keys that a later release adds.
+    """
+    fields = json.loads(training_json, parse_float=lambda one: format(float(one), _FIGURE_FORMAT))
+    covered = fields | {"model_id": "", "sites": sorted(fields["sites"])}
+    return sha256(json.dumps(covered, sort_keys=True).encode()).hexdigest()[:ID_DIGITS]
 
 
 def training_lines(training: Training) -> Iterator[str]:

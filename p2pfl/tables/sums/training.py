@@ -16,7 +16,7 @@ import numpy as np
 from p2pfl.core.parameters import Vector
 from p2pfl.core.privacy.privacy import epsilon, round_up
 from p2pfl.core.results.seal import model_digest
-from p2pfl.core.sums.question import SITES_MIN, Roster, Summing
+from p2pfl.core.sums.question import EDITION, SITES_MIN, Roster, Summing
 from p2pfl.errors import SumError
 from p2pfl.lan.storage import privacy_mark
 from p2pfl.lan.storage.provenance_text import MODEL_ID
@@ -31,11 +31,10 @@ from p2pfl.tables.sums.descent import Descent, descend
 from p2pfl.tables.sums.private_descent import Noise, descend_privately
 from p2pfl.tables.sums.scoring import exact_scores, noised_score
 from p2pfl.tables.sums.totals import Scale, require_room, require_sites, summed, too_large
-from p2pfl.tables.sums.trained import KEY, Privacy, Training
+from p2pfl.tables.sums.trained import ID_DIGITS, KEY, Privacy, Training, covering_id
 
 EXACT_STEPS = 100
 PRIVATE_STEPS = 30
-_ID_DIGITS = 12
 _TARGET_MAX = 1e6
 
 
@@ -96,7 +95,9 @@ def examples_of(site: Site, spec: Spec, *, is_private: bool) -> Examples:
     return Examples(table, Encoder(spec, table), targets, train, held_out, hashes)
 
 
-def train(network: Network, examples: Examples, roster: Roster, steps: int) -> Summing[Trained]:
+def train(
+    network: Network, examples: Examples, roster: Roster, steps: int, *, edition: int = EDITION
+) -> Summing[Trained]:
     """Without noise.
 
     Raises:
@@ -116,11 +117,11 @@ def train(network: Network, examples: Examples, roster: Roster, steps: int) -> S
     if is_scored:
         tested = _tested(network, descent, examples)
         scores = yield from exact_scores(spec, *tested, round(held_out))
-    return _trained(network, descent, roster, scores=scores)
+    return _trained(network, descent, roster, edition, scores=scores)
 
 
 def train_privately(
-    network: Network, examples: Examples, roster: Roster, noise: Noise
+    network: Network, examples: Examples, roster: Roster, noise: Noise, *, edition: int = EDITION
 ) -> Summing[Trained]:
     """With the sums of `noise.releases`, and one of `noise.whole` over the held-out rows."""
     descent = yield from descend_privately(network, examples, noise)
@@ -136,7 +137,7 @@ def train_privately(
         colluding=roster.colluding,
         rows_noise=noise.on_rows * excess,
     )
-    return _trained(network, descent, roster, privacy=privacy, noised_score=score)
+    return _trained(network, descent, roster, edition, privacy=privacy, noised_score=score)
 
 
 def _targets(table: Table, spec: Spec) -> Targets:
@@ -158,13 +159,15 @@ def _tested(network: Network, descent: Descent, examples: Examples) -> tuple[Tar
     return examples.targets[rows], network.predict(weights, examples.encoder, rows)
 
 
-def _trained(network: Network, descent: Descent, roster: Roster, **more: Any) -> Trained:
+def _trained(
+    network: Network, descent: Descent, roster: Roster, edition: int, **more: Any
+) -> Trained:
     weights = descent.weights.astype(np.float32)
     if not np.isfinite(weights).all():
         raise FloatingPointError
     digest = model_digest(network.layout.digest, weights).hex()
     training = Training(
-        model_id=digest[:_ID_DIGITS],
+        model_id=digest[:ID_DIGITS],
         digest=digest,
         label=network.spec.label.name,
         sites=dict(roster.names),
@@ -173,4 +176,7 @@ def _trained(network: Network, descent: Descent, roster: Roster, **more: Any) ->
         has_converged=descent.has_converged,
         **more,
     )
+    if edition > 0:  # all sites must give a model the same id, also one of release 0.4
+        model_id = covering_id(training.model_dump_json())
+        training = training.model_copy(update={"model_id": model_id})
     return Trained(network, weights, training)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import msgpack
 import numpy as np
@@ -475,3 +476,100 @@ def test_questions_that_do_not_fit_in_one_document_take_turns():
     assert [sites.result(number=number) for number in (1, 2, 3)] == [{"last": 3}] * 3
     largest = Answer(bytes(32), 999, bytes(31 * 48 + 12 + 8 * VALUES_MAX + 16))
     assert 480_000 < len(messages.pack_answers([largest] * 3)) < 500_000
+
+
+# --- editions, refunds, and the questions of a study ---------------------------------------------
+
+
+def telling_its_edition(sites, name):
+    def program(edition):
+        yield np.zeros(1 + edition)
+        return Result("", {"edition": edition})
+
+    def planner(question):
+        return Plan(("edition",), {}, partial(program, 1), start_of_0_4=partial(program, 0))
+
+    sites.start(name, planner=planner)
+
+
+@pytest.mark.parametrize(("offered", "run"), [(0, 0), (1, 1), (7, 1)])
+def test_sites_run_the_newest_edition_that_all_had_when_they_approved(offered, run, monkeypatch):
+    sites = Sites(approving=())
+    for name in NAMES:
+        telling_its_edition(sites, name)
+    with monkeypatch.context() as other_release:
+        other_release.setattr("p2pfl.core.sums.respondent.EDITION", offered)
+        sites.ask()
+    telling_its_edition(sites, "north")  # it is upgraded while the question is open
+    for name in NAMES[1:]:
+        sites[name].approve(1, sites.now)
+    sites.settle()
+    assert [sites.result(name)["edition"] for name in NAMES] == [run] * len(NAMES)
+
+
+def counting_first(sites, name):
+    def planner(question):
+        plan = plan_of(sites.rows[name], question)
+        rows = {**plan.rows, "count": sites.rows[name].view(np.uint64).copy()}
+        return replace(plan, rows=rows, counted=("count",))
+
+    sites.start(name, planner=planner)
+
+
+def test_a_question_that_stops_at_its_first_count_has_summed_no_column():
+    sites = Sites()
+    for name in NAMES:
+        counting_first(sites, name)
+    assert sites.ask(Question("mean", {"skip": 30})).reason == "too few rows"
+    assert sites.ask().has_result
+    sites.rows["north"] = sites.rows["north"][1:]
+    sites["north"].on_rows_changed()
+    assert "question 1 has summed count over the same rows" in sites.ask().warnings[0]
+
+
+def test_a_refund_leaves_the_charge_of_an_equal_question_that_goes_on():
+    sites = Sites()
+    accounts = sites["north"].accounts
+    plan = replace(plan_of(sites.rows["north"], MEAN), counted=())
+    accounts.charge(plan, 1, b"stops")
+    accounts.charge(plan, 2, b"goes on")
+    accounts.refund(plan, 1, b"stops")
+    assert [one.question for one in accounts.ledger.shown] == [2]
+
+
+def study_of(*listed):
+    sites = Sites(approving=())
+    for name in NAMES:
+        sites.start(name, listed=listed)
+    sites.settle()
+    return sites
+
+
+def test_listed_questions_are_answered_once_and_a_repeat_waits_for_a_person():
+    listed = MEAN, Question("mean", {"column": "y"})
+    sites = study_of(*listed)
+    sites.start("south", listed=listed)
+    sites.settle()
+    for name in NAMES:
+        assert [(one.asker, one.has_result) for one in sites[name].records.values()] == [
+            ("the study", True)
+        ] * 2
+    sites.ask(MEAN)
+    assert sites["south"].listed_numbers() == [1, 2]
+    assert not sites["south"].records[3].is_approved
+
+
+def test_a_listed_question_with_a_warning_waits_for_a_person_and_may_be_declined():
+    sites = study_of(MEAN, Question("mean", {"skip": 1}), Question("mean", {"column": "y"}))
+    assert not any(sites[name].records[2].answers for name in NAMES)
+    assert sites["east"].records[2].warnings
+    sites["east"].decline(2, sites.now)
+    sites.settle()
+    assert [one.has_result for one in sites["north"].records.values()] == [True, False, True]
+
+
+def test_a_question_that_only_another_site_lists_is_not_answered():
+    sites = Sites(approving=())
+    sites.start("north", listed=[MEAN])
+    sites.settle()
+    assert not sites["south"].records

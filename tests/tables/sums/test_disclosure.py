@@ -43,7 +43,7 @@ def test_two_fits_that_differ_by_one_row_give_that_row_and_their_plans_tell():
     members = sites(rows, spec_of(more=[EXTRA]))
     questions = Regress(columns=("age",)), Regress(columns=("age", "extra"))
     first, second = (answer(question, members) for question in questions)
-    age = 50 + 25 * (first.totals[2][0] - second.totals[2][0])
+    age = 50 + 25 * (first.totals[3][0] - second.totals[3][0])
     is_ill = first.result.values["events"] - second.result.values["events"]
     assert (age, is_ill) == (pytest.approx(rows[1][7]["age"]), rows[1][7]["state"] == "ill")
     before, after = (plans(question, members)[1].rows["age"] for question in questions)
@@ -94,7 +94,7 @@ def test_by_site_among_three_can_give_the_counts_of_the_other_two_sites():
     totals = answer(question, members).totals
     counts = [(len(one), sum(row["smoker"] for row in one)) for one in rows]
     (all_rows, smokers), (own_rows, own_smokers) = np.sum(counts, axis=0), counts[0]
-    _, information, _ = totals[3] / gain_for(all_rows)
+    _, information, _ = totals[4] / gain_for(all_rows)
     # the sum of smokers² / rows over the sites; whole numbers fit it in hardly another way
     squares = smokers - information * smokers / all_rows * (1 - smokers / all_rows)
     rest, rest_smokers = all_rows - own_rows, smokers - own_smokers
@@ -107,7 +107,7 @@ def test_by_site_among_three_can_give_the_counts_of_the_other_two_sites():
 
 def test_the_first_weights_of_odds_by_site_depend_on_more_than_counts():
     totals = answer(Regress(columns=("age",), by_site=True), sites(tables())).totals
-    assert 0.1 < 420 / 4 - totals[3][-1] / gain_for(420) < 0.07 * 420 / 4
+    assert 0.1 < 420 / 4 - totals[4][-1] / gain_for(420) < 0.07 * 420 / 4
 
 
 def test_two_fits_give_the_figures_of_a_site_that_lacks_a_column():
@@ -140,6 +140,7 @@ def test_a_site_that_lies_about_the_count_of_sites_lifts_the_guard():
     members = sites(rows, spec_of(more=[EXTRA]))
     programs = [one.start() for one in plans(Stats(columns=("extra",)), members)]
     total = np.sum([next(program) for program in programs], axis=0) + np.array([0, 3, 0, 0, 0, 0])
+    total = np.sum([program.send(total) for program in programs], axis=0)
     first, *_ = np.sum([program.send(total) for program in programs], axis=0)
     assert 50 + 25 * first == pytest.approx(83)
 
@@ -157,7 +158,7 @@ def test_a_site_that_lies_reads_rows_of_a_logistic_fit():
     programs = [one.start() for one in plans(question, members)[:3]]
     for program in programs:
         next(program)
-    for total in answer(question, members).totals[:3]:
+    for total in answer(question, members).totals[:4]:
         vectors = [program.send(total) for program in programs]
     rng = np.random.default_rng(0)
     coefficients, read = np.zeros(3), set()

@@ -101,6 +101,35 @@ def test_changed_weights_fail_the_check_and_hide_the_scores():
         text_of(SavedModel(saved.arrays, {**saved.about, "sums": "{}"}))
 
 
+@pytest.mark.parametrize(
+    ("epsilon", "key", "change"),
+    [
+        (None, "scores", {"accuracy": 0.99}),
+        (3, "privacy", {"epsilon": 0.5}),
+        (None, "sites", {"id-9": "a famous clinic"}),
+    ],
+)
+def test_an_edited_figure_fails_the_check_but_a_renamed_site_does_not(epsilon, key, change):
+    saved = model_of(Train(steps=2, epsilon=epsilon), sites(tables()))
+    fields = json.loads(saved.about["sums"])
+
+    def status(**changes):
+        about = {**saved.about, "sums": json.dumps(fields | changes)}
+        return text_of(SavedModel(saved.arrays, about))[0].verification.status
+
+    assert (
+        status(sites={site: name.upper() for site, name in fields["sites"].items()}) == "unsigned"
+    )
+    assert status(**{key: fields[key] | change}) == "failed"
+
+
+def test_with_a_site_of_0_4_the_id_is_that_of_the_weights_and_the_report_says_so():
+    values = answer(Train(steps=2), sites(tables()), edition=0).result.values
+    report, text = text_of(summed_model(values))
+    assert (report.model_id, report.verification.status) == (values["digest"][:12], "unsigned")
+    assert "the id covers only the weights" in text
+
+
 @pytest.mark.parametrize("epsilon", [None, 3])
 def test_a_column_of_texts_trains_too(epsilon, tmp_path):
     words = {"ill": "fever and a bad cough", "well": "walks without any trouble"}

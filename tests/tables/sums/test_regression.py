@@ -147,11 +147,11 @@ def test_by_site_leaves_out_a_site_with_one_class():
     ("value", "sentence", "sums"),
     [
         (lambda at, row: row["age"] if at < 2 else "", "only 2 sites have 10 complete rows", 1),
-        (lambda at, row: 1e9 if at == 1 else 1.5, "'extra' has values far outside the spec's", 2),
-        (lambda at, row: 1e99, "'extra' has values far outside the spec's", 2),
-        (lambda at, row: int(row["age"] > 79.5), "'extra' is 0 in all but fewer than 10", 2),
-        (lambda at, row: 37.2, "'extra' has the same value in all complete rows", 4),
-        (lambda at, row: 2 * row["age"] - row["smoker"], "'age', 'smoker' and 'extra' follow", 4),
+        (lambda at, row: 1e9 if at == 1 else 1.5, "'extra' has values far outside the spec's", 3),
+        (lambda at, row: 1e99, "'extra' has values far outside the spec's", 3),
+        (lambda at, row: int(row["age"] > 79.5), "'extra' is 0 in all but fewer than 10", 3),
+        (lambda at, row: 37.2, "'extra' has the same value in all complete rows", 5),
+        (lambda at, row: 2 * row["age"] - row["smoker"], "'age', 'smoker' and 'extra' follow", 5),
         (
             lambda at, row: row["cost"] / 1000 + 20 * (row["state"] == "ill"),
             "the classes are separated, wholly or nearly, by 'extra'",
@@ -160,7 +160,7 @@ def test_by_site_leaves_out_a_site_with_one_class():
         (
             lambda at, row: 5 * (row["state"] == "ill" and row["smoker"]),
             "has not converged in 20 steps, most likely since some rows are separated by 'smoker'",
-            3 + newton.STEPS_MAX,
+            4 + newton.STEPS_MAX,
         ),
     ],
     ids=["sites", "huge", "vast", "flag", "constant", "dependent", "separated", "partly"],
@@ -187,13 +187,14 @@ def test_a_label_that_follows_from_a_column_has_no_intervals():
 @pytest.mark.parametrize(
     ("count", "sentence", "sums"),
     [
-        (9, "'pain' is 'unbearable' in fewer than 10 complete rows", 2),
-        (10, "'state' is 'ill' in all complete rows in which 'pain' is 'unbearable'", 3),
+        (9, "'pain' is 'unbearable' in fewer than 10 complete rows", 3),
+        (10, "'state' is 'ill' in all complete rows in which 'pain' is 'unbearable'", 4),
     ],
 )
 def test_a_rare_or_a_deciding_level_stops_before_the_fit(count, sentence, sums):
     rows = tables()
-    rows[0][:count] = [row | {"pain": "unbearable", "state": "ill"} for row in rows[0][:count]]
+    for at in range(count):
+        rows[at % 2][at] |= {"pain": "unbearable", "state": "ill"}
     text, taken = refusal(Regress(columns=("age", "pain")), sites(rows))
     assert (sentence in text, taken) == (True, sums)
 

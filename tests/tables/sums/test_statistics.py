@@ -86,3 +86,52 @@ def test_the_plan_has_the_rows_of_each_column():
     rows = plans(Stats(), sites(tables()))[0].rows
     assert len(rows["state"]) == 150
     assert len(rows["pulse"]) == sum(row["pulse"] != "" for row in tables()[0])
+
+
+@pytest.mark.parametrize(
+    "draw",
+    [
+        lambda rng: round(rng.lognormal(5, 2.5)) + 3,
+        lambda rng: rng.lognormal(-3, 3),
+        lambda rng: -rng.pareto(1.2),
+        lambda rng: 0 if rng.random() < 0.4 else round(rng.lognormal(4, 2), 2),
+    ],
+    ids=["whole", "small", "negative", "zeros"],
+)
+def test_quartiles_of_a_skewed_column_are_within_a_few_rows_of_the_pooled_ones(draw):
+    rng = np.random.default_rng(3)
+    members = with_extra(lambda at, row: draw(rng), range=[-1e3, 1e6])
+    values = np.concatenate([site.table.features["extra"].values for site in members])
+    found = statistics(members, columns=("extra",)).columns[1]
+    for share, quartile in zip((0.25, 0.5, 0.75), found.quartiles, strict=True):
+        low, high = np.quantile(values, [share - 0.025, share + 0.025])
+        assert low <= quartile <= high
+
+
+def test_whole_numbers_need_one_further_sum_however_many_rows_share_them():
+    members = with_extra(lambda at, row: round(row["age"] / 20), range=[0, 5])
+    outcome = answer(Stats(columns=("extra",)), members)
+    assert (outcome.result.values["columns"][1]["quartiles"], len(outcome.totals)) == ([2, 2, 3], 5)
+
+
+def test_rows_without_a_label_are_its_missing_values():
+    rows = tables()
+    for row in (*rows[0][:20], *rows[2][:3]):
+        row["state"] = ""
+    found = statistics(sites(rows))
+    assert (found.rows, found.columns[0].missing) == (397, 23)
+    assert "The 23 rows without a value of state" in statistics_sheet(found).notes[0]
+
+
+def test_with_a_site_of_0_4_the_table_claims_no_more_than_was_summed():
+    members = with_extra(lambda at, row: np.exp(row["age"] / 3) / 1e6, range=[0, 1e6])
+    members[0].table.features["extra"].values[:9] = 2e6 * np.arange(1, 10)
+    outcome = answer(Stats(columns=("extra",)), members, edition=0)
+    assert len(outcome.totals) == 3
+    assert "lie too close together for that, and may be far off" in outcome.result.text.replace(
+        "\n", " "
+    )
+    stored_by_0_4 = {**outcome.result.values}
+    del stored_by_0_4["edition"]
+    stored_by_0_4["columns"][0]["missing"] = 0
+    assert statistics_sheet(Statistics.model_validate(stored_by_0_4)).rows[0][3] == ""
