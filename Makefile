@@ -47,7 +47,7 @@ $(STAMP): pyproject.toml constraints.txt
 		$(PIP_INSTALL) --no-compile --no-deps --no-index $(TORCH) 2>/dev/null || \
 		$(PIP_INSTALL) --no-compile --no-deps --index-url $(TORCH_CPU_INDEX) $(TORCH) || \
 		echo "no CPU build of torch was found; taking PyPI's, with several GB of CUDA"; fi
-	@$(PIP_INSTALL) --no-compile -c constraints.txt -e '.[all,dev,docs,media,ray]'
+	@$(PIP_INSTALL) --no-compile -c constraints.txt -e '.[all,dev,docs,media,onnx,ray]'
 	@# an independent implementation that the tests compare with; what it asks for besides is not needed
 	@$(PIP_INSTALL) --no-deps byzfl==0.0.11
 	@$(BIN)/python -c 'import p2pfl.build, torch._dynamo, sklearn.linear_model, matplotlib.figure'

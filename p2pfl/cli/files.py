@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from p2pfl.cli.export_onnx import export_onnx
 from p2pfl.cli.models import choice_notes, describe_model, model_option, state_dir_argument
 from p2pfl.cli.options import allow_code, json_option, missing_packages, quiet_option
 from p2pfl.cli.output import echo, progress_note
@@ -63,6 +64,7 @@ def init(path: Path, kind: str, overwrite: bool, as_json: bool, quiet: bool) -> 
     epilog="""\b
 Examples:
   p2pfl export laptop model.safetensors
+  p2pfl export north model.onnx
   p2pfl export runs/demo/n1 model.npz
   p2pfl export runs/demo/n1 best.npz --model best
   p2pfl export runs/demo/n1 mine.npz --mine
@@ -84,6 +86,13 @@ Examples:
 @click.option(
     "--task", metavar="FILE", help="The node's task file, which --mine and --pretrained run."
 )
+@click.option(
+    "--levels",
+    multiple=True,
+    metavar="FILE",
+    type=click.Path(path_type=Path),
+    help="For .onnx: a table with rare values of categories, to list in OUT. Repeatable.",
+)
 @allow_code
 @click.option("--overwrite", is_flag=True, help="Replace OUT if it exists.")
 @json_option
@@ -96,6 +105,7 @@ def export(
     steps: int,
     pretrained: bool,
     task: str | None,
+    levels: tuple[Path, ...],
     allow_code: bool,
     overwrite: bool,
     as_json: bool,
@@ -106,7 +116,27 @@ def export(
     The file has all that load_state_dict needs: shared, private and frozen values and statistics.
     Its metadata say when the model was trained, by whom, and its score.
     A running node saves first; on slow links it mixes whole models before, which takes a while.
+
+    A table's model can also be saved as .onnx, which holds the encoding of its columns and runs
+    without p2pfl.
     """
+    if out.suffix.lower() == ".onnx":
+        if mine or pretrained or task:
+            raise ConfigError(
+                "an .onnx file is for tables; leave --mine, --pretrained and --task out"
+            )
+        export_onnx(
+            state_dir,
+            out,
+            model=model,
+            levels=levels,
+            overwrite=overwrite,
+            as_json=as_json,
+            quiet=quiet,
+        )
+        return
+    if levels:
+        raise ConfigError("--levels is for an .onnx file; any other export finds all values itself")
     from p2pfl.lan.storage import export as exporting
     from p2pfl.lan.storage import state_files
     from p2pfl.lan.storage.kept_models import choose_model

@@ -64,7 +64,10 @@ def export(
         StateError: every checkpoint is damaged.
     """
     if out.suffix.lower() not in (".safetensors", ".npz"):
-        raise ConfigError(f"cannot tell the format of {out}; it must end in .safetensors or .npz")
+        raise ConfigError(
+            f"cannot tell the format of {out}; it must end in .safetensors or .npz, or for the "
+            "model of a table in .onnx"
+        )
     try:
         if out.is_dir() or (out.exists() and not overwrite):
             fix = "give another name" if out.is_dir() else "give another name, or --overwrite"

@@ -64,6 +64,16 @@ class Predictor:
         what = ", ".join(self.spec.classes) or "a number"
         return f"<Predictor of {self.label} ({what}) from {len(self.columns)} columns>"
 
+    @property
+    def weights(self) -> Vector:
+        """(d,) its weights, in the layout of `Network`."""
+        return self._weights
+
+    @property
+    def options(self) -> ReadOptions:
+        """How its site has read its own table."""
+        return self._options
+
     def predict(
         self, rows: Any, threshold: float | Mapping[Any, float] | None = None
     ) -> NDArray[Any]:

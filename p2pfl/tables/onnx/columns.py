@@ -1,0 +1,173 @@
+"""The ONNX operators that encode a column as its class in `tables/kinds` does.
+
+Every column is an input of shape (n,). A number is a double, and NaN is missing. A category is a
+text. A date is a text in ISO 8601, and the empty text is missing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+from onnx import TensorProto
+
+from p2pfl.tables.columns.table import MISSING, Categories, Dates
+from p2pfl.tables.kinds.category import CategorySpec
+from p2pfl.tables.kinds.date import DateSpec
+from p2pfl.tables.kinds.number import NumberEncoder, NumberSpec
+from p2pfl.tables.onnx.graph import Graph, Value
+
+_ISO_DATE = r"\d{4}-(0[1-9]|1[0-2])-(0[1-9]|[12]\d|3[01])"
+_ISO_TIME = r"([01]\d|2[0-3]):[0-5]\d(:[0-5]\d(\.\d+)?)?"
+_CALENDAR = (12, 7, 24)
+"""The numbers of inputs for the month, the weekday and the hour."""
+_DAYS_OF_1970 = 719_468
+"""Counted from 1 March of the year 0."""
+
+
+class Encoded(NamedTuple):
+    """The tensors that a column gives to the model.
+
+    Attributes:
+        inputs: (n, width) float32.
+        bucket: (n,) int64, if the column has buckets; their number stands for none of them.
+        is_unknown: (n,) whether a category has a value that the file does not list.
+    """
+
+    inputs: Value
+    bucket: Value | None = None
+    is_unknown: Value | None = None
+
+
+def number(graph: Graph, spec: NumberSpec, codes: Sequence[float]) -> Encoded:
+    """Encode a column of numbers, in which the `codes` mean that there is no value."""
+    values = Value(spec.name)
+    for code in codes:
+        values = graph("Where", graph("Equal", values, code), np.nan, values)
+    return Encoded(_scaled(graph, spec, values))
+
+
+def category(graph: Graph, spec: CategorySpec, spellings: Mapping[str, str | None]) -> Encoded:
+    """Encode a categorical column by a look-up table, which its own encoder fills.
+
+    Args:
+        spellings: the texts to list, each with the level that is read from it, or None if it is
+            missing. ONNX cannot hash a text, so any other text has no effect.
+    """
+    levels = tuple(dict.fromkeys(filter(None, spellings.values())))
+    missing, unknown = len(levels), len(levels) + 1
+    column = Categories(spec.name, levels, np.r_[:missing, MISSING].astype(np.int32))
+    table = np.zeros((unknown + 1, spec.width), np.float32)
+    spec.encoder(column).fill(table[:unknown], np.arange(unknown))
+    # thousands of levels share the few hundred patterns of the hashed inputs
+    patterns, pattern_of = np.unique(table, axis=0, return_inverse=True)
+    places = {level: at for at, level in enumerate(levels)}
+    code = graph(
+        "LabelEncoder",
+        spec.name,
+        keys_strings=list(spellings),
+        values_int64s=[missing if one is None else places[one] for one in spellings.values()],
+        default_int64=unknown,
+    )
+    bucket = None
+    if spec.buckets:
+        bucket = graph("Gather", np.r_[spec.bucket_of(column), spec.buckets], code)
+    inputs = graph("Gather", patterns, graph("Gather", pattern_of.ravel(), code))
+    return Encoded(inputs, bucket, graph("Equal", code, unknown))
+
+
+def date(graph: Graph, spec: DateSpec) -> Encoded:
+    """Encode a column of dates; a text that is no date is an error, as in `predict`."""
+    is_missing = graph("Equal", spec.name, graph.text(""))
+    text = graph("Where", is_missing, graph.text("1970-01-01"), spec.name)
+    complaint = f"{spec.name} must be a date such as 2024-03-31 or 2024-03-31 14:05, or empty"
+    is_iso = graph("RegexFullMatch", text, pattern=f"{_ISO_DATE}([T ]{_ISO_TIME})?")
+    text = _required(graph, text, is_iso, complaint)
+    year, month, day, hour, minute, second = _fields(graph, text)
+    first = _first_of_month(graph, year, month)
+    whole_days = graph("Add", first, graph("Sub", day, 1))
+    exists = graph("Less", whole_days, _first_of_month(graph, year, graph("Add", month, 1)))
+    whole_days = _required(graph, whole_days, exists, f"{complaint}; its month has no such day")
+    minutes = graph("Add", graph("Mul", hour, 60), minute)
+    seconds = graph("Add", _double(graph, graph("Mul", minutes, 60)), second)
+    days = graph("Add", _double(graph, whole_days), graph("Div", seconds, 86_400.0))
+    parts = [_scaled(graph, spec, graph("Where", is_missing, np.nan, days))]
+    places = graph("Sub", month, 1), graph("Mod", whole_days, 7), hour
+    for size, place in zip(_CALENDAR, places, strict=True):
+        one_hot = np.eye(size + 1, size, dtype=np.float32)
+        parts.append(graph("Gather", one_hot, graph("Where", is_missing, size, place)))
+    inputs = graph("Concat", *parts, axis=1)
+    if not spec.buckets:
+        return Encoded(inputs)
+    # the days that have buckets lie around the mean, and the first bucket is for all others
+    near = np.floor(spec.mean) + np.arange(-spec.buckets, spec.buckets + 1)
+    place = graph("Clip", graph("Sub", whole_days, int(near[0])), 0, len(near) - 1)
+    buckets = spec.bucket_of(Dates(spec.name, np.r_[near, np.nan]))
+    return Encoded(inputs, graph("Gather", buckets, graph("Where", is_missing, len(near), place)))
+
+
+def _scaled(graph: Graph, spec: NumberSpec, values: Value) -> Value:
+    """The flag for "missing", the z-score and the ramps of (n,) doubles."""
+    values = graph("Unsqueeze", values, [1])
+    is_missing = graph("IsNaN", values)
+    values = graph("Where", is_missing, spec.mean, values)
+    score = graph("Div", graph("Sub", values, spec.mean), spec.deviation)
+    parts = [_float(graph, is_missing), graph("Asinh", _float(graph, score))]
+    if len(spec.knots) > 1:
+        knots = np.array(spec.knots)
+        at_ends = np.zeros((2, 1 + len(knots)), np.float32)
+        NumberEncoder(spec, knots[[0, -1]]).fill(at_ends, np.arange(2))
+        low, high = at_ends[:, 2:]
+        shares = graph("Div", graph("Sub", values, knots[:-1]), np.diff(knots))
+        shares = _float(graph, graph("Clip", shares, 0.0, 1.0))
+        parts.append(graph("Add", graph("Mul", shares, high - low), low))
+    return graph("Concat", *parts, axis=1)
+
+
+def _fields(graph: Graph, text: Value) -> list[Value]:
+    """The fields of ISO texts from the year to the second, which alone is no integer."""
+
+    def split(whole: Value, mark: str, count: int) -> list[Value]:
+        # an appended zero stands in for a piece that the text leaves out
+        padded = graph("StringConcat", whole, graph.text(f"{mark}0" * (count - 1)))
+        pieces = graph("StringSplit", padded, delimiter=mark, maxsplit=count)
+        return [graph("Gather", pieces, at, axis=1) for at in range(count)]
+
+    before, after = split(text, "T", 2)
+    spaced = graph("StringConcat", graph("StringConcat", before, graph.text(" ")), after)
+    day, clock = split(spaced, " ", 2)
+    *whole, second = *split(day, "-", 3), *split(clock, ":", 3)
+    return [*(graph("Cast", one, to=TensorProto.INT64) for one in whole), _double(graph, second)]
+
+
+def _first_of_month(graph: Graph, year: Value, month: Value) -> Value:
+    """The days from 1970 to the first of a month; month 13 is the next January.
+
+    Years are counted from March, which puts the leap day at their end.
+    """
+    months = graph("Add", graph("Mul", year, 12), graph("Sub", month, 3))
+    years = graph("Div", months, 12)
+    days = graph("Div", graph("Add", graph("Mul", graph("Mod", months, 12), 153), 2), 5)
+    days = graph("Add", days, graph("Mul", years, 365))
+    for operator, period in (("Add", 4), ("Sub", 100), ("Add", 400)):
+        days = graph(operator, days, graph("Div", years, period))
+    return graph("Sub", days, _DAYS_OF_1970)
+
+
+def _required(graph: Graph, values: Value, holds: Value, complaint: str) -> Value:
+    """The values, unless a condition fails in some row.
+
+    ONNX has no assertion. An index out of range fails too, and the runtime then names the operator.
+    """
+    index = graph("Cast", graph("Not", holds), to=TensorProto.INT64)
+    column, index = graph("Unsqueeze", values, [1]), graph("Unsqueeze", index, [1])
+    return graph("Squeeze", graph("GatherElements", column, index, axis=1, name=complaint), [1])
+
+
+def _float(graph: Graph, values: Value) -> Value:
+    return graph("Cast", values, to=TensorProto.FLOAT)
+
+
+def _double(graph: Graph, values: Value) -> Value:
+    return graph("Cast", values, to=TensorProto.DOUBLE)
