@@ -247,7 +247,9 @@ class WatchApp(App[None]):
         curves: list[Curve] = [
             (points, "blue", None) for points in list(view.accuracy.values())[:CURVES_MAX]
         ]
-        curves.append(([(at, worst) for at, _, worst, _ in view.overall], "orange", "worst tenth"))
+        if view.has_tenths:
+            tenths = [(at, worst) for at, _, worst, _ in view.overall]
+            curves.append((tenths, "orange", "worst tenth"))
         curves.append(([(at, mean) for at, mean, *_ in view.overall], "green", "mean"))
         if selected is not None:
             curves.append((view.accuracy[selected], "magenta", view.label(selected)))

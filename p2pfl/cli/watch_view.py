@@ -15,7 +15,16 @@ from typing import Any, NamedTuple
 
 from rich.cells import cell_len, set_cell_size
 
-from p2pfl.dashboard.view import FORMAT, HEARD_OF, LEFT, SWARM, Field, format_value, number
+from p2pfl.dashboard.view import (
+    FORMAT,
+    HEARD_OF,
+    LEFT,
+    SWARM,
+    TENTH_FROM,
+    Field,
+    format_value,
+    number,
+)
 from p2pfl.dashboard.wording import result_text, run_text
 from p2pfl.support.text import printable
 
@@ -95,7 +104,9 @@ class View:
         self.counts += f", and {format_value(heard_of, 'count')} {HEARD_OF}" * bool(heard_of)
         figures, rates = raw["overall"] or {}, raw["rates"]
         # the node counts are in `counts` already
-        shown = [(field.title, figures.get(field.key), field.format) for field in SWARM[2:]]
+        self.has_tenths = states.total() >= TENTH_FROM
+        fields = [one for one in SWARM[2:] if self.has_tenths or one.key != "worst_tenth_accuracy"]
+        shown = [(field.title, figures.get(field.key), field.format) for field in fields]
         self.figures = ", ".join(
             f"{title} {format_value(value, form)}" for title, value, form in shown
         )

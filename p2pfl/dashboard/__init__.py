@@ -6,6 +6,8 @@
     state     recent events, and their delivery to live streams
     metrics   `/metrics`, for Prometheus
     server    the HTTP routes at a node's port, including the page (assets/*)
+    questions what may be shown of a roster's questions
+    loopback  a server for one person's browser on this device
     proxy     local proxy to the page of a swarm with a key
 
 Everything is read-only. No client can block the node or grow its memory, and without clients the

@@ -6,9 +6,7 @@
     GET /SECRET/HOST:PORT/v1/...     relayed to that node
     GET /once/SECRET                 single-use redirect to a page
 
-Other users of this device can reach the port, and other sites can make a browser request it, but
-neither knows the secret in the path, which is generated at each start. Cross-origin requests and
-foreign host names are refused first, as at a node (`lan.transport.browsers`).
+`loopback` keeps other users of this device and other sites out.
 
 The proxy is read-only. A member may be byzantine, so its responses are never served as HTML.
 """
@@ -16,25 +14,21 @@ The proxy is read-only. A member may be byzantine, so its responses are never se
 from __future__ import annotations
 
 import asyncio
-import hmac
-import secrets
 import time
-from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 
 import aiohttp
 from aiohttp import hdrs, web
 
+from p2pfl.dashboard.loopback import LoopbackServer
 from p2pfl.dashboard.server import DATA_VIEW, EVENTS, HEADERS, INDEX, METRICS, asset, error_response
 from p2pfl.lan.credentials.certificates import Credentials
-from p2pfl.lan.transport.browsers import refusal
-from p2pfl.lan.transport.listener import abort, listen
+from p2pfl.lan.transport.listener import abort
 from p2pfl.lan.transport.status_request import session
 
 _JSON = "application/json"
 _CONTENT_TYPES = {"view": _JSON, "data": _JSON, "status": _JSON, "live": EVENTS, "metrics": METRICS}
 """The content type that is forced on each relayed endpoint."""
-_SECRET_BYTES = 16
 _CONNECT_S, _WRITE_TIMEOUT_S = 5.0, 10.0
 _READ_TIMEOUT_S = 12.0
 """Read timeout; a node sends a view every second, in a large swarm every five."""
@@ -56,62 +50,28 @@ class Proxy:
 
     def __init__(self, credentials: Credentials, port: int = 0) -> None:
         self._credentials = credentials
-        self._socket = listen("127.0.0.1", port)
-        self.url = "http://{}:{}".format(*self._socket.getsockname())
-        self._secret = secrets.token_urlsafe(_SECRET_BYTES)
-        self._once: dict[str, str] = {}
+        self._server = LoopbackServer(port, "p2pfl page")
+        self.url = self._server.url
         self._client: aiohttp.ClientSession
 
     def page(self, address: str) -> str:
         """Return the page URL of the node at `address` (`host:port`), valid while this runs."""
-        return f"{self.url}/{self._secret}/{address}/"
+        return f"{self._server.root}{address}/"
 
     def once(self, page: str) -> str:
         """Return a single-use URL for `page`; a browser's arguments are visible in `ps`."""
-        token = secrets.token_urlsafe(_SECRET_BYTES)
-        self._once[token] = page
-        return f"{self.url}/once/{token}"
+        return self._server.once(page)
 
     async def serve(self) -> None:
         """Serve until cancelled, including connections made before the call."""
-        app = web.Application(client_max_size=0, middlewares=[self._guard])
-        app.router.add_get("/once/{token}", self._redirect, allow_head=False)
-        app.router.add_get("/{secret}/{address}/", self._file)
-        app.router.add_get("/{secret}/{address}/data", self._data_view)
-        app.router.add_get("/{secret}/{address}/assets/{name}", self._file)
-        endpoints = "{path:v1/(?:view|data|status|live)|metrics}"
-        app.router.add_get(f"/{{secret}}/{{address}}/{endpoints}", self._relay)
-        runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.2)
+        routes = [
+            web.get("{address}/", self._file),
+            web.get("{address}/data", self._data_view),
+            web.get("{address}/assets/{name}", self._file),
+            web.get("{address}/{path:v1/(?:view|data|status|live)|metrics}", self._relay),
+        ]
         async with session(self._credentials, _CONNECT_S) as self._client:
-            await runner.setup()
-            try:
-                await web.SockSite(runner, self._socket).start()
-                await asyncio.Event().wait()
-            finally:
-                await runner.cleanup()
-
-    @web.middleware
-    async def _guard(
-        self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
-    ) -> web.StreamResponse:
-        """Refuse cross-site requests and requests without the secret."""
-        reason = refusal(request.headers, ())
-        given = request.match_info.get("secret", self._secret).encode(errors="replace")
-        if reason is None and not hmac.compare_digest(given, self._secret.encode()):
-            reason = "this URL is invalid or has expired: see `p2pfl page`"
-        return (
-            await handler(request)
-            if reason is None
-            else error_response(HTTPStatus.FORBIDDEN, reason)
-        )
-
-    async def _redirect(self, request: web.Request) -> web.StreamResponse:
-        page = self._once.pop(request.match_info["token"], None)
-        if page is None:
-            return error_response(
-                HTTPStatus.FORBIDDEN, "this single-use URL has expired: see `p2pfl page`"
-            )
-        return web.Response(status=HTTPStatus.SEE_OTHER, headers={**HEADERS, hdrs.LOCATION: page})
+            await self._server.serve(routes)
 
     async def _file(self, request: web.Request) -> web.StreamResponse:
         return asset(request, request.match_info.get("name", INDEX))

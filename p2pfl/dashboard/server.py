@@ -10,6 +10,7 @@
 
 A stream begins with a whole view. Then one comes every second, the curves with new points only, and
 between them each exchange (`merge`) and each entry of the timeline (`timeline`), as it happens.
+When the run has ended, its `report` follows, and a node that stops sends a last view.
 https://html.spec.whatwg.org/multipage/server-sent-events.html
 
 In an open swarm any client may read them, except pages of other sites (see
@@ -140,8 +141,7 @@ class DashboardServer:
             app.router.add_get("/assets/{name}", self._guard(page))
 
         async def end(_: web.Application) -> None:
-            for watcher in state.watchers:
-                watcher.end()
+            await state.take_leave()
 
         # streams are endless and must not delay the shutdown
         app.on_shutdown.append(end)
@@ -152,10 +152,12 @@ class DashboardServer:
         """Poll the node's status for as long as the application runs."""
         async with asyncio.TaskGroup() as tasks:
             poller = tasks.create_task(self._state.run(), name="dashboard")
+            reporter = tasks.create_task(self._state.offer_reports(), name="reports")
             try:
                 yield
             finally:
                 poller.cancel()
+                reporter.cancel()
 
     def _guard(self, handler: Handler) -> Handler:
         """Wrap a handler with rate limiting and cross-site checks."""
@@ -203,7 +205,7 @@ class DashboardServer:
                 sock.setsockopt(socket.IPPROTO_TCP, option, _USER_TIMEOUT_MS)
             response = web.StreamResponse(headers={**HEADERS, hdrs.CONTENT_TYPE: EVENTS})
             await response.prepare(request)
-            await response.write(_RETRY)
+            await _write(response, _RETRY + self._state.report_event())
             await self._stream(response, watcher)
             return response
         finally:
@@ -282,13 +284,15 @@ def assets() -> Mapping[str, Asset]:
     return load(files(__package__) / "assets")
 
 
-def asset(request: web.Request, name: str) -> web.Response:
-    """Serve one asset.
+def asset(
+    request: web.Request, name: str, among: Mapping[str, Asset] | None = None
+) -> web.Response:
+    """Serve one asset, by default of the dashboard.
 
     `no-cache` makes the browser revalidate by ETag every time, so a page never mixes the files of
     two versions.
     """
-    found = assets().get(name)
+    found = (among or assets()).get(name)
     if found is None:
         return error_response(HTTPStatus.NOT_FOUND, "the page has no such file")
     headers = {**HEADERS, hdrs.ETAG: f'"{found.etag}"', hdrs.CACHE_CONTROL: "no-cache"}

@@ -3,6 +3,8 @@
     record(event)   forwards the event, stores it and publishes it to live streams
     json(since)     the view, with the curve points that are newer than `since`
     run()           polls the node's status for the curves of other nodes
+    offer_reports() sends open streams the report, once the run has ended
+    take_leave()    sends them the last view and the report, before the node's process exits
 
 Memory is bounded, and views are built only on request. Concurrent clients share one cached view; an
 expensive one (a thousand nodes) is cached for longer. A slow watcher loses events.
@@ -59,6 +61,8 @@ _RATES_S = 10.0
 """Window over which rates are averaged; longer if there was no poll within it."""
 
 _REFUSED_AGAIN_S = 60.0
+
+_REPORT_POLL_S, _REPORT_RETRY_S = 0.5, 5.0
 
 
 @dataclass(slots=True, eq=False)
@@ -120,6 +124,8 @@ class DashboardState:
         journal: as given.
         status: returns the node's `/v1/status`; set by `DashboardServer.mount`.
         data: the report on the sites' tables; set once there is a node.
+        make_report: returns the report on the model with an id, or None if it has none; it blocks.
+        roster: returns the entry `roster` of the view, at a site that has one.
         watchers: the open live streams, the newest last.
         nodes: how many are in the latest view.
     """
@@ -134,6 +140,8 @@ class DashboardState:
         self.journal = journal
         self.status: Callable[[], Mapping[str, Any]]
         self.data: TableReport | None = None
+        self.make_report: Callable[[str], str | None] = lambda model_id: None
+        self.roster: Callable[[], Mapping[str, Any] | None] = lambda: None
         self.watchers: list[Watcher] = []
         self.nodes = 0
         self._wall, self._clock = wall, clock
@@ -147,6 +155,9 @@ class DashboardState:
         self._readings: deque[tuple[float, ...]] = deque([(clock(), 0, 0, 0)])
         self._curves = Curves()
         self._versions: dict[str, tuple[int, int]] = {}
+        self._ended_with = ""  # the id of the result in the latest view, if the run has ended
+        self._report = "", b""  # the id of a model, and the event with its report
+        self._reporting = asyncio.Lock()
         self._cached_view = Cached(self._build_view, _FRESH_S, clock)
 
     # --- events ---------------------------------------------------------------------------------
@@ -214,10 +225,49 @@ class DashboardState:
             self._publish("timeline", entry)
 
     def _publish(self, kind: str, data: Mapping[str, Any]) -> None:
-        event = encode_event(kind, json_text(data).encode())
+        self._send(encode_event(kind, json_text(data).encode()))
+
+    def _send(self, event: bytes) -> None:
         for watcher in self.watchers:
             watcher.events.append(event)
             watcher.wakeup.set()
+
+    # --- the end --------------------------------------------------------------------------------
+
+    def report_event(self) -> bytes:
+        """The event with the report on the run's result, for a new stream; empty without one."""
+        model_id, event = self._report
+        return event if model_id == self._ended_with else b""
+
+    async def offer_reports(self) -> None:
+        """Send the report to the open streams whenever a run has ended, until cancelled."""
+        while True:
+            is_done = await self._offer_report()
+            await asyncio.sleep(_REPORT_POLL_S if is_done else _REPORT_RETRY_S)
+
+    async def take_leave(self) -> None:
+        """Send the open streams a last view and the report, and close them."""
+        if self.watchers:
+            # the cached view may be from before the end
+            self._cached_view = Cached(self._build_view, _FRESH_S, self._clock)
+            self._send(encode_event("view", self.json()[0]))
+            await self._offer_report()
+        for watcher in self.watchers:
+            watcher.end()
+
+    async def _offer_report(self) -> bool:
+        """Make and send the report if one is due; False if it is due and cannot be made."""
+        async with self._reporting:
+            model_id = self._ended_with
+            if not (self.watchers and model_id) or model_id == self._report[0]:
+                return True
+            html = await asyncio.to_thread(self.make_report, model_id)
+            if html is None:
+                return False
+            data = json_text({"model": model_id, "html": html}).encode()
+            self._report = model_id, encode_event("report", data)
+            self._send(self._report[1])
+            return True
 
     # --- views ----------------------------------------------------------------------------------
 
@@ -256,10 +306,14 @@ class DashboardState:
         data = view(status, now=now, started=self._started, exchanged_at=self._exchanged_at) | {
             "rates": self._rates(),
             "has_tables": self.data is not None and self.data.has_sites,
+            "roster": self.roster(),
             "merges": [wording.merge(at, event) for at, event in reversed(self._merges)],
             "timeline": list(reversed(self._timeline)),
         }
         self.nodes = len(data["nodes"])
+        progress = data["progress"] or {}
+        result = progress.get("result") if progress.get("state") == "ended" else None
+        self._ended_with = result["id"] if result else ""
         return json_text(with_old_fields(data)).encode(), {}
 
     def _rates(self) -> dict[str, float | None]:

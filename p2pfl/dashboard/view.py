@@ -36,6 +36,9 @@ LEFT = "left"
 MIN_HEARD_OF = 20
 """Limit on listed `HEARD_OF` members while few members are in direct contact."""
 
+TENTH_FROM = 10
+"""The worst tenth is shown from so many nodes on; of fewer it is merely the worst one."""
+
 
 # --- the schema ---------------------------------------------------------------------------------
 

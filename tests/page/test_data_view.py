@@ -31,6 +31,8 @@ class Mocked:
         path = route.request.url.removeprefix(URL)
         if path == "v1/data":
             route.fulfill(body=self._report.model_dump_json(), content_type="application/json")
+        elif path == "v1/live":
+            route.fulfill(body="", content_type="text/event-stream")
         else:
             file = assets()[path.removeprefix("assets/") or DATA_VIEW]
             route.fulfill(body=file.data, content_type=file.content_type, headers=dict(HEADERS))

@@ -43,10 +43,10 @@ def test_the_page_opens_on_the_run_and_has_the_protocol_one_click_away(browser: 
             assert shown in text
         assert not re.search("incarnation|staleness|consensus|own steps", text, re.I)
         result = {"id": "3fa91c0b22de", "sites": ["n1", EVIL], "score": "AUC 0.91", "ago_s": 4.0}
-        run = {"state": "ended", "text": "the run has ended", "members": 3, "result": result}
+        run = {"state": "training", "text": "training at 2 sites", "members": 3, "result": result}
         node.publish(progress=run, is_keyed=True)
-        wait(page, "progress", "the run has ended")
-        assert f"3fa91c0b22deAUC 0.91 · by n1, {EVIL}" in page.text_content("#headline")
+        wait(page, "progress", "training at 2 sites")
+        assert "signed by 2 sitesAUC 0.91 · model 3fa91c0b22de" in page.text_content("#headline")
         assert not page.is_visible("#open")
         assert page.locator("img").count() == 0
         page.click("#protocol > summary")

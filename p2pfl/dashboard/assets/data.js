@@ -3,7 +3,9 @@
 
 import { columnCard, figure, siteTable } from "./data-columns.js";
 import { byId, el, named, setFacts, setItems, setText } from "./dom.js";
+import { Ending, farewell } from "./ending.js";
 import { write } from "./format.js";
+import { follow } from "./live.js";
 import { followTheme } from "./theme.js";
 
 const POLL_MS = 3000;
@@ -19,6 +21,7 @@ const NO_SCORES =
 
 let report = null;
 let is_whole = false;
+const ending = new Ending();
 
 const show = (id, items, make) => setItems(byId(id), items, JSON.stringify, make);
 
@@ -115,7 +118,9 @@ function showReport() {
   show("notes", report.notes, (note) => el("p", {}, note));
 }
 
-function showState(state, text) {
+function showState(link, words) {
+  const [state, text] = farewell(ending.view, link === "live") ?? [link, words];
+  document.querySelector("nav").hidden = link === "gone" && state !== link;
   document.documentElement.dataset.state = state;
   setText(byId("state"), text);
 }
@@ -146,3 +151,4 @@ byId("more").addEventListener("click", () => {
 });
 followTheme();
 poll();
+follow({ view: (view) => ending.show(view), report: (one) => ending.takeReport(one) });

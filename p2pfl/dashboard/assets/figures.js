@@ -74,6 +74,7 @@ export class Figures {
       const points = [...swarm[of], ...held];
       const lines = Object.entries(columns)
         .map(([line, column], at) => ({ name: line, points, column, kind: `whole-${at}` }))
+        .filter((line) => line.name !== "worst tenth" || swarm.has_tenths)
         .filter(({ column }) => points.some((point) => isKnown(point[column])));
       const rows = name === "presence" ? run.rows : null;
       chart.draw({ lines: [...(this[name]?.() ?? []), ...lines], rows, marks, from, until, now });

@@ -36,6 +36,14 @@ export const write = {
   clock: known((unix) => new Date(unix * 1000).toLocaleTimeString("en-GB")),
 };
 
+export const counted = (count, noun) => `${write.count(count)} ${noun}${count === 1 ? "" : "s"}`;
+
+// Names as in "north, south and west"; of many, the first and a count.
+export function listed(names, most = 8) {
+  const shown = names.length > most ? [...names.slice(0, most - 1), `${write.count(names.length - most + 1)} more`] : names;
+  return [shown.slice(0, -1).join(", "), shown.at(-1)].filter(Boolean).join(" and ");
+}
+
 export function shortened(text, most) {
   const signs = [...text];
   return signs.length > most ? `${signs.slice(0, most - 1).join("")}…` : text;

@@ -1,20 +1,23 @@
 // Follows a node's event stream (`/v1/live`) and reconnects whenever it breaks.
 
+import { hasEnded, isStopping } from "./ending.js";
+
 const RETRY_MS = 1000;
 const FIRST_S = 10; // a busy node may take its time for the first view
 const SILENCE_S = 4;
 const SILENCE_OF_MANY_S = 12; // beyond 200 nodes a view comes every 5 s
+const SILENCE_AT_END_S = 60; // the node may be writing the report
 const MANY = 200;
 
 const BAD_GATEWAY = 502; // from the proxy of `p2pfl page`
 const UNAVAILABLE = 503;
 const POLLING = "too many pages are open at this node: this one polls every second";
 
-// `handlers.view`, `.merge` and `.timeline` receive the node's events; `.state` receives the
-// connection state ("live", "gone" or "refused") and its reason.
+// `handlers.view`, `.merge`, `.timeline` and `.report` receive the node's events; `.state` receives
+// the connection state ("live", "gone" or "refused") and its reason.
 export async function follow(handlers) {
   // in a microtask, so that a handler's exception does not look like a connection error
-  const on = (kind, ...args) => queueMicrotask(() => handlers[kind](...args));
+  const on = (kind, ...args) => queueMicrotask(() => handlers[kind]?.(...args));
   for (;;) {
     try {
       await stream(on);
@@ -61,6 +64,7 @@ function take(view, on, why = "") {
   const is_ours = view.format === 1;
   if (is_ours) on("view", view);
   on("state", "live", is_ours ? why : "the node speaks another version: reload the page");
+  if (is_ours && (hasEnded(view) || isStopping(view))) return SILENCE_AT_END_S;
   return view.nodes?.length > MANY ? SILENCE_OF_MANY_S : SILENCE_S;
 }
 

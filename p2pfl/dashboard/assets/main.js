@@ -2,6 +2,7 @@
 // per frame. A hidden page is not drawn.
 
 import { byId } from "./dom.js";
+import { Ending } from "./ending.js";
 import { Figures } from "./figures.js";
 import { Graph } from "./graph.js";
 import { follow } from "./live.js";
@@ -63,12 +64,14 @@ else {
   parts.unshift(new Overview(swarm, draw));
   // in the address, so that a reload or a bookmark opens it again
   protocol.addEventListener("toggle", () => history.replaceState(null, "", protocol.open ? "#protocol" : location.pathname));
+  const ending = new Ending();
   follow({
     view(view) {
       graph.light(swarm.take(view));
-      byId("views").hidden = !view.has_tables;
+      ending.show(view);
       draw();
     },
+    report: (one) => ending.takeReport(one),
     merge(one) {
       swarm.note("merges", one);
       const ends = { a: swarm.view.node, b: one.peer };
@@ -79,8 +82,11 @@ else {
       swarm.note("timeline", one);
       draw();
     },
-    state(...args) {
-      panels.connection(...args);
+    state(state, why) {
+      swarm.setConnected(state === "live");
+      panels.connection(state, why);
+      // without the node, a link would lead from the last figures to an error
+      byId("views").hidden = !swarm.view?.has_tables || swarm.stopped_at !== null;
       draw();
     },
   });

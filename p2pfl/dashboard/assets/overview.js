@@ -2,7 +2,8 @@
 // In a swarm with tables it adds each site's rows and its score alone, from `/v1/data`.
 
 import { byId, el, named, setAttributes, setFacts, setItems, setText } from "./dom.js";
-import { isKnown, shortened, write } from "./format.js";
+import { hasEnded } from "./ending.js";
+import { counted, isKnown, shortened, write } from "./format.js";
 import { isMet, stateOf } from "./swarm.js";
 
 const REPORT_EVERY_S = 5;
@@ -24,7 +25,6 @@ const ACTIVITY = {
   leaving: "shutting down",
 };
 
-const counted = (count, noun) => `${write.count(count)} ${noun}${count === 1 ? "" : "s"}`;
 const meanOf = (values) => values.reduce((sum, value) => sum + value, 0) / values.length;
 
 export class Overview {
@@ -37,12 +37,35 @@ export class Overview {
   update() {
     const { view, nodes } = this.swarm;
     if (!view.has_tables || this.report?.swarm !== view.swarm) this.report = null;
-    if (view.has_tables) this.renewReport();
+    if (view.has_tables && this.swarm.stopped_at === null) this.renewReport();
     byId("open").hidden = view.is_keyed;
-    setText(byId("progress"), view.progress?.text || (ACTIVITY[nodes.get(view.node)?.state] ?? ""));
+    byId("figure-accuracy").hidden = Boolean(view.roster);
+    byId("questions").hidden = !view.roster;
+    this.members();
+    if (view.roster) return this.roster();
+    const is_over = hasEnded(view) && this.swarm.stopped_at !== null && view.progress.result;
+    setText(byId("progress"), is_over ? "" : view.progress?.text || (ACTIVITY[nodes.get(view.node)?.state] ?? ""));
     this.purpose();
     this.headline();
-    this.members();
+  }
+
+  // A site on a roster has no model and no score, but questions.
+  roster() {
+    const { swarm } = this;
+    const { sites, questions } = swarm.view.roster;
+    const here = swarm.there.filter(({ node }) => sites.includes(node));
+    setText(byId("purpose"), "Answers questions with secure sums");
+    setText(byId("purpose-more"), "This site sends no model, statistic or score; the sites learn only totals.");
+    setText(byId("progress"), "");
+    setFacts(byId("headline"), [
+      ["sites here", `${write.count(here.length)} of ${write.count(sites.length)}`, "a question needs them all"],
+      ["open questions", write.count(questions.filter(({ is_open }) => is_open).length)],
+    ]);
+    setText(byId("use"), "Every member can read this page, so it shows no result. To approve a question or see its result, use p2pfl questions or the page of p2pfl join on this node's device.");
+    const make = ({ number, title }) => el("li", {}, el("strong", {}, `${number}. `, named(title)), el("p", { class: "soft" }, named("")));
+    setItems(byId("questions-list"), questions, ({ number, title }) => `${number} ${title}`, make, (item, { asker, standing }) => {
+      setText(item.lastChild.firstChild, `asked by ${swarm.nameOf(asker)} · ${standing}`);
+    });
   }
 
   async renewReport() {
@@ -87,7 +110,7 @@ export class Overview {
     const { members, result } = view.progress ?? {};
     const [scores, title] = this.scores();
     const compared = scores.filter(({ alone }) => isKnown(alone));
-    const facts = [["taking part", counted(there.length, "node"), members ? `the run is for ${counted(members, "site")}` : ""]];
+    const facts = [[hasEnded(view) ? "took part" : "taking part", counted(there.length, "node"), members ? `the run is for ${counted(members, "site")}` : ""]];
     if (scores.length) {
       const over = compared.length ? compared : scores;
       const [together, alone] = ["together", "alone"].map((key) => write.ratio(meanOf(over.map((one) => one[key]))));
@@ -100,13 +123,14 @@ export class Overview {
       if (isKnown(mean)) facts.push(["accuracy", write.ratio(mean), "mean of the nodes, each on its test data"]);
       else facts.push(["score", own?.test || write.ratio(own?.accuracy), view.privacy ? "a private node shows it in its terminal" : "of this node"]);
     }
-    if (result) {
-      const note = [result.score, `by ${shortened(result.sites.join(", "), 120)}`, write.ago(result.ago_s)];
-      facts.push(["result", result.id, note.filter(Boolean).join(" · ")]);
+    const is_told = result && hasEnded(view); // by `Ending`
+    if (result && !is_told) {
+      const note = [result.score, `model ${result.id}`, write.ago(result.ago_s)];
+      facts.push(["result so far", `signed by ${counted(result.sites.length, "site")}`, note.filter(Boolean).join(" · ")]);
     }
     setFacts(byId("headline"), facts);
     const commands = view.label ? "p2pfl predict, serve or export" : "p2pfl export";
-    setText(byId("use"), `To use the model, run ${commands} on this node's device.`);
+    setText(byId("use"), is_told ? "" : `To use the model, run ${commands} on this node's device.`);
   }
 
   members() {
@@ -121,10 +145,10 @@ export class Overview {
       ["name", "node", (node) => swarm.nameOf(node.node)],
       ["state", "state", stateOf],
     ];
-    if (this.report) columns.push(["rows", "rows", (node) => write.count(siteOf(node)?.rows)]);
+    if (this.report && !swarm.view.roster) columns.push(["rows", "rows", (node) => write.count(siteOf(node)?.rows)]);
     if (scores.length) {
       for (const key of ["alone", "together"]) columns.push([key, key, (node) => write.ratio(scoreOf(node)?.[key])]);
-    } else columns.push(["score", "score", (node) => (isKnown(node.accuracy) ? write.ratio(node.accuracy) : node.test || "–")]);
+    } else if (!swarm.view.roster) columns.push(["score", "score", (node) => (isKnown(node.accuracy) ? write.ratio(node.accuracy) : node.test || "–")]);
     setItems(byId("members-head"), columns, ([key]) => key, ([key, head]) => el("th", { scope: "col", "data-key": key }, head));
     const make = () => el("tr", {}, ...columns.map(([key]) => el("td", { "data-key": key }, named(""))));
     setItems(byId("members-body"), met.slice(0, MEMBERS), ({ node }) => [node, ...columns.map(([key]) => key)].join(), make, (row, node) => {
@@ -133,7 +157,7 @@ export class Overview {
     });
     const notes = [
       met.length > MEMBERS && `And ${write.count(met.length - MEMBERS)} more, listed in the details below.`,
-      scores.length && `${title} on each site's held-out rows; 1 is perfect. The Data view has the intervals.`,
+      scores.length && `${title} on each site's held-out rows; 1 is perfect. The ${swarm.stopped_at === null ? "Data view" : "report"} has the intervals.`,
     ];
     setText(byId("members-note"), notes.filter(Boolean).join(" "));
     byId("no-nodes").hidden = met.length > 1;

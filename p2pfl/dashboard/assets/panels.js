@@ -1,7 +1,8 @@
 // Text panels: the header, summary figures, one node's details, and event lists.
 
 import { byId, el, named, setFacts, setItems, setText } from "./dom.js";
-import { isKnown, write } from "./format.js";
+import { farewell, hasEnded } from "./ending.js";
+import { counted, isKnown, write } from "./format.js";
 import { STATES, isMet, stateOf } from "./swarm.js";
 
 const CONNECTION = {
@@ -10,18 +11,28 @@ const CONNECTION = {
   refused: "the node refuses this page: trying again",
 };
 
+const TITLES = { live: "", ended: "ended: ", partial: "ended in part: ", stopped: "stopped: " };
+
 export class Panels {
   constructor(swarm) {
     this.swarm = swarm;
   }
 
   // Show the connection state and its reason.
-  connection(state, why) {
+  connection(link, reason) {
+    const [state, title, why] = farewell(this.swarm.view, link === "live") ?? [link, CONNECTION[link], reason];
     const { dataset } = document.documentElement;
     if (dataset.state !== state) setText(byId("since"), `since ${write.clock(Date.now() / 1000)}`);
     dataset.state = state;
-    setText(byId("state"), CONNECTION[state]);
+    setText(byId("state"), title);
     setText(byId("why"), why);
+    if (this.swarm.view) this.title(); // also in a hidden tab, which is not drawn
+  }
+
+  title() {
+    const { view, there } = this.swarm;
+    const mark = TITLES[document.documentElement.dataset.state] ?? "× gone: ";
+    document.title = `${mark}${view.name} · ${counted(there.length, "node")} · p2pfl`;
   }
 
   update() {
@@ -47,12 +58,12 @@ export class Panels {
       view.is_keyed ? "members only (swarm key)" : "open to everybody on this network",
       `fault model: ${view.fault_model}`,
       `topology: ${view.topology}`,
-      `${write.count(view.parameters)} parameters`,
+      !view.roster && `${write.count(view.parameters)} parameters`,
       `up ${write.seconds(view.uptime_s)}`,
       `incarnation ${view.incarnation}`,
       `p2pfl ${view.version}`,
     ];
-    setText(byId("facts"), facts.join(" · "));
+    setText(byId("facts"), facts.filter(Boolean).join(" · "));
   }
 
   glance() {
@@ -65,21 +76,18 @@ export class Panels {
       [met - there.length, "gone"],
       [nodes.size - met + (view.unlisted ?? 0), "only heard of"],
     ].filter(([count]) => count > 0).map(([count, what]) => `${write.count(count)} ${what}`);
-    const lonely = up > 1 ? [] : ["nobody to mix with"];
+    const lonely = up > 1 || view.roster || hasEnded(view) ? [] : ["nobody to mix with"];
     const { bytes_in_per_s: received = 0, bytes_out_per_s: sent, exchanges_per_s: often } = view.rates ?? {};
     // the mean of a run stands among its results; these are of one moment
     const when = run ? ` at ${this.swarm.clock(now)}` : "";
     setFacts(byId("glance"), [
       ["nodes", write.count(up), run ? `of ${write.count(run.nodes)}` : [...lonely, ...besides].join(", ")],
       [run ? `accuracy${when}` : "mean accuracy", write.ratio(mean)],
-      [`worst tenth${when}`, write.ratio(worst)],
+      ...(this.swarm.has_tenths ? [[`worst tenth${when}`, write.ratio(worst)]] : []),
       [`consensus distance${when}`, write.number(distance)],
       ["traffic", write.rate(received + sent), run ? "sent per node, mean so far" : "of this node"],
       ...(run ? [] : [["exchanges", `${write.number(often)}/s`, "of this node"]]),
     ]);
-    if (run) return;
-    const gone = document.documentElement.dataset.state === "live" ? "" : "× gone: ";
-    document.title = `${gone}${view.name} · ${up} node${up === 1 ? "" : "s"} · p2pfl`;
   }
 
   // The details of one node: all fields of the view but its name.

@@ -3,12 +3,14 @@
 // History is bounded and survives a restart of the node. Clocks are never compared: all times are
 // the node's, and `now()` extrapolates its clock from the latest view.
 
+import { farewell, hasEnded } from "./ending.js";
 import { isKnown, write } from "./format.js";
 
 export const LINK_S = 60;
 const FRESH_S = 15;
 const [POINTS, CURVES, NAMES] = [800, 400, 2000];
 const KEPT = { merges: 50, timeline: 200, marks: 50 };
+const TENTH_FROM = 10; // as in view.py
 const HEARD_OF = "only heard of";
 
 const circle = (r) => `M${-r} 0A${r} ${r} 0 1 1 ${r} 0A${r} ${r} 0 1 1 ${-r} 0Z`;
@@ -25,6 +27,9 @@ export const STATES = {
   spent: ["has ended its private training; mixes, does not train", circle(1)],
   resting: ["trains rarely, because no node learns anything new", circle(1)],
   "no data": ["has no data; mixes and keeps the model", circle(1) + circle(0.7)],
+  "on the roster": ["answers questions with secure sums, and sends no model", circle(1)],
+  finished: ["has signed the result of the run", circle(1)],
+  missing: ["has not signed the result of the run", "M0-1.2L1.2 1H-1.2Z"],
   downloading: ["pulls the swarm's model", square],
   leaving: ["is shutting down", "M0 1.2L1.2-1H-1.2Z"],
   suspect: ["does not reply; other nodes are probing it", "M0-1.2L1.2 1H-1.2Z"],
@@ -44,6 +49,14 @@ export const stateOf = (node) => (Object.hasOwn(STATES, node.state) ? node.state
 // Whether the node was in direct contact with this one; otherwise it may be fake.
 export const isMet = (node) => stateOf(node) !== HEARD_OF;
 
+// A node's own report does not say that it is on a roster, and is out of date once the run has ended.
+function roleOf({ node, name, state }, view) {
+  if (state === "no data" && view.roster?.sites.includes(node)) return "on the roster";
+  const result = hasEnded(view) && state !== HEARD_OF ? view.progress.result : null;
+  if (result?.sites.includes(name)) return "finished";
+  return result?.missing?.includes(name) ? "missing" : state;
+}
+
 // Append `fresh` to `old`; where they overlap in time, `fresh` wins.
 export function appended(old, fresh = []) {
   const points = [...old.filter(([at]) => !(at >= fresh[0]?.[0])), ...fresh];
@@ -54,8 +67,9 @@ export function appended(old, fresh = []) {
 
 export class Swarm {
   constructor() {
-    // `run`: set only in a playback; `chosen` and `pointed`: ids of nodes
-    Object.assign(this, { view: null, run: null, chosen: null, pointed: null, skew_s: 0 });
+    // `run`: set only in a playback; `chosen` and `pointed`: ids of nodes;
+    // `stopped_at`: the time of the last view of a node that has said why it goes
+    Object.assign(this, { view: null, run: null, chosen: null, pointed: null, skew_s: 0, stopped_at: null });
     this.forget();
   }
 
@@ -65,7 +79,17 @@ export class Swarm {
   }
 
   now() {
-    return this.run ? this.view.at : this.skew_s + performance.now() / 1000;
+    return this.run ? this.view.at : (this.stopped_at ?? this.skew_s + performance.now() / 1000);
+  }
+
+  // The clock stands still once the node has stopped, or its curves would shrink to a point.
+  setConnected(is_connected) {
+    this.stopped_at = !is_connected && farewell(this.view, false) ? this.view.at : null;
+  }
+
+  // Of a handful of nodes, the worst tenth is merely the worst one. A run may have expected a value.
+  get has_tenths() {
+    return Boolean(this.run) || this.nodes.size >= TENTH_FROM;
   }
 
   // A time in words: of the day, or since a run began.
@@ -117,7 +141,7 @@ export class Swarm {
     if (before && ["node", "incarnation"].some((key) => before[key] !== view[key])) {
       this.note("marks", { at: view.started, detail: "this node started" });
     }
-    this.nodes = new Map(view.nodes.map((node) => [node.node, node]));
+    this.nodes = new Map(view.nodes.map((node) => [node.node, { ...node, state: roleOf(node, view) }]));
     this.setNames(view.nodes);
     for (const kind of ["merges", "timeline"]) {
       for (const one of view[kind] ?? []) this.note(kind, one);

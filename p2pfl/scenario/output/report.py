@@ -51,7 +51,9 @@ _REFERENCES = {
     "fedavg_accuracy": "to compare with: rounds with a server",
     "alone_accuracy": "to compare with: each node by itself",
 }
-_MODULES = "dom format swarm chart figures graph table panels overview live playback theme main"
+_MODULES = (
+    "dom format ending swarm chart figures graph table panels overview live playback theme main"
+)
 """The script's modules in dependency order; they are concatenated, so names must not clash."""
 
 

@@ -1,0 +1,71 @@
+// The end of a run, at the top of both views: the result in words, and its report.
+//
+// The node's process exits a few seconds after the end. It sends the report along the stream
+// before that, so that the page can still offer it afterwards.
+
+import { byId, el, named, setText } from "./dom.js";
+import { listed } from "./format.js";
+
+// The report comes from a member, who may be byzantine. This policy precedes whatever it holds, so
+// that the saved file can neither run nor load anything.
+const POLICY = `<!doctype html><meta charset="utf-8"><meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'; form-action 'none'; base-uri 'none'">`;
+
+export const hasEnded = (view) => view?.progress?.state === "ended";
+export const isPartial = (view) => hasEnded(view) && Boolean(view.progress.result?.is_partial);
+export const isStopping = (view) => view?.nodes.find(({ is_self }) => is_self)?.state === "leaving";
+
+// The header's state, title and reason where the node has said why it goes; else null.
+export function farewell(view, is_connected) {
+  const why = is_connected ? "" : "this page keeps the node's last figures";
+  if (isPartial(view)) return ["partial", "the run has ended without all sites", why];
+  if (hasEnded(view)) return ["ended", "the run has ended", why];
+  return !is_connected && isStopping(view) ? ["stopped", "the node has stopped", why] : null;
+}
+
+export class Ending {
+  constructor() {
+    Object.assign(this, { view: null, report: null });
+  }
+
+  takeReport({ model, html }) {
+    if (this.report) URL.revokeObjectURL(this.report.url);
+    // not typed as HTML, so that no browser shows it within the origin of this page
+    const file = new Blob([POLICY, String(html)], { type: "application/octet-stream" });
+    this.report = { model, url: URL.createObjectURL(file) };
+    this.show(this.view);
+  }
+
+  show(view) {
+    this.view = view;
+    const result = hasEnded(view) ? view.progress.result : null;
+    const card = byId("ending");
+    card.hidden = !result;
+    if (!result) return;
+    if (!card.firstChild) card.append(...endingParts());
+    card.dataset.kind = isPartial(view) ? "partial" : "complete";
+    setText(byId("ending-title"), isPartial(view) ? "The run has ended, but its result is partial" : "The run has ended");
+    const model = view.label ? `a model that predicts ${view.label}` : "one model";
+    setText(byId("ending-result").firstChild, `The result is ${model}, signed by ${listed(result.sites)}.`);
+    const missing = result.missing?.length ? `${listed(result.missing)} did not sign it` : "Not all sites have signed it";
+    byId("ending-missing").hidden = !isPartial(view);
+    setText(byId("ending-missing").firstChild, `Missing: ${missing}, so it may not serve their cases.`);
+    setText(byId("ending-score"), result.score ? `${result.score}.` : "");
+    const has_report = this.report?.model === result.id;
+    byId("ending-report").hidden = !has_report;
+    if (has_report) byId("ending-report").href = this.report.url;
+    const where = result.sites.includes(view.name) ? "On this node's device" : "At the sites";
+    const commands = view.label ? "p2pfl report, predict and export take" : "p2pfl report and export take";
+    setText(byId("ending-use"), `Its id is ${result.id}. ${where}, ${commands} this model.`);
+  }
+}
+
+function endingParts() {
+  return [
+    el("h2", { id: "ending-title" }),
+    el("p", { id: "ending-result" }, named("")),
+    el("p", { id: "ending-missing" }, named("")),
+    el("p", { id: "ending-score" }),
+    el("p", {}, el("a", { id: "ending-report", class: "button", download: "report.html" }, "Save the report")),
+    el("p", { id: "ending-use", class: "soft" }),
+  ];
+}
