@@ -19,9 +19,11 @@ from p2pfl.build.lasting import Lasting
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.build.role import Job
+from p2pfl.build.run_report import report_page
 from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import DeviceConfig
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
+from p2pfl.dashboard.questions import roster_view
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import NetworkError
@@ -174,6 +176,9 @@ async def assemble(
         node.documents.store.restore(lasting.documents or load_documents(path))
         node.documents.is_active = True
         dashboard.data = DataReport(node)
+        dashboard.make_report = partial(report_page, path)
+        if config.roster is not None:
+            dashboard.roster = lambda: roster_view(role.sums)
         services: dict[str, Job] = {"journal": journal.run}
         if scalars is not None:
             services["scalars"] = partial(scalars.run, partial(describe, node))

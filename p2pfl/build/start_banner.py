@@ -6,6 +6,9 @@ conditions, so a private node prints them in both.
 
 from __future__ import annotations
 
+import shlex
+from pathlib import Path
+
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.build.running import RunningNode
@@ -54,8 +57,16 @@ def _addresses(started: RunningNode, ready: Prepared, *, verbose: bool) -> tuple
         addresses = advertising.own_addresses(started.address, ready.config)
         shown = addresses if verbose else addresses[:1]
         return "  ".join(f"http://{at}/" for at in shown), f"http://{here}/v1/status"
-    key = "--cert ... --state-dir ..." if ready.access.swarm_key is None else "--key-file ..."
-    return f"p2pfl page https://{here} {key}", f"p2pfl status https://{here} {key}"
+    # the state directory has the swarm's key, or in a strict swarm the key of the certificate
+    key = f"--state-dir {_quoted(state_path(ready.config))}"
+    if ready.access.swarm_key is None and ready.config.cert is not None:
+        key = f"--cert {_quoted(Path(ready.config.cert))} {key}"
+    return f"p2pfl page https://{here} {key} --open", f"p2pfl status https://{here} {key}"
+
+
+def _quoted(path: Path) -> str:
+    """The path as a shell takes it in any working directory."""
+    return shlex.quote(path.expanduser().absolute().as_posix())
 
 
 def _trust(ready: Prepared) -> str:

@@ -31,7 +31,7 @@ observer_options = combine(
     click.option("--key", metavar="TEXT", help=KEY_HELP),
     click.option("--key-file", metavar="FILE", help="File with the swarm's key."),
     click.option("--cert", metavar="FILE", help="Strict swarm: certificate of a node here."),
-    click.option("--state-dir", metavar="DIR", help="State directory of that node, for --cert."),
+    click.option("--state-dir", metavar="DIR", help="State directory of a node here, for its key."),
 )
 """Options of read-only commands: the interfaces, and the arguments of `observer`."""
 
@@ -50,7 +50,9 @@ def observer(
     from p2pfl.lan.credentials.keys import NODE_KEY, NodeKey
 
     if cert is None and key is None and key_file is None and state_dir is not None:
-        raise ConfigError("--state-dir alone grants no access; add --cert FILE")
+        if (saved := saved_credentials(Path(state_dir))) is None:
+            raise ConfigError("--state-dir alone grants no access; add --cert FILE")
+        return saved
     access = Access.of(key=key, key_file=key_file, cert=cert)
     if access.tag is None:
         return None
@@ -63,3 +65,15 @@ def observer(
         return access.credentials(NodeKey.load(file), allow_read_only=True)
     except OSError as error:
         raise StateError(f"{file}: {error.strerror}; give the --state-dir of a node") from None
+
+
+def saved_credentials(state_dir: Path) -> Credentials | None:
+    """Return credentials from the swarm's key that a node has saved; None if it has none."""
+    from p2pfl.lan.credentials.certificates import Credentials
+    from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
+
+    try:
+        key = Invitation.parse(str(state_dir / INVITATION_FILE)).key
+    except ConfigError:
+        return None
+    return Credentials.observer(key) if key else None

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pfl.cli.access import KEY_FIX, observer
+from p2pfl.cli.access import KEY_FIX, observer, saved_credentials
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.lan.addresses import join, numeric_host, parse
 from p2pfl.lan.discovery.mdns import browse, is_keyed, keyed_name
@@ -89,17 +89,11 @@ def credentials_for(which: str | None, **keys: str | None) -> Credentials | None
     Raises:
         as `observer`.
     """
-    from p2pfl.lan.credentials.certificates import Credentials
-    from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
-
     if which is None or any(value is not None for value in keys.values()):
         return observer(**keys)
     with suppress(ConfigError):  # it is then asked without a key, and says what it needs
-        state_dir = state_dir_of(which)
-        if state_dir is not None and (
-            key := Invitation.parse(str(state_dir / INVITATION_FILE)).key
-        ):
-            return Credentials.observer(key)
+        if (state_dir := state_dir_of(which)) is not None:
+            return saved_credentials(state_dir)
     return None
 
 
@@ -143,19 +137,17 @@ def _address_in(state_dir: Path) -> str:
     Raises:
         StateError: it was never started, has stopped, or its journal cannot be read.
     """
-    from p2pfl.lan.storage.journal import read
+    from p2pfl.lan.storage.journal import last_address
 
     if os.path.isfile(state_dir / LOCK) and not _is_running(state_dir):
         raise _stopped(state_dir)
-    journal = state_dir / JOURNAL
-    started = read(journal, "started") if journal.is_file() else []
-    if not started:
+    address = last_address(state_dir / JOURNAL)
+    if address is None:
         raise StateError(
             f"{state_dir} is not the state directory of a node that was started; `p2pfl node` "
             "prints its own"
         )
-    host, port = parse(started[-1]["address"])
-    return join("127.0.0.1" if host in ("::", "0.0.0.0") else host, port)  # noqa: S104
+    return address
 
 
 def _stopped(state_dir: Path) -> StateError:

@@ -31,8 +31,14 @@ _ENDS = {
 }
 
 
-def roster_view(sums: Sums) -> dict[str, Any]:
-    """Return the entry `roster` of the view: the ids of its sites, and the newest questions."""
+def roster_view(sums: Sums | None) -> dict[str, Any]:
+    """Return the entry `roster` of the view: the ids of its sites, and the newest questions.
+
+    Args:
+        sums: None while the sites are still agreeing on their roster.
+    """
+    if sums is None:
+        return {"sites": [], "questions": []}
     overview = sums.overview
     newest = sorted(overview.records, reverse=True)[:_SHOWN]
     return {

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -24,7 +25,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from click.testing import Result
 
-from p2pfl.build import banner, prepare
+from p2pfl.build import banner, prepare, run_node
 from p2pfl.config import DeviceConfig
 from p2pfl.core.events import Started
 from p2pfl.errors import ConfigError, NetworkError, P2pflError, StateError
@@ -392,12 +393,26 @@ def test_a_node_says_where_its_page_is_or_how_to_open_it(tmp_path: Path, key_fil
 
     assert line("127.0.0.1:4000") == "page:   http://127.0.0.1:4000/"
     assert line("127.0.0.1:4000", page=False) == ""
-    assert line("[::]:4000", key_file=key_file) == (
-        "page:   p2pfl page https://localhost:4000 --key-file ..."
+    state = tmp_path / "my state"
+    assert line("[::]:4000", key_file=key_file, state_dir=str(state)) == (
+        f"page:   p2pfl page https://localhost:4000 --state-dir '{state}' --open"
     )
-    assert line("[::]:4000", cert=admitted(tmp_path)[1]) == (
-        "page:   p2pfl page https://localhost:4000 --cert ... --state-dir ..."
+    cert = admitted(tmp_path)[1]
+    assert line("[::]:4000", cert=cert, state_dir=str(state)) == (
+        f"page:   p2pfl page https://localhost:4000 --cert {cert} --state-dir '{state}' --open"
     )
+
+
+async def test_with_a_key_the_commands_of_the_banner_can_be_pasted(
+    tmp_path: Path, key_file: str
+) -> None:
+    local = {"bind": "127.0.0.1", "mdns": False, "state_dir": str(tmp_path / "my state")}
+    ready = prepare(DeviceConfig(task="digits-numpy", name="anna", key_file=key_file, **local))
+    async with run_node(ready) as running:
+        lines = dict(one.split(":", 1) for one in banner(running, ready).splitlines())
+        _, *status = shlex.split(lines["status"].removesuffix("(Ctrl-C stops)"))
+        assert (await asyncio.to_thread(json_output, *status))["name"] == "anna"
+        assert shlex.split(lines["page"]) == ["p2pfl", "page", *status[1:], "--open"]
 
 
 @pytest.mark.slow

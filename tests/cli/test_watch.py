@@ -366,7 +366,7 @@ async def test_watch_is_interactive_on_a_terminal_and_restores_it(tmp_path: Path
         await tmux.until(lambda seen: "$" in seen)
         watch = f"{' '.join(COMMAND)} {node.address}; echo exit code $?"
         await tmux.type("echo here before", "Enter", watch, "Enter")
-        seen = await tmux.until(lambda seen: "anna" in seen and "worst tenth" in seen)
+        seen = await tmux.until(lambda seen: "anna" in seen and "mean" in seen)
         assert "swarm 'kitchen'  12 nodes: 12 training" in seen
         assert "training paused until 07:00" in seen
         assert "here before" not in seen

@@ -71,7 +71,7 @@ async def test_a_large_screen_shows_the_whole_view() -> None:
         for part in (
             *("swarm 'kitchen'  2 nodes: 1 training, 1 dead", "following anna (h:1)"),
             *("its clock is wrong", "[/]", "faults: timeout ×3; throttled: [bold"),
-            *("accuracy 0.875", "consensus distance", "worst tenth", "[red]x[/] started"),
+            *("accuracy 0.875", "consensus distance", "mean", "[red]x[/] started"),
             *("exchanges by staleness, from 0, 0.25, 0.5, 1 cycles", "████████"),
             "boris: mixed with weight 0.42",
         ):

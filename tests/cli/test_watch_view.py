@@ -35,7 +35,7 @@ def test_the_plain_table_shows_the_whole_view() -> None:
         "chloe  dead      -         0.52  1,020",
         "2:00:00",
         "denied by this node's owner",
-        "accuracy 0.875, worst tenth 0.810, loss 0.52, consensus distance 2.5",
+        "accuracy 0.875, loss 0.52, consensus distance 2.5",
         "100 kB/s in, 200 kB/s out, 1.25 exchanges/s at anna",
         "notice    its clock is wrong",
         "notice    quiet hours",
@@ -72,7 +72,7 @@ def test_equal_names_are_told_apart() -> None:
 def test_a_line_counts_rumoured_members_and_needs_no_estimates() -> None:
     text = parsed_view(nodes=[node_row(0), *heard_of(20)], unlisted=312, overall=None).line()
     assert "  1 node: 1 training, and 332 only heard of  " in text
-    assert "accuracy -, worst tenth -, loss -, consensus distance -" in text
+    assert "accuracy -, loss -, consensus distance -" in text
 
 
 VALUES = st.none() | st.integers() | st.floats() | st.text() | st.lists(st.integers())
@@ -112,3 +112,9 @@ def test_curves_accumulate_across_views_are_bounded_and_keep_their_ends() -> Non
     assert len(kept) <= POINTS_MAX
     assert kept[-1] == (3 * POINTS_MAX - 1, 0.5)
     assert kept[0][0] == 0
+
+
+@pytest.mark.parametrize(("count", "is_shown"), [(9, False), (10, True)])
+def test_the_worst_tenth_is_shown_from_ten_nodes_on(count: int, is_shown: bool) -> None:
+    nodes = [node_row(at, is_self=at == 0) for at in range(count)]
+    assert ("worst tenth 0.810" in parsed_view(nodes=nodes).table()) == is_shown

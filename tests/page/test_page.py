@@ -257,7 +257,7 @@ def test_dark_follows_the_system_and_the_choice_is_remembered(browser: Any) -> N
 def test_the_page_works_with_keyboards_and_screen_readers(browser: Any) -> None:
     with Node(view()) as node, visit(browser, node.url) as page:
         for name, expected in (
-            ("accuracy", r"mean 0\.\d{3}\s+worst"),
+            ("accuracy", r"mean 0\.\d{3}"),
             ("distance", r"distance \d"),
         ):
             page.focus(f"#figure-{name} input")

@@ -121,7 +121,7 @@ async def test_a_proxied_page_survives_a_restart_of_its_node(browser: Any) -> No
                 await second.opens(page)
                 assert seen.errors == second.errors == []
                 await anna.stop()
-                await seen.shows("state", "the node is gone: trying again")
+                await seen.shows("state", "the node has stopped")
                 async with live_node("anna", swarm_key=KEY, port=port, incarnation=2):
                     await seen.shows("state", "live")
                     await seen.shows("facts", "incarnation 2")

@@ -56,8 +56,8 @@ export class Overview {
     const here = swarm.there.filter(({ node }) => sites.includes(node));
     setText(byId("purpose"), "Answers questions with secure sums");
     setText(byId("purpose-more"), "This site sends no model, statistic or score; the sites learn only totals.");
-    setText(byId("progress"), "");
-    setFacts(byId("headline"), [
+    setText(byId("progress"), sites.length ? "" : "the sites are making sure who is there");
+    setFacts(byId("headline"), !sites.length ? [] : [
       ["sites here", `${write.count(here.length)} of ${write.count(sites.length)}`, "a question needs them all"],
       ["open questions", write.count(questions.filter(({ is_open }) => is_open).length)],
     ]);

@@ -51,7 +51,7 @@ export const isMet = (node) => stateOf(node) !== HEARD_OF;
 
 // A node's own report does not say that it is on a roster, and is out of date once the run has ended.
 function roleOf({ node, name, state }, view) {
-  if (state === "no data" && view.roster?.sites.includes(node)) return "on the roster";
+  if (state === "no data" && view.roster && [view.node, ...view.roster.sites].includes(node)) return "on the roster";
   const result = hasEnded(view) && state !== HEARD_OF ? view.progress.result : null;
   if (result?.sites.includes(name)) return "finished";
   return result?.missing?.includes(name) ? "missing" : state;

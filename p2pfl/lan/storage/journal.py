@@ -40,6 +40,7 @@ from pydantic import BaseModel, Json, ValidationError, create_model
 from p2pfl.compat import journals as old_journals
 from p2pfl.core.events import Event, Fault
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan import addresses
 from p2pfl.support.system import make_file
 
 log = logging.getLogger(__name__)
@@ -376,3 +377,16 @@ def _row_model(kind: type) -> type[BaseModel]:
         annotation = Json[dict[str, Any]] if is_mapping else hint
         cells[name] = (annotation, math.nan if hint is float else absent)
     return create_model(kind.__name__, **cells)
+
+
+def last_address(journal: Path) -> str | None:
+    """Where this device reaches the node since its last start; None if it was never started.
+
+    Raises:
+        as `read`.
+    """
+    started = read(journal, "started") if journal.is_file() else []
+    if not started:
+        return None
+    host, port = addresses.parse(started[-1]["address"])
+    return addresses.join("127.0.0.1" if host in ("::", "0.0.0.0") else host, port)  # noqa: S104
