@@ -141,7 +141,7 @@ async def test_a_stream_ends_with_its_node_and_with_its_reader() -> None:
             stream = events(response)
             await anext(stream)
             await anna.stop()
-            assert [kind async for kind, _ in stream][-1] == "timeline"
+            assert [kind async for kind, _ in stream][-2:] == ["timeline", "view"]
 
 
 async def test_the_proxy_ends_at_once_while_pages_are_open_and_gives_its_port_back() -> None:

@@ -209,8 +209,9 @@ async def test_streams_end_at_once_when_the_node_stops(monkeypatch: pytest.Monke
         source = events(response)
         await anext(source)
         stopping = asyncio.gather(anna.stop())
-        last = [(kind, data) async for kind, data in source][-1]
+        *_, last, (kind, view) = [(kind, data) async for kind, data in source]
         await stopping
+    assert (kind, view["nodes"][0]["state"]) == ("view", "leaving")
     assert last[0] == "timeline"
     assert last[1]["detail"] == "this node stopped: cancelled"
 
