@@ -78,11 +78,11 @@ class RosterRows:
         self.spec_json = spec.model_dump_json()
         self.hashes = holdout.row_hashes(self._site.table, with_label=True)
 
-    def plan(self, question: Question, roster: Roster) -> Plan:
-        """The `Planner` of these rows."""
+    def plan(self, question: Question, roster: Roster, study: str = "") -> Plan:
+        """The `Planner` of these rows; `study` is the digest that the result is to name."""
         from p2pfl.tables.sums.planner import plan
 
-        return plan(question, self._site, roster)
+        return plan(question, self._site, roster, study)
 
     def refresh(self) -> bool:
         """Read the file again if it has changed; False if it has not.

@@ -23,6 +23,7 @@ from p2pfl.core.privacy.budget import NO_HASHES, Hashes
 from p2pfl.core.replication.kinds import may_tell_of_data
 from p2pfl.core.sums import wording
 from p2pfl.core.sums.accounts import Accounts
+from p2pfl.core.sums.messages import roster_digest
 from p2pfl.core.sums.protocol import digest
 from p2pfl.core.sums.question import Plan, Question, Roster
 from p2pfl.core.sums.respondent import Respondent
@@ -228,7 +229,9 @@ class RosterSite(Role):
     def _news(self) -> dict[str, Any]:
         """The fields of the status that change while the node runs."""
         now = self.sums.overview
+        roster = self.sums.roster
         return {
+            "roster": roster_digest(self.config.swarm, roster).hex() if roster else "",
             "waiting": now.waiting,
             "notes": now.notes,
             "unheard": now.unheard,

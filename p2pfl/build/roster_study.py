@@ -19,7 +19,7 @@ from p2pfl.build.roster_site import RosterSite
 from p2pfl.config import DeviceConfig
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.sums.archive import model_of, pack, unpack
-from p2pfl.core.sums.question import Question, Roster
+from p2pfl.core.sums.question import Plan, Question, Roster
 from p2pfl.core.sums.roll_call import ROLL, Roll, RollCall, Standing
 from p2pfl.errors import ConfigError, ProtectionError, StateError, SumError
 from p2pfl.lan.credentials.invitation import Access
@@ -39,10 +39,13 @@ class StudyTerms:
     """What a study says of its secure sums.
 
     Attributes:
+        digest, name: of the study.
         sites: their names.
         questions: those that are approved with the study; see `tables/sums/listed.py`.
     """
 
+    digest: str
+    name: str
     sites: tuple[str, ...]
     colluding: int = 1
     questions: tuple[str, ...] = ()
@@ -129,8 +132,16 @@ class StudySite(RosterSite):
             ) from None
 
     def _news(self) -> dict[str, Any]:
-        news = super()._news()
-        return news | {"roll_call": self._standing, "listed_lines": list(self._terms.questions)}
+        return super()._news() | {
+            "study": self._terms.digest,
+            "study_name": self._terms.name,
+            "roll_call": self._standing,
+            "listed_lines": list(self._terms.questions),
+        }
+
+    def _plan(self, question: Question) -> Plan:
+        assert self.rows is not None
+        return self.rows.plan(question, self.roster, self._terms.digest)
 
     async def _carry_out(self, command: Command | None) -> int:
         roll_call = self._roll_call

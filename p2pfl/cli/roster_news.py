@@ -15,9 +15,14 @@ from p2pfl.node.sums import Sums
 
 
 class RosterNews:
-    """Turns a roster node's statuses and questions into lines; none of them has a figure."""
+    """Turns a roster node's statuses and questions into lines; none of them has a figure.
 
-    def __init__(self, sums: Sums, state_dir: Path) -> None:
+    Args:
+        prints_results: the caller prints how questions end, so these lines do not.
+    """
+
+    def __init__(self, sums: Sums, state_dir: Path, *, prints_results: bool = False) -> None:
+        self._prints_results = prints_results
         self._sums = sums
         self._command = command_for(state_dir)
         self._attendance = Attendance()
@@ -46,6 +51,8 @@ class RosterNews:
         return [f"open questions go on at the next start: {numbers}"] if numbers else []
 
     def _texts(self, record: Record, waiting: wording.Waiting | None) -> list[str]:
+        if record.end and self._prints_results:
+            return []
         name = f"question {record.number}"
         state = wording.progress(record, waiting, time.time())
         if record.has_result:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from importlib.resources import files
 from xml.etree.ElementTree import Element, tostring  # nosec B405 # written, never parsed
 
@@ -20,6 +20,11 @@ _SIGNATURES = {"valid": "valid", "invalid": "NOT VALID", "none": "none"}
 
 def render(report: Report) -> str:
     """The whole document."""
+    return document(f"Report on model {report.model_id}", _parts(report))
+
+
+def document(title: str, parts: Iterable[Content]) -> str:
+    """Return a page in the style of the report."""
     style = Element("style")
     style.text = files(__package__).joinpath("report.css").read_text(encoding="utf-8")
     head = tag(
@@ -27,10 +32,10 @@ def render(report: Report) -> str:
         tag("meta", charset="utf-8"),
         tag("meta", http_equiv="Content-Security-Policy", content=_POLICY),
         tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
-        tag("title", f"Report on model {report.model_id}"),
+        tag("title", title),
         style,
     )
-    page = tag("html", head, tag("body", tag("main", *_parts(report))), lang="en")
+    page = tag("html", head, tag("body", tag("main", *parts)), lang="en")
     return f"<!doctype html>\n{tostring(page, encoding='unicode', method='html')}\n"
 
 

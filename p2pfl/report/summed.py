@@ -170,6 +170,8 @@ def checks(report: Report) -> Element:
         ["Fingerprint that the file states", tag("code", group_digits(verification.sealed_digest))],
         ["Fingerprint of its weights", tag("code", group_digits(verification.file_digest))],
     ]
+    if study := _training(report).study:
+        facts.append(["Digest of the study that the sites approved", tag("code", study)])
     return section(
         "Is this the model that the sites trained?",
         paragraph(finding),

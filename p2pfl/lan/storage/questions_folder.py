@@ -45,6 +45,8 @@ class Status(BaseModel):
         spec: as JSON; empty without a table.
         limits: who sees what, in plain words.
         waiting, notes, unheard: see `Respondent`.
+        roster: in hex, the digest that its questions have; empty before the roll call has ended.
+        study, study_name: the digest and the name of its study, if it has one.
         roll_call: None if the roster is from a file.
         listed_lines: the questions of its study, as that words them.
         listed: the numbers of those that have been asked so far, in the same order.
@@ -58,6 +60,9 @@ class Status(BaseModel):
     waiting: dict[int, Waiting] = {}
     notes: list[str] = []
     unheard: list[str] = []
+    roster: str = ""
+    study: str = ""
+    study_name: str = ""
     roll_call: Standing | None = None
     listed_lines: list[str] = []
     listed: list[int] = []

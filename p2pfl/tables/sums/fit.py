@@ -71,6 +71,7 @@ class Fit(Record):
     """A regression over all sites.
 
     Attributes:
+        study: the digest of the sites' study, if they have one.
         classes: none for a linear fit; the odds are those of the second.
         negative: as in `ClassLabel`.
         events: the used rows that have the second class.
@@ -80,6 +81,7 @@ class Fit(Record):
 
     program: Literal["regress"] = "regress"
     version: Literal[1] = 1
+    study: str = ""
     label: str
     classes: tuple[str, ...]
     negative: tuple[str, ...]

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from p2pfl.support.units import count_text
 from p2pfl.tables.sums.cautions import outside_note
 from p2pfl.tables.sums.fit import Fit, Term
-from p2pfl.tables.sums.sheet import Sheet, and_list
+from p2pfl.tables.sums.sheet import Sheet, and_list, study_notes
 
 _EVENTS_PER_TERM = 10
 """A rule of thumb, below which Wald intervals are not to be trusted."""
@@ -25,7 +25,9 @@ def fit_sheet(fit: Fit) -> Sheet:
         title = f"Odds ratios for {_event(fit)}"
         terms = tuple(term for term in terms if term.column is not None)
     rows = [[_name(term), *_counts(fit, term), *_figures(fit, term)] for term in terms]
-    return Sheet(f"{title}, at {and_list(fit.sites)}", header, rows, [*_notes(fit)])
+    return Sheet(
+        f"{title}, at {and_list(fit.sites)}", header, rows, [*_notes(fit), *study_notes(fit.study)]
+    )
 
 
 def _event(fit: Fit) -> str:

@@ -42,8 +42,11 @@ _COUNT = "the count of rows"
 _HOW_TO_SAVE = "`p2pfl train STATE_DIR --question N --out FILE` writes it to a file."
 
 
-def plan(question: Question, site: Site, roster: Roster) -> Plan:
+def plan(question: Question, site: Site, roster: Roster, study: str = "") -> Plan:
     """The plan for the rows that the site has now, under its pinned spec.
+
+    Args:
+        study: the digest of the study, if there is one; the result names it.
 
     Raises:
         SumError: as `check`.
@@ -52,11 +55,11 @@ def plan(question: Question, site: Site, roster: Roster) -> Plan:
     assert spec is not None
     match check(question, spec):
         case Stats() as arguments:
-            return _stats(arguments, site, spec, roster)
+            return _stats(arguments, site, spec, roster, study)
         case Regress() as arguments:
-            return _regress(arguments, site, spec, roster)
+            return _regress(arguments, site, spec, roster, study)
         case Train() as arguments:
-            return _train(arguments, site, spec, roster)
+            return _train(arguments, site, spec, roster, study)
 
 
 def check(question: Question, spec: Spec) -> Stats | Regress | Train:
@@ -106,7 +109,7 @@ def _described(arguments: Stats, spec: Spec) -> dict[str, ColumnSpec]:
     return find_columns(spec, names) if arguments.columns else spec.features
 
 
-def _stats(arguments: Stats, site: Site, spec: Spec, roster: Roster) -> Plan:
+def _stats(arguments: Stats, site: Site, spec: Spec, roster: Roster, study: str) -> Plan:
     table = site.table
     assert table.label is not None
     chosen = _described(arguments, spec)
@@ -130,6 +133,7 @@ def _stats(arguments: Stats, site: Site, spec: Spec, roster: Roster) -> Plan:
     )
 
     def result(found: statistics.Statistics) -> Result:
+        found = found.model_copy(update={"study": study})
         return Result(statistics_sheet(found).text(), found.model_dump(mode="json"))
 
     sites = list(roster.names.values())
@@ -137,7 +141,7 @@ def _stats(arguments: Stats, site: Site, spec: Spec, roster: Roster) -> Plan:
     return _exact_plan(words, rows, program, result)
 
 
-def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster) -> Plan:
+def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster, study: str) -> Plan:
     table = site.table
     columns = find_columns(spec, arguments.columns)
     further = find_columns(spec, arguments.complete)
@@ -162,6 +166,7 @@ def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster) -> Plan
         yield f"This site adds {len(cases.hashes):,} of its {count_text(table.rows, 'row')}."
 
     def result(fit: Fit) -> Result:
+        fit = fit.model_copy(update={"study": study})
         return Result(fit_sheet(fit).text(), fit.model_dump(mode="json"))
 
     sites = list(roster.names.values())
@@ -169,7 +174,7 @@ def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster) -> Plan
     return _exact_plan(words(), rows, program, result)
 
 
-def _train(arguments: Train, site: Site, spec: Spec, roster: Roster) -> Plan:
+def _train(arguments: Train, site: Site, spec: Spec, roster: Roster, study: str) -> Plan:
     is_private = arguments.epsilon is not None
     network = training.network_of(spec, is_private=is_private)
     examples = training.examples_of(site, network.spec, is_private=is_private)
@@ -204,6 +209,8 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster) -> Plan:
         )
 
     def result(trained: training.Trained) -> Result:
+        if study:
+            trained = replace(trained, training=trained.training.of_study(study))
         values = trained.training.model_dump(mode="json")
         values["model"] = {**trained.contents(), "entries": {READING: reading}}
         lines = *training_lines(trained.training), _HOW_TO_SAVE

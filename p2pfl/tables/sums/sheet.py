@@ -48,6 +48,11 @@ def wrapped(text: str) -> str:
     return textwrap.fill(one_line(text), _WIDTH, break_on_hyphens=False, break_long_words=False)
 
 
+def study_notes(study: str) -> list[str]:
+    """Return the note that names the study of a result, if it has one."""
+    return [f"The sites approved the study with the digest {study}."] if study else []
+
+
 def and_list(texts: Sequence[str]) -> str:
     """As in `north, south and west`."""
     return " and ".join(filter(None, [", ".join(texts[:-1]), *texts[-1:]]))

@@ -70,6 +70,7 @@ class Statistics(Record):
 
     Attributes:
         edition: of the program that the sites have run.
+        study: the digest of the sites' study, if they have one.
         rows: those that have a label. No figure covers the others.
         columns: the first is the label. Edition 0 does not count the rows that lack it.
     """
@@ -77,6 +78,7 @@ class Statistics(Record):
     program: Literal["stats"] = "stats"
     version: Literal[1] = 1
     edition: Count = 0
+    study: str = ""
     sites: tuple[str, ...]
     rows: Count
     columns: tuple[ColumnFigures, ...]

@@ -11,7 +11,7 @@ from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Dates
 from p2pfl.tables.sums.cautions import outside_note
 from p2pfl.tables.sums.quartiles import Histogram
-from p2pfl.tables.sums.sheet import Sheet, and_list
+from p2pfl.tables.sums.sheet import Sheet, and_list, study_notes
 from p2pfl.tables.sums.statistics import ColumnFigures, Statistics
 
 _HEADER = ("column", "rows", "share", "missing", "mean", "SD", "25%", "median", "75%")
@@ -36,7 +36,7 @@ def statistics_sheet(
         f"{found.rows:,} rows with a value of {found.columns[0].name}, at {and_list(found.sites)}",
         header,
         [row + [""] * (len(header) - len(row)) for row in rows],
-        [*_notes(found)],
+        [*_notes(found), *study_notes(found.study)],
     )
 
 

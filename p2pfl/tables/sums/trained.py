@@ -80,6 +80,7 @@ class Training(Record):
     Attributes:
         model_id: `covering_id`; with a site of release 0.4, the beginning of `digest`.
         digest: of the layout and the weights, in hex.
+        study: the digest of the sites' study, if they have one.
         sites: their names by node id.
         steps: the sums of gradients.
     """
@@ -88,6 +89,7 @@ class Training(Record):
     version: Literal[1] = 1
     model_id: Text
     digest: Text
+    study: Text = ""
     label: Text
     sites: Annotated[dict[Text, Text], Field(min_length=1, max_length=SITES_MAX)]
     rows: Count
@@ -96,6 +98,11 @@ class Training(Record):
     privacy: Privacy | None = None
     scores: Scores | None = None
     noised_score: NoisedScore | None = None
+
+    def of_study(self, study: str) -> Training:
+        """Return the same as a result of this study, with an id that covers that."""
+        named = self.model_copy(update={"study": study})
+        return named.model_copy(update={"model_id": covering_id(named.model_dump_json())})
 
     @property
     def has_id_of_weights(self) -> bool:

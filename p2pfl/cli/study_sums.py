@@ -1,0 +1,266 @@
+"""What `p2pfl join` does beside the node of a study with secure sums.
+
+It tells how the roll call and the questions stand, asks a person at the terminal for digits and
+approvals, prints each result, and keeps the report up to date. It reaches the node through the
+state directory, so a page or a script may answer in the person's place at any time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import shlex
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pfl.build import banner, state_path
+from p2pfl.cli.new_files import write_new
+from p2pfl.cli.roster_news import RosterNews
+from p2pfl.cli.typed_lines import TypedLines, has_terminal
+from p2pfl.core.sums.archive import Record
+from p2pfl.core.sums.calls import is_call
+from p2pfl.core.sums.roll_call import Standing
+from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder, Status
+from p2pfl.report.answers_page import Answer, answers_page, read_answers
+from p2pfl.support.files import read_bounded
+from p2pfl.support.text import one_line
+from p2pfl.tables.sums.sheet import wrapped
+
+if TYPE_CHECKING:
+    from p2pfl.build import Prepared, RunningNode
+
+_POLL_S = 0.2
+_OTHERS_S = 120.0
+"""A site that has its results waits this long at most to see that the others have theirs."""
+_AGAIN = "again"
+_NO_RESULT = 1
+
+
+@dataclass(frozen=True)
+class _Prompt:
+    """A question to the person at the terminal.
+
+    Attributes:
+        reply: turns what was typed into a command; None asks again.
+        introduction: is printed once, before it.
+        on_success: is printed once the node has carried out the command.
+    """
+
+    text: str
+    reply: Callable[[str], Command | None]
+    introduction: tuple[str, ...] = ()
+    on_success: str = ""
+
+
+class StudySums:
+    """Attends a site's node until the study's questions have ended.
+
+    Args:
+        out: the report; None chooses a name.
+        stays: go on after that, for further questions. A study that lists none always does.
+        say: prints text, with or without a line end.
+
+    Attributes:
+        exit_status: 1 once a question of the study has ended without a result.
+    """
+
+    _folder: QuestionsFolder
+
+    def __init__(
+        self, out: Path | None, *, stays: bool, quiet: bool, verbose: bool, say: Callable[..., None]
+    ) -> None:
+        self.exit_status = 0
+        self._out = out
+        self._stays = stays
+        self._quiet = quiet
+        self._verbose = verbose
+        self._print = say
+        self._typed = TypedLines() if has_terminal() else None
+        self._asked: tuple[str, tuple[str, ...]] | None = None
+        self._is_prompt_shown = False
+        self._told_roll_call = ""
+        self._told_answers: set[int] = set()
+        self._ended: set[int] = set()
+
+    async def attend(self, started: RunningNode, ready: Prepared) -> str:
+        """Return the reason why the node may stop."""
+        sums, state_dir = ready.role.sums, state_path(ready.config)
+        assert sums is not None
+        self._folder = QuestionsFolder(state_dir)
+        news = RosterNews(sums, state_dir, prints_results=True)
+        if not self._quiet:
+            self._say(banner(started, ready, verbose=self._verbose))
+        began, due = time.monotonic(), math.inf
+        try:
+            while True:
+                records = sums.overview.records
+                status = await asyncio.to_thread(self._folder.status)
+                if not self._quiet:
+                    self._tell(news.lines(started.status(), time.monotonic() - began))
+                self._tell_roll_call(status.roll_call, state_dir)
+                await self._tell_answers(status, {n for n, one in records.items() if one.end})
+                if self._is_finished(status):
+                    due = min(due, time.monotonic() + _OTHERS_S)
+                    if reason := _reason_to_end(list(records.values()), due):
+                        return reason
+                await self._ask(_prompt_for(status.roll_call, list(records.values())))
+                await asyncio.sleep(_POLL_S)
+        finally:
+            self._tell(news.last_lines())
+
+    def _is_finished(self, status: Status) -> bool:
+        has_all = len(status.listed) == len(status.listed_lines) > 0
+        return has_all and not self._stays and self._told_answers.issuperset(status.listed)
+
+    def _tell_roll_call(self, standing: Standing | None, state_dir: Path) -> None:
+        if standing is None or standing.text == self._told_roll_call:
+            return
+        self._told_roll_call = standing.text
+        self._tell([standing.text])
+        command = f"p2pfl roll-call {shlex.quote(str(state_dir))}"
+        if self._typed is None and standing.stage == "reading":
+            self._tell([f"enter those of the others with `{command} --heard SITE=DIGITS`"])
+        elif self._typed is None and standing.stage == "stopped":
+            self._tell([f"`{command} --again` starts it again"])
+
+    async def _tell_answers(self, status: Status, ended: set[int]) -> None:
+        """Print the results that are new, and write the report anew."""
+        if ended == self._ended and self._told_answers >= ended.intersection(status.listed):
+            return
+        self._ended = ended
+        answers = await asyncio.to_thread(read_answers, self._folder)
+        new = [one for one in answers if one.record.number not in self._told_answers]
+        self._told_answers |= {one.record.number for one in new}
+        if any(one.is_listed and not one.record.has_result for one in answers):
+            self.exit_status = _NO_RESULT
+        for answer in new:
+            if not (self._quiet and answer.record.has_result):
+                self._say(f"\n{_text_of(answer)}\n")
+        if new:
+            await self._write_report(status.study)
+
+    async def _write_report(self, study: str) -> None:
+        self._out = self._out or _free_name(study)
+        page = await asyncio.to_thread(answers_page, self._folder)
+        try:
+            await asyncio.to_thread(write_new, self._out, page.encode())
+        except ConfigError as error:
+            self.exit_status = _NO_RESULT
+            self._tell(
+                [f"warning: {error}; the results are kept, so join again with another --out"]
+            )
+        else:
+            self._tell([] if self._quiet else [f"wrote {self._out}"])
+
+    async def _ask(self, prompt: _Prompt | None) -> None:
+        if self._typed is None:
+            return
+        asked = None if prompt is None else (prompt.text, prompt.introduction)
+        if asked != self._asked:
+            self._asked = asked
+            self._end_prompt()
+            self._typed.discard()
+            for line in prompt.introduction if prompt else ():
+                self._say(wrapped(line))
+        if prompt is None:
+            return
+        if not self._is_prompt_shown:
+            self._print(one_line(prompt.text) + " ", nl=False)
+            self._is_prompt_shown = True
+        if (line := self._typed.take()) is None:
+            return
+        self._is_prompt_shown = False
+        if (command := prompt.reply(line)) is None:
+            return
+        try:
+            error = (await asyncio.to_thread(self._folder.send, command)).error
+        except StateError as failure:
+            error = str(failure)
+        if text := error or (prompt.on_success if command.verb == "confirm" else ""):
+            self._say(wrapped(text))
+
+    def _tell(self, lines: Sequence[str]) -> None:
+        for line in lines:
+            self._say(f"{time.strftime('%H:%M:%S')}  {one_line(line)}")
+
+    def _say(self, text: str) -> None:
+        self._end_prompt()
+        self._print(text)
+
+    def _end_prompt(self) -> None:
+        if self._is_prompt_shown:
+            self._is_prompt_shown = False
+            self._print("")
+
+
+def _reason_to_end(records: Sequence[Record], due: float) -> str:
+    """Empty while another site may still need this site's last answer."""
+    further = "`--stay` keeps the node running for further ones"
+    if not any(record.end and record.answers for record in records):
+        return f"the study's questions have ended; {further}"
+    if time.monotonic() < due:
+        return ""
+    return (
+        "the study's questions have ended here, but another site has not said so yet; if it lacks "
+        "a result, join again with --stay while it runs"
+    )
+
+
+def _prompt_for(standing: Standing | None, records: Sequence[Record]) -> _Prompt | None:
+    if standing is not None and standing.stage == "stopped":
+        return _Prompt(f"Type `{_AGAIN}` to start the roll call again:", _again)
+    if standing is not None and standing.stage == "reading":
+        site = standing.unconfirmed[0]
+
+        def heard(line: str) -> Command | None:
+            confirm = Command(verb="confirm", site=site, digits=line)
+            return _again(line) or (confirm if line else None)
+
+        return _Prompt(f"What does {site} say?", heard, on_success="correct")
+    for record in records:
+        # Its words are known once it has rows. Before that, there is nothing to read.
+        if record.rows and not (record.end or record.is_approved or is_call(record.request)):
+            return _approval_prompt(record)
+    return None
+
+
+def _again(line: str) -> Command | None:
+    return Command(verb="call-again") if line.lower() == _AGAIN else None
+
+
+def _approval_prompt(record: Record) -> _Prompt:
+    def decision(line: str) -> Command | None:
+        if line.lower() in ("y", "yes"):
+            return Command(verb="approve", number=record.number, accepts=record.warnings)
+        if line.lower() in ("n", "no"):
+            return Command(verb="decline", number=record.number)
+        return None
+
+    introduction = (
+        f"Question {record.number}, from {record.asker}: {record.words[0]}",
+        *record.words[1:],
+        *(f"WARNING: {text}." for text in record.warnings),
+    )
+    text = f"Answer question {record.number}? A no ends it at all sites. [y/n]"
+    return _Prompt(text, decision, introduction)
+
+
+def _text_of(answer: Answer) -> str:
+    if answer.sheet is not None:
+        return answer.sheet.text()
+    title = f"Question {answer.record.number}: {answer.record.words[0]}"
+    return "\n".join(map(wrapped, (title, *answer.lines)))
+
+
+def _free_name(study: str) -> Path:
+    """Return report.html, unless that is the report of something else."""
+    usual = Path("report.html")
+    with suppress(OSError, ValueError):
+        if not usual.exists() or f"Study {study} ".encode() in read_bounded(usual):
+            return usual
+    return Path(f"report-{study[:8]}.html")
