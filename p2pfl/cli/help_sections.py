@@ -11,7 +11,8 @@ Sections: TypeAlias = Mapping[str, str]
 """Title -> the names in that section, separated by spaces."""
 
 COMMANDS: Sections = {
-    "Get started": "demo samples node finish init spec backbones invite",
+    "Get started": "demo samples node finish init spec backbones",
+    "Work with other sites": "study invite join",
     "Use the result": "report predict serve models export restore",
     "Watch and troubleshoot": "status stats page watch peers doctor",
     "Access and privacy": "key id cert evidence peek",
@@ -36,6 +37,19 @@ NODE_OPTIONS: Sections = {
     "Configuration": "--config --set --allow-code",
 }
 
+JOIN_OPTIONS: Sections = {
+    "To begin with": "--name --check --approve --out --json",
+    "Reading the data": "--missing --not-missing --decimal --dates --encoding --sheet --group "
+    "--layout --image-folder --image-model --text-model --backbones --embedding-cache",
+    "Sending less than the study allows": "--share-stats --epsilon",
+    "Secure sums": "--roster --approve-all",
+    "Network": "--peer --port --bind --advertise --interface --mdns --deny --deny-list",
+    "Limits on this device": NODE_OPTIONS["Limits on this device"],
+    "State and output": "--state-dir --change-protection --wait-minutes --run-number --page "
+    "--quiet --verbose --config --set --help",
+}
+"""`p2pfl join` takes the node's other options too, but refuses those that the study contradicts."""
+
 
 def write_sections(
     formatter: click.HelpFormatter, sections: Sections, rows: Mapping[str, tuple[str, str]]
@@ -57,9 +71,22 @@ class NodeCommand(click.Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write one section per purpose."""
-        rows = {
-            max(option.opts, key=len): record
-            for option in self.get_params(ctx)
-            if isinstance(option, click.Option) and (record := option.get_help_record(ctx))
-        }
-        write_sections(formatter, NODE_OPTIONS, rows)
+        write_sections(formatter, NODE_OPTIONS, _option_rows(self, ctx))
+
+
+class JoinCommand(click.Command):
+    """A command that shows only the options in `JOIN_OPTIONS`."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write one section per purpose."""
+        shown = " ".join(JOIN_OPTIONS.values()).split()
+        rows = {name: row for name, row in _option_rows(self, ctx).items() if name in shown}
+        write_sections(formatter, JOIN_OPTIONS, rows)
+
+
+def _option_rows(command: click.Command, ctx: click.Context) -> dict[str, tuple[str, str]]:
+    return {
+        max(option.opts, key=len): record
+        for option in command.get_params(ctx)
+        if isinstance(option, click.Option) and (record := option.get_help_record(ctx))
+    }

@@ -8,6 +8,7 @@ of four digits, so that two people can compare them. Nothing here uses the netwo
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from pathlib import Path
@@ -17,6 +18,7 @@ import click
 
 from p2pfl.cli.access import KEY_HELP
 from p2pfl.cli.completion import node_names, state_dirs, swarms
+from p2pfl.cli.new_files import overwrite_option
 from p2pfl.cli.options import FloatRange, combine, json_list_option, json_option, require_empty
 from p2pfl.cli.output import echo
 from p2pfl.compat.authority import authority_digest
@@ -259,30 +261,59 @@ def show(text: str | None, key_file: str | None, qr: bool, as_json: bool) -> Non
 @click.command(
     epilog="""\b
 Examples:
+  p2pfl invite study.toml --host hub.example.org:443
   p2pfl invite north
   p2pfl invite --swarm kitchen
   p2pfl node my_task.py --join p2pfl-invite-...      on another device
 """,
 )
-@click.argument("which", metavar="[NAME|STATE_DIR]", required=False, shell_complete=state_dirs)
+@click.argument(
+    "which", metavar="[STUDY|NAME|STATE_DIR]", required=False, shell_complete=state_dirs
+)
+@click.option("--out", type=_PATH, help="For a study: the file to write. Default: NAME.study.")
+@click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="For a study: a member that all sites can reach. Repeatable.",
+)
+@click.option("--key-file", metavar="FILE", help="For a study: use this key, not a new one.")
+@overwrite_option
 @_node_options
 @_qr_option
 @json_option
 def invite(
     which: str | None,
+    out: Path | None,
+    hosts: tuple[str, ...],
+    key_file: str | None,
+    overwrite: bool,
     swarm: str,
     name: str | None,
     state_dir: Path | None,
     qr: bool | None,
     as_json: bool,
 ) -> None:
-    """Print an invitation with which another device joins the swarm of this device's node.
+    """Write the invitation to a study, or print one to the swarm of this device's node.
 
-    It holds the swarm's name, its key if any, the model's digest and this node's addresses. Name
-    the node, or give the same options as to `p2pfl node`; it must have been started once.
+    STUDY is a file from `p2pfl study`. Its invitation holds the study, a new key and the hosts.
+
+    That of a node holds the swarm's name, its key if any, the model's digest and the node's
+    addresses. Name the node, or give the same options as to `p2pfl node`; it must have been
+    started once.
     """
     from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
 
+    if which is not None and (which.lower().endswith((".toml", ".study")) or os.path.isfile(which)):
+        from p2pfl.cli.study import invite_to_study
+
+        if name or state_dir or swarm != "default":
+            raise ConfigError("a study names its own swarm; leave out --swarm, --name, --state-dir")
+        invite_to_study(Path(which), out, hosts, key_file, overwrite=overwrite, as_json=as_json)
+        return
+    if out or hosts or key_file:
+        raise ConfigError("--out, --host and --key-file are for a study; give its .toml file")
     if which is not None:
         state_dir = _named_state_dir(which, swarm, has_other_name=bool(name or state_dir))
     file = _state_path(swarm, name, state_dir) / INVITATION_FILE
@@ -304,6 +335,8 @@ def invite(
             f"admitted by `p2pfl cert issue`"
         )
     about = {"swarm": found.swarm, "access": access, "addresses": found.addresses}
+    if found.study and not as_json:
+        raise ConfigError(f"this node is in a study, whose invitation is a file; pass on {file}")
     _print_result(as_json, found.text, invitation=found.text, **about)
     if as_json:
         return

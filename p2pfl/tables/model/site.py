@@ -86,6 +86,19 @@ def read_options(config: TableConfig) -> ReadOptions:
     return ReadOptions(**given, embedders=Embedders(config))
 
 
+def options_under(spec: Spec, options: ReadOptions, *, is_pinned: bool) -> ReadOptions:
+    """Return the options with what a spec says of the label, the levels and the backbones."""
+    if is_pinned:
+        options = replace(options, trained=Trained(has_level=spec.lists_level))
+    return replace(
+        options,
+        label=options.label or spec.label.name,
+        task="classification" if spec.classes else "regression",
+        negative=options.negative or _negative(spec),
+        pins=spec.backbones,
+    )
+
+
 class Site:
     """Reads a site's table.
 
@@ -287,15 +300,7 @@ class Site:
 
     def _read_as(self, spec: Spec, guessed: Table | None = None) -> Table:
         """Read the spec's columns, but for ignored ones and optional ones that are not there."""
-        options = replace(
-            self._options,
-            label=self._options.label or spec.label.name,
-            task="classification" if spec.classes else "regression",
-            negative=self._options.negative or _negative(spec),
-            pins=spec.backbones,
-        )
-        if self.pinned is not None:
-            options = replace(options, trained=Trained(has_level=spec.lists_level))
+        options = options_under(spec, self._options, is_pinned=self.pinned is not None)
         skipped = set(map(name_key, options.ignore))
         if guessed is not None:  # the spec is a peer's
             skipped |= spec.backbones.keys() - guessed.features.keys()

@@ -54,9 +54,21 @@ def read_spec(path: Path) -> Spec:
     except ConfigError as error:
         raise ConfigError(f"--spec {path}: {error}; `p2pfl spec TABLE` writes one") from None
     try:
+        return spec_of_values(values)
+    except ConfigError as error:
+        raise ConfigError(f"--spec {path}: {error}") from None
+
+
+def spec_of_values(values: Mapping[str, Any]) -> Spec:
+    """Make a spec of the values that a person has written.
+
+    Raises:
+        ConfigError: they are no spec; the text names the column and the key.
+    """
+    try:
         spec = Spec.model_validate(values)
     except ValidationError as error:
-        raise ConfigError(f"--spec {path}: {_first_mistake(error, values)}") from None
+        raise ConfigError(_first_mistake(error, values)) from None
     return (
         spec
         if "hidden" in values

@@ -1,0 +1,192 @@
+"""`p2pfl join`: check a site's data against a study, ask for approval, train, write the report."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from p2pfl.cli.config_options import config_options
+from p2pfl.cli.help_sections import JoinCommand
+from p2pfl.cli.new_files import check_new
+from p2pfl.cli.node import OPTIONS, exit_now, run_here
+from p2pfl.cli.options import gc_paused, json_option, quiet_option, read_config
+from p2pfl.cli.output import echo
+from p2pfl.config import OPTIONS_IN_TABLES
+from p2pfl.config.configuring import parse_override, put
+from p2pfl.errors import ConfigError
+from p2pfl.support.text import json_text
+
+if TYPE_CHECKING:
+    from p2pfl.study import Checked, Screen
+
+_DECLINED = 1
+_HEADING_WIDTH = 11
+_WIDTH_MAX = 100
+_NAME = ("--name", "SITE", "It is one of the study's sites.")
+
+
+@click.command(
+    cls=JoinCommand,
+    epilog="""\b
+Examples:
+  p2pfl join lesions.study patients.csv --name south
+  p2pfl join lesions.study patients.csv --name south --check
+  p2pfl join lesions.study scans/ --name south --approve DIGEST    in a script
+""",
+)
+@click.argument("invitation", type=click.Path(path_type=Path))
+@click.argument("data", required=False, type=click.Path(path_type=Path))
+@click.option("--check", "only_check", is_flag=True, help="Only show what joining would mean.")
+@click.option("--approve", metavar="DIGEST", help="Approve the study with this digest, unasked.")
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path),
+    help="The report to write at the end. Default: report.html, or a new name beside that.",
+)
+@config_options(*(_NAME if option[0] == "--name" else option for option in OPTIONS))
+@click.option("--config", "config_file", metavar="FILE", help="TOML file with this site's options.")
+@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Set any key of it.")
+@json_option
+@quiet_option
+@click.option("--verbose", is_flag=True, help="Print the protocol's figures while it trains.")
+def join(
+    invitation: Path,
+    data: Path | None,
+    only_check: bool,
+    approve: str | None,
+    out: Path | None,
+    config_file: str | None,
+    settings: tuple[str, ...],
+    as_json: bool,
+    quiet: bool,
+    verbose: bool,
+    **options: Any,
+) -> None:
+    """Take part in a study with this site's data.
+
+    INVITATION is the file from `p2pfl invite`, and DATA a table, a folder of images, or what the
+    study's task reads. The data are checked, and one screen says what is used and what leaves this
+    site. Nothing is sent before you approve, and a restart does not ask again. The run ends with a
+    report.
+    """
+    with gc_paused():
+        from p2pfl.study import check, read_invitation
+
+    if as_json and not only_check:
+        raise ConfigError("--json prints the screen of --check; add that")
+    if out is not None:
+        if out.suffix.lower() not in (".html", ".htm"):
+            raise ConfigError(f"--out {out}: a report is .html")
+        check_new(out, overwrite=True)
+    study, invited = read_invitation(invitation)
+    if approve is not None and approve.strip().lower() != study.digest:
+        raise ConfigError(
+            f"--approve is not the digest of the study in {invitation}, which may have been "
+            "amended; nothing was sent. Read it with --check"
+        )
+    checked = check(invited, data, _own_settings(config_file, settings, options))
+    if only_check:
+        echo(json_text(checked.screen.as_json()) if as_json else _screen_text(checked.screen))
+        return
+    _get_approval(checked, is_given=approve is not None, quiet=quiet)
+    code = run_here(checked.config, checked.prepare, quiet=quiet, verbose=verbose)
+    exit_now(_write_report(checked.state_dir, out, quiet=quiet) or code)
+
+
+def _own_settings(
+    config_file: str | None, settings: tuple[str, ...], options: dict[str, Any]
+) -> dict[str, Any]:
+    """Merge a TOML file, `--set` and the options, as `p2pfl node` does."""
+    values = read_config(config_file)
+    for setting in settings:
+        put(values, *parse_override(setting))
+    for name, value in options.items():
+        if value not in (None, ()):
+            put(values, OPTIONS_IN_TABLES.get(name, name), value)
+    return values
+
+
+def _get_approval(checked: Checked, *, is_given: bool, quiet: bool) -> None:
+    """Return once the study is approved; end the command if it is not."""
+    study = checked.study
+    if checked.is_approved:
+        if not quiet:
+            echo(f'Study "{study.name}", {study.digest[:8]}, is approved here; --check shows it.')
+        return
+    if not (is_given and quiet):
+        echo(f"{_screen_text(checked.screen)}\n")
+    if not is_given:
+        if not (sys.stdin and sys.stdin.isatty() and sys.stdout.isatty()):
+            raise ConfigError(
+                "nothing was sent, since there is no terminal at which to ask; to take part, add "
+                f"--approve {study.digest}"
+            )
+        question = "Run this program and take part?" if study.code else "Take part?"
+        if not click.confirm(f"Nothing has been sent. {question}", default=False):
+            echo("Not approved; nothing was sent.")
+            click.get_current_context().exit(_DECLINED)
+    checked.approve()
+
+
+def _screen_text(screen: Screen) -> str:
+    width = min(shutil.get_terminal_size((_WIDTH_MAX, 24)).columns, _WIDTH_MAX)
+    return "\n".join(_screen_lines(screen, max(width, 40)))
+
+
+def _screen_lines(screen: Screen, width: int) -> Iterator[str]:
+    """Lay out the screen. Every line of the author's has a mark, so none can pass for ours."""
+    if screen.code:
+        yield "The study's program:"
+        for number, line in enumerate(screen.code.rstrip("\n").split("\n"), 1):
+            shown = line.expandtabs()
+            for start in range(0, len(shown) or 1, width - 7):
+                yield f"{'' if start else number:>4} | {shown[start : start + width - 7]}".rstrip()
+        yield ""
+    yield f'Study "{screen.name}", digest {screen.digest}. Its author writes:'
+    for words in (screen.purpose, screen.contact and f"Contact: {screen.contact}"):
+        yield from textwrap.wrap(words, width, initial_indent="  > ", subsequent_indent="  > ")
+    yield ""
+    for part in screen.parts:
+        heading = part.heading
+        for sentence in part.sentences:
+            yield from textwrap.wrap(
+                sentence,
+                width,
+                initial_indent=heading.ljust(_HEADING_WIDTH),
+                subsequent_indent=" " * (_HEADING_WIDTH + 2),
+                break_on_hyphens=False,
+            )
+            heading = ""
+
+
+def _write_report(state_dir: Path, out: Path | None, *, quiet: bool) -> int:
+    """Write the report if the run has ended; return the exit status of `p2pfl report`."""
+    from p2pfl.cli.report import report
+    from p2pfl.core.results.provenance import decode_seal
+    from p2pfl.lan.storage.model_file import read_model
+    from p2pfl.lan.storage.provenance_text import SEAL
+
+    try:
+        about = read_model(state_dir, None).about
+    except ConfigError:  # it was stopped before it had a model
+        return 0
+    if SEAL not in about or not (seal := decode_seal(about[SEAL])).candidate.ending:
+        if not quiet:
+            echo("The study has not ended, so there is no report yet; the same command goes on.")
+        return 0
+    if out is None:
+        out = Path("report.html")
+        if out.exists():  # it may be another study's
+            out = Path(f"report-{seal.model_id}.html")
+    try:
+        context = click.get_current_context()
+        context.invoke(report, source=state_dir, out=out, overwrite=True, quiet=quiet)
+    except click.exceptions.Exit as failed:
+        return failed.exit_code
+    return 0

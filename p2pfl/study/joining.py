@@ -1,0 +1,123 @@
+"""The steps by which a site joins a study: check, approve, and prepare its node.
+
+`p2pfl join` and the page both take them. `check` opens no socket, writes nothing and runs no code
+of the study, and `Checked.prepare` refuses until the approval is stored.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from p2pfl.build import Prepared, prepare, state_path
+from p2pfl.config import DeviceConfig
+from p2pfl.errors import ConfigError
+from p2pfl.lan.credentials.invitation import Invitation
+from p2pfl.lan.storage.roster_file import read_roster
+from p2pfl.study import approval
+from p2pfl.study.dry_check import check_data
+from p2pfl.study.screen import Screen, make_screen
+from p2pfl.study.settings import configure
+from p2pfl.study.study import Study, parse_study
+
+
+@dataclass(frozen=True)
+class Checked:
+    """A site whose data and settings fit a study.
+
+    Attributes:
+        data: the absolute path of its data; None for a task that needs none.
+        config: of its node.
+        screen: what a person must see before approving.
+    """
+
+    study: Study
+    invitation: Invitation
+    data: Path | None
+    config: DeviceConfig
+    screen: Screen
+
+    @property
+    def state_dir(self) -> Path:
+        """The state directory of the site's node."""
+        return state_path(self.config)
+
+    @property
+    def is_approved(self) -> bool:
+        """Whether this very study was approved here, for this site and the data at this path."""
+        stored = approval.read_approval(self.state_dir)
+        ours = self.study.digest, self.config.name, "" if self.data is None else str(self.data)
+        return stored is not None and (stored.digest, stored.site, stored.data) == ours
+
+    def approve(self) -> None:
+        """Store the approval; the caller has shown the screen, or was given the digest.
+
+        Raises:
+            StateError: the state directory is in use, or cannot be written.
+        """
+        if not self.is_approved:
+            approval.store_approval(self.state_dir, self.study, self.config.name, self.data)
+
+    def prepare(self) -> Prepared:
+        """Load the site's node, which embeds its images or runs the study's task file.
+
+        Raises:
+            ConfigError: the study is not approved, or see `build.prepare`.
+        """
+        if not self.is_approved:
+            raise ConfigError(f"study {self.study.digest} is not approved at this site")
+        approval.write_node_files(self.state_dir, self.study, self.data)
+        return prepare(self.config, join=self.invitation.text, allow_code=bool(self.study.code))
+
+
+def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> Checked:
+    """Check a site's data and settings against the study in an invitation.
+
+    Args:
+        data: the site's table or folder, or whatever the study's task reads.
+        own: the site's settings, nested as in a TOML file; `name` is needed.
+
+    Raises:
+        ConfigError: something does not fit; the sentence names the fix.
+        StateError: the state directory is another node's.
+    """
+    study = parse_study(invitation.study)
+    if data is not None:
+        data = Path(os.path.abspath(data.expanduser()))  # noqa: PTH100 (resolve would follow links)
+    _check_given(study, data)
+    config = configure(study, data, own)
+    if "roster" in own:
+        _check_roster(study, Path(own["roster"]))
+    state_dir = state_path(config)
+    before = approval.read_approval(state_dir)
+    approval.check_owner(state_dir, study, config.name, before)
+    fit = None if study.spec is None else check_data(study.spec, config)
+    earlier = None
+    if before is not None and before.digest != study.digest:
+        earlier = approval.approved_study(state_dir)
+    screen = make_screen(study, invitation.apply_to(config), data, fit, earlier)
+    return Checked(study, invitation, data, config, screen)
+
+
+def _check_given(study: Study, data: Path | None) -> None:
+    if data is None and (study.task is None or study.data is not None):
+        what = "table or folder" if study.task is None else f"file for {study.data}"
+        raise ConfigError(f"give this site's {what} after the invitation")
+    if data is None:
+        return
+    if not os.access(data, os.F_OK):
+        raise ConfigError(f"there is no {data}; give the path of this site's data")
+    if study.task is not None and study.data is None and data.suffix == ".py":
+        raise ConfigError(f"the study brings its own task file; give data in place of {data.name}")
+
+
+def _check_roster(study: Study, path: Path) -> None:
+    roster = read_roster(path.expanduser())
+    if set(roster.names.values()) != set(study.sites) or roster.colluding < study.colluding:
+        raise ConfigError(
+            f"--roster {path} must list the study's sites, {', '.join(study.sites)}, with "
+            f"colluding = {study.colluding}; correct it, or leave it out"
+        )

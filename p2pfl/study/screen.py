@@ -1,0 +1,270 @@
+"""What a site is told before it approves a study, as data that a terminal or a page lays out.
+
+Every sentence follows from the configuration with which the node will run. What the study's author
+has written freely is kept apart, so that it can be shown as a quotation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from p2pfl import media
+from p2pfl.config import DeviceConfig
+from p2pfl.core.sums import wording
+from p2pfl.core.sums.question import Roster
+from p2pfl.core.sums.wording import names_text
+from p2pfl.study.dry_check import Fit
+from p2pfl.study.study import Study
+from p2pfl.support.text import printable
+from p2pfl.support.units import count_text, list_text
+from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.tables.columns.table import Categories, level_key
+from p2pfl.tables.kinds import KINDS
+from p2pfl.tables.kinds.category import CategorySpec
+from p2pfl.tables.spec.spec import ClassLabel, Spec
+
+_UNUSED_SHOWN = 12
+
+
+@dataclass(frozen=True)
+class Part:
+    """Some sentences under one short heading."""
+
+    heading: str
+    sentences: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Screen:
+    """All that a person reads before approving.
+
+    Attributes:
+        purpose, contact: the author's own words, which nothing has verified.
+        code: the whole task file; empty if the study has none.
+    """
+
+    name: str
+    digest: str
+    site: str
+    purpose: str
+    contact: str
+    parts: tuple[Part, ...]
+    code: str
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the screen as plain values."""
+        return asdict(self)
+
+
+def make_screen(
+    study: Study, config: DeviceConfig, data: Path | None, fit: Fit | None, earlier: Study | None
+) -> Screen:
+    """Describe what taking part means for one site.
+
+    Args:
+        config: of its node, with the invitation's addresses.
+        fit: its data; None for a task file.
+        earlier: the study that this one replaces in its state directory.
+    """
+    parts: dict[str, Iterable[str]] = {}
+    if earlier is not None:
+        parts["Amended"] = _amendment(earlier, study)
+    parts["With"] = _company(study, config)
+    if (spec := study.spec) is None or fit is None:
+        parts["Code"] = _of_code(study, data)
+        parts["Leaves"] = _of_task(config)
+    else:
+        parts["Your data"] = _your_data(study, config, fit)
+        parts["Label"] = _label(spec, fit)
+        parts["Used"] = _used(spec)
+        parts["Not used"] = _unused(fit)
+        parts["Warnings"] = _warnings(study, spec, fit)
+        is_summed = study.method == "sums"
+        parts["Leaves"] = _of_sums(study, config) if is_summed else _of_model(spec, config)
+    if study.method == "model":
+        parts["Ends"] = _end(study, config)
+    listed = (Part(heading, tuple(map(printable, texts))) for heading, texts in parts.items())
+    shown = tuple(part for part in listed if part.sentences)
+    return Screen(
+        study.name, study.digest, config.name, study.purpose, study.contact, shown, study.code
+    )
+
+
+def _amendment(earlier: Study, study: Study) -> Iterator[str]:
+    before, now = earlier.model_dump(), study.model_dump()
+    changed = [key.replace("task_file", "the code") for key in now if before[key] != now[key]]
+    what = f"It differs in {names_text(changed)}." if changed else "Only its wording differs."
+    yield f'This replaces the study "{earlier.name}", {earlier.digest[:8]}, at this site. {what}'
+    yield "Training starts anew. The earlier results are kept in a folder of the state directory."
+
+
+def _company(study: Study, config: DeviceConfig) -> Iterator[str]:
+    others = [site for site in study.sites if site != config.name]
+    yield f"This site is {config.name}, and takes part with {names_text(others)}."
+    if config.peers:
+        yield f"It connects to {names_text(list(dict.fromkeys(config.peers)))}."
+    if config.mdns:
+        yield "It looks for the others on the local network, where it announces its name."
+    if study.method == "model":
+        yield (
+            "Whoever has the invitation is a member, also a host, and can see all that leaves. "
+            "Nothing verifies the names."
+        )
+    if config.fault_model == "byzantine":
+        yield "Training is guarded against a minority of members that lie."
+
+
+def _your_data(study: Study, config: DeviceConfig, fit: Fit) -> Iterator[str]:
+    yield f"{fit.table.source} fits, with {count_text(fit.table.rows, 'row')}."
+    if config.table.missing:
+        yield f"These count as missing values too: {', '.join(config.table.missing)}."
+    if study.holdout == 0:
+        yield "No row is held out, so the model gets no score."
+    elif study.holdout is not None:
+        yield f"About {study.holdout:.0%} of the rows are held out, to score the model."
+    for note in fit.table.notes:
+        yield f"Note: {note}."
+
+
+def _label(spec: Spec, fit: Fit) -> Iterator[str]:
+    label = fit.table.label
+    if not (isinstance(spec.label, ClassLabel) and isinstance(label, Categories)):
+        yield f"{spec.label.name}, a quantity."
+        return
+    rows = dict(zip(label.keys, label.counts.tolist(), strict=True))
+    classes = [f"{name} ({rows.get(level_key(name), 0):,} here)" for name in spec.classes]
+    yield f"{spec.label.name}, with the classes {names_text(classes)}."
+    if spec.label.negative:
+        yield f"Negative is {' or '.join(spec.label.negative)}; every other value is positive."
+
+
+def _used(spec: Spec) -> Iterator[str]:
+    for name, kind in KINDS.items():
+        if columns := [column.name for column in spec.columns if column.kind == name]:
+            yield f"As {kind.plural}: {', '.join(columns)}."
+    for backbone in dict.fromkeys(spec.backbones.values()):
+        how = f"the model {backbone.name}"
+        if backbone == media.known("text", "hashed"):
+            how = "hashing their words"
+        elif backbone == media.known(backbone.kind, backbone.name):
+            how += ", which is downloaded if it is not here yet"
+        plural = KINDS[backbone.kind].plural
+        yield f"The {plural} are read after your approval, on this device, by {how}."
+
+
+def _unused(fit: Fit) -> Iterator[str]:
+    if fit.unused:
+        yield f"{list_text(fit.unused, _UNUSED_SHOWN)}. Neither their values nor their names leave."
+
+
+def _warnings(study: Study, spec: Spec, fit: Fit) -> Iterator[str]:
+    table = fit.table
+    for warning in table.warnings:
+        yield f"{warning}."
+    for key, column in table.features.items():
+        listed = spec.features[key]
+        if column.is_missing.all():
+            yield f"{column.name} has no value in any row."
+        elif study.is_pinned and isinstance(listed, CategorySpec):
+            assert isinstance(column, Categories)
+            known = set(map(level_key, listed.levels))
+            if others := [level for level in column.levels if level_key(level) not in known]:
+                yield f"{column.name} has values that the study does not list: {list_text(others)}."
+
+
+def _of_model(spec: Spec, config: DeviceConfig) -> Iterator[str]:
+    yield from _weights(config)
+    if config.privacy.is_on:
+        if config.table.share_stats:
+            yield "A histogram of each used column, once, with noise from the same budget."
+        yield "No score, and no exact count."
+    elif config.table.share_stats:
+        yield (
+            f"For each used column: its missing values, the counts and means of groups of "
+            f"{CELL_ROWS} rows or more, the categories that so many rows share, and how it goes "
+            "with the label. That is no privacy guarantee."
+        )
+        groups = config.table.subgroup
+        by_group = f", also by {names_text(groups)}" if groups else ""
+        yield f"The number of rows, and the model's scores and errors on them{by_group}."
+    else:
+        yield "The number of rows and the model's overall score, but no statistic of a column."
+    if spec.backbones and not config.privacy.is_on:
+        sent = "The weights and the mean embedding" if config.table.share_stats else "The weights"
+        yield f"No image, text or file name. {sent} can still reveal embeddings and words."
+    yield _presence(config)
+
+
+def _of_sums(study: Study, config: DeviceConfig) -> Iterator[str]:
+    yield "Only masked parts of sums. No model, statistic or score of this site alone."
+    if config.approve_all:
+        yield "With --approve-all, a question waits for you only after a warning."
+    else:
+        yield "Each question waits for your approval."
+    roster = Roster({site: site for site in study.sites}, study.colluding)
+    _, totals, exact = wording.limits(config.name, roster, None)
+    yield totals
+    if not config.privacy.is_on:
+        yield exact
+    else:
+        yield (
+            f"Only questions with noise are answered, within epsilon {config.privacy.epsilon:g} "
+            f"for each row, while at most {study.colluding} of the others give their noise away."
+        )
+    yield "Whoever has the invitation sees the questions and who approves, but no figure."
+
+
+def _of_code(study: Study, data: Path | None) -> Iterator[str]:
+    yield (
+        f"The study brings the program {Path(str(study.task)).name}, which is shown in full. It "
+        "runs only after your approval, and then with all your rights."
+    )
+    yield "Nothing limits what it reads or sends, and the packages that it imports are not shown."
+    if data is not None:
+        yield f"It finds {data} beside itself, as {study.data or data.name}."
+    yield "Whether your data fit shows only when it runs, which is before any connection."
+
+
+def _of_task(config: DeviceConfig) -> Iterator[str]:
+    yield "Whatever the program sends by itself. Besides, p2pfl sends the following."
+    yield from _weights(config)
+    if not config.privacy.is_on:
+        yield "The number of rows, and the model's scores."
+    yield (
+        "The names of classes and columns that the program gives and, if it sets swarm_scaling, "
+        f"counts and means of groups of {CELL_ROWS} rows or more."
+    )
+    yield _presence(config)
+
+
+def _weights(config: DeviceConfig) -> Iterator[str]:
+    privacy = config.privacy
+    if not privacy.is_on:
+        yield "The model's weights, many times. Members can read training rows out of them."
+        return
+    yield (
+        "The model's weights, with noise: they are differentially private for each training row, "
+        f"with epsilon {privacy.epsilon:g} and delta {privacy.delta:g}. All private studies on "
+        "these rows share that budget. It does not cover further rows of the same person, or "
+        "other uses of the rows."
+    )
+
+
+def _presence(config: DeviceConfig) -> str:
+    text = "This site's name, address and settings, and when and how fast it trains"
+    return (
+        f"{text}, which shows roughly how many rows it has." if config.privacy.is_on else f"{text}."
+    )
+
+
+def _end(study: Study, config: DeviceConfig) -> Iterator[str]:
+    when = "more training brings no gain"
+    if config.privacy.is_on:
+        when = "the privacy budget is spent"
+    text = f"When all {len(study.sites)} sites have met and {when}"
+    if (minutes := config.stop.minutes) is not None:
+        text += f", or after {minutes:g} {'minute' if minutes == 1 else 'minutes'}"
+    yield f"{text}. Every site then has the same model, and a report."

@@ -1,0 +1,211 @@
+"""A site's configuration under a study.
+
+Whatever concerns only the device is the site's to choose, and it may always send less. Any other
+setting must be the study's, so that a new key of the configuration is refused until it is listed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from p2pfl.build import config_from_options
+from p2pfl.config import DeviceConfig, PrivacyConfig
+from p2pfl.config.configuring import put
+from p2pfl.errors import ConfigError
+from p2pfl.lan.storage import state_files
+from p2pfl.lan.storage.identity import STUDY_FOLDER, default_path
+from p2pfl.study.study import Study
+from p2pfl.support.text import nfc
+from p2pfl.support.units import list_text
+from p2pfl.tables.columns.table import name_key
+from p2pfl.tables.spec.spec import ClassLabel
+from p2pfl.tables.task.resuming import with_earlier_options
+
+SPEC_FILE = "spec.toml"
+ROSTER_FILE = "roster.toml"
+TASK_FOLDER = "task"
+"""These lie in the `STUDY_FOLDER` of the state directory, once the study is approved."""
+
+_OWN = (
+    *("name", "state_dir", "bind", "port", "advertise", "peers", "mdns", "interfaces"),
+    *("deny", "deny_list", "page", "tensorboard", "kept_models_bytes", "change_protection"),
+    *("checkpoint_every_s", "checkpoint_bytes_per_day", "checkpoint_share"),
+    *("seed", "threads", "device", "precision", "nice", "step_s", "gossip.codec"),
+    *("throttle", "limits", "membership", "status", "stop.wait_minutes", "stop.run_number"),
+    *("privacy.directory", "privacy.data", "privacy.records", "privacy.hours"),
+    "table",
+)
+"""The keys and tables of keys that are a site's own, but for those below."""
+_OF_THE_STUDY = tuple(
+    f"table.{key}"
+    for key in ("label", "negative", "kind", "spec", "outline", "holdout", "subgroup")
+)
+_OWN_WITH_SUMS = ("roster", "approve_all")
+_SMALLER_IS_STRICTER = ("privacy.epsilon", "privacy.delta", "stop.minutes")
+
+
+def state_dir_for(study: Study, site: str) -> Path:
+    """Return a site's default state directory. An amended study has the same, to keep its id."""
+    return default_path(f"{study.name}-study", site)
+
+
+def configure(study: Study, data: Path | None, own: Mapping[str, Any]) -> DeviceConfig:
+    """Return the configuration of a site's node.
+
+    Args:
+        data: the site's table, folder or other data.
+        own: the site's settings, nested as in a TOML file.
+
+    Raises:
+        ConfigError: the site is not listed, or a setting is wrong or disagrees with the study.
+    """
+    given = dict(_flattened(own))
+    given["name"] = site = _site(study, given.get("name"))
+    given.setdefault("state_dir", str(state_dir_for(study, site)))
+    fixed = _of_study(study, data, Path(given["state_dir"]))
+    agreed = _config(fixed | {"name": site})
+    values = dict(fixed)
+    for key, value in given.items():
+        if _is_own(study, key):
+            values[key] = value
+        else:
+            _check_agrees(study, agreed, key, value)
+            if key not in _OF_THE_STUDY:  # those keep the study's own spelling
+                values[key] = value
+    config = _config(values)
+    return config if study.spec is None else _with_reading_options(study, config)
+
+
+def _site(study: Study, name: object) -> str:
+    listed = list_text(study.sites, len(study.sites))
+    if name is None:
+        raise ConfigError(f"say which site this is with --name; the study has {listed}")
+    for site in study.sites:
+        if site.casefold() == nfc(str(name)).casefold():
+            return site
+    raise ConfigError(f"the study has no site '{name}'; give --name with one of {listed}")
+
+
+def _of_study(study: Study, data: Path | None, state_dir: Path) -> dict[str, Any]:
+    """Return the settings that follow from the study, by their dotted keys."""
+    folder = state_dir.absolute() / STUDY_FOLDER
+    values: dict[str, Any] = {
+        "swarm": study.swarm,
+        "study": study.digest,
+        "fault_model": study.fault_model,
+        "privacy.epsilon": study.epsilon,
+        "stop.minutes": study.minutes,
+    }
+    if study.method == "sums":
+        values["roster"] = str(folder / ROSTER_FILE)
+    else:
+        values["stop.members"] = len(study.sites)
+        if study.epsilon is not None:
+            values["privacy.members"] = len(study.sites)
+        if study.epsilon is not None and study.minutes is not None:
+            # Steps that the time limit cuts off would have added their share of noise for nothing.
+            values["privacy.hours"] = min(PrivacyConfig().hours, study.minutes / 120)
+    if (spec := study.spec) is None:
+        values["task"] = str(folder / TASK_FOLDER / Path(str(study.task)).name)
+    else:
+        values |= {
+            "task": str(data),
+            "table.label": spec.label.name,
+            "table.negative": spec.label.negative if isinstance(spec.label, ClassLabel) else (),
+            "table.outline": str(folder / SPEC_FILE),
+            "table.spec": str(folder / SPEC_FILE) if study.is_pinned else None,
+            "table.holdout": study.holdout,
+            "table.subgroup": study.subgroups,
+        }
+    return {key: value for key, value in values.items() if value is not None}
+
+
+def _is_own(study: Study, key: str) -> bool:
+    if key in _OF_THE_STUDY:
+        return False
+    if study.method == "sums" and key in _OWN_WITH_SUMS:
+        return True
+    return key in _OWN or key.partition(".")[0] in _OWN
+
+
+def _check_agrees(study: Study, agreed: DeviceConfig, key: str, value: Any) -> None:
+    """Raise `ConfigError` unless a site's setting is the study's, or stricter."""
+    theirs: Any = agreed
+    for part in key.split("."):
+        if part not in getattr(type(theirs), "model_fields", ()):
+            _config({"task": "any", key: value})  # it names the nearest known key
+        theirs = getattr(theirs, part, None)
+    if key == "table.kind" and study.spec is not None:
+        described = (study.spec.label, *study.spec.columns)
+        theirs = tuple(f"{one.name}={one.kind}" for one in described)
+        if set(_comparable(value)) <= set(_comparable(theirs)):
+            return
+    if _comparable(value) == _comparable(theirs):
+        return
+    if key in _SMALLER_IS_STRICTER and (number := _number(value)) is not None:
+        if key == "privacy.epsilon" and theirs is None and study.spec and study.method == "model":
+            raise ConfigError(
+                "the study has no epsilon, and a private site cannot mix with the others; ask for "
+                "an amended study, or send less with --no-share-stats"
+            )
+        if theirs is None or number <= theirs:
+            return
+    raise ConfigError(f"{key} is {_shown(value)}, but the study has {_shown(theirs)}; leave it out")
+
+
+def _with_reading_options(study: Study, config: DeviceConfig) -> DeviceConfig:
+    """Add the study's spellings of a missing value, and the site's options of its last start."""
+    assert study.spec is not None and config.state_dir is not None
+    path = Path(config.state_dir)
+    saved = state_files.read_task(path).get("table", {})
+    table = config.table
+    missing = table.missing if "missing" in table.model_fields_set else saved.get("missing", ())
+    # Naming the study's keys keeps those of an earlier study in this directory from coming back.
+    keys = (key.removeprefix("table.") for key in _OF_THE_STUDY)
+    update = {key: getattr(table, key) for key in keys}
+    update["missing"] = tuple(dict.fromkeys((*study.missing, *missing)))
+    table = with_earlier_options(table.model_copy(update=update), path)
+    needed = {name_key(name): name for name in (study.spec.label.name, *study.spec.kinds)}
+    ignored = [part for text in table.ignore for part in (text, *text.split(","))]
+    for option, names in (("--ignore", ignored), ("--group", [table.group or ""])):
+        if used := [needed[key] for key in map(name_key, names) if key in needed]:
+            raise ConfigError(f"{option} names '{used[0]}', but the study uses it; leave that out")
+    return config.model_copy(update={"table": table})
+
+
+def _config(values: Mapping[str, Any]) -> DeviceConfig:
+    nested: dict[str, Any] = {}
+    for key, value in values.items():
+        put(nested, key, value)
+    return config_from_options({}, nested, where="options")
+
+
+def _flattened(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in values.items():
+        if isinstance(value, Mapping):
+            yield from _flattened(value, f"{prefix}{key}.")
+        else:
+            yield f"{prefix}{key}", value
+
+
+def _number(value: Any) -> float | None:
+    try:
+        return float(value)
+    except (TypeError, ValueError):
+        return None
+
+
+def _comparable(value: Any) -> list[str]:
+    """Return a value in a form in which "3", 3 and 3.0 are equal, and so are "a" and ["a"]."""
+    items = value if isinstance(value, list | tuple) else [value]
+    return sorted(name_key(str(one)) if _number(one) is None else str(float(one)) for one in items)
+
+
+def _shown(value: Any) -> str:
+    if value is None or value == ():
+        return "none"
+    if isinstance(value, list | tuple):
+        return list_text([str(one) for one in value], 8)
+    return f"{value:g}" if isinstance(value, float) else str(value)
