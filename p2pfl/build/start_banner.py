@@ -37,6 +37,10 @@ def banner(started: RunningNode, ready: Prepared, *, verbose: bool = False) -> s
         "status:": f"{status}   (Ctrl-C stops)",
     }
     lines |= ready.role.banner_lines(readers, verbose=verbose)
+    if config.study:
+        lines["shares:"] = "what this site has approved; --check shows it again"
+        if not config.privacy.is_on and ready.role.sums is None:
+            lines["data:  "] = ""  # it recommends --epsilon, which only the study can set
     indented = {name: text.replace("\n", "\n        ") for name, text in lines.items()}
     return "\n".join(f"{name} {text}" for name, text in indented.items() if text)
 
@@ -44,6 +48,9 @@ def banner(started: RunningNode, ready: Prepared, *, verbose: bool = False) -> s
 def _title(started: RunningNode, ready: Prepared) -> str:
     status = started.status()
     title = f"'{ready.config.name}' of swarm '{ready.config.swarm}'"
+    if ready.study:
+        name, _, digest = ready.config.swarm.rpartition("-")
+        title = f"'{ready.config.name}' of study '{name}', {digest[:8]}"
     if headline := ready.role.headline(status):
         title += f": {headline}"
     return title + (f", continuing at age {status['age']}" if status["age"] else "")

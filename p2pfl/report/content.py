@@ -17,6 +17,7 @@ from p2pfl.lan.storage.provenance_text import SEAL, time_text
 from p2pfl.report.estimates import Estimate
 from p2pfl.report.pooling import Overall, pool
 from p2pfl.report.sites import Missing, Site, all_together, read_sites
+from p2pfl.report.study import digest_of
 from p2pfl.report.verification import Verification, verify, verify_digest
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.spec.spec import ClassLabel, Spec
@@ -66,6 +67,7 @@ class Run:
         members: the sites that it was to have; 0 if it was to have no end.
         is_chosen_by_score: of several models, the one with the lowest test loss was taken.
         sealed_at: ISO 8601; empty if the clock was far off.
+        study: the digest of the study that the sites have approved; empty without one.
     """
 
     swarm: str
@@ -75,6 +77,7 @@ class Run:
     is_chosen_by_score: bool
     sealed_at: str
     layout: str
+    study: str = ""
 
 
 @dataclass(frozen=True)
@@ -126,7 +129,7 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         made_by=f"p2pfl {__version__}",
         verification=verification,
         subject=_table(spec) if spec else _task(saved.about),
-        run=_run(seal.candidate, has_loss=seal.loss is not None),
+        run=replace(_run(seal.candidate, has_loss=seal.loss is not None), study=digest_of(seal)),
         sites=tuple(sites),
         missing=tuple(missing),
         overall=pool(sites, spec),

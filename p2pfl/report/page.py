@@ -49,6 +49,8 @@ def _parts(report: Report) -> Iterator[Content]:
     is_summed = report.training is not None
     about = f"Model {report.model_id} · "
     about += "trained by secure sums" if is_summed else day(report.run.sealed_at)
+    if report.run.study:
+        about += f" · study {report.run.study[:8]}"
     if report.verification.status == "verified":
         about += " · all signatures valid"
     yield tag("header", tag("h1", wording.title(report)), tag("p", about, class_="about"))
@@ -171,6 +173,8 @@ def _checks(report: Report) -> Element:
         ["Model fixed", day(run.sealed_at)],
         ["Model's structure", tag("code", run.layout)],
     ]
+    if run.study:
+        facts.append(["Digest of the study", tag("code", run.study)])
     return section(
         "Is this the model that the sites agreed on?",
         paragraph(finding),

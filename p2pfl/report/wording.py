@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from p2pfl.media import HASHED
+from p2pfl.report import study
 from p2pfl.report.content import Embedded, Report, Subject
 from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
 from p2pfl.report.pooling import Comparison, comparison
@@ -53,7 +54,10 @@ def title(report: Report) -> str:
     """The heading of the page."""
     if report.subject.label:
         return f"A model that predicts {quoted(report.subject.label)}"
-    return f"The model of {quoted(report.run.swarm)}"
+    name = report.run.swarm
+    if report.run.study:
+        name = name.removesuffix(f"-{report.run.study}")
+    return f"The model of {quoted(name)}"
 
 
 def alerts(report: Report) -> Iterator[Alert]:
@@ -67,6 +71,8 @@ def alerts(report: Report) -> Iterator[Alert]:
             "one of the sites.",
         )
         return
+    for heading, text in study.departures(report.run.study, report.sites):
+        yield Alert(heading, text)
     if report.subject.is_made_up:
         yield MADE_UP
     if verification.status == "unsigned":

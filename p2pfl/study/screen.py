@@ -185,11 +185,12 @@ def _of_model(spec: Spec, config: DeviceConfig) -> Iterator[str]:
         yield (
             f"For each used column: its missing values, the counts and means of groups of "
             f"{CELL_ROWS} rows or more, the categories that so many rows share, and how it goes "
-            "with the label. That is no privacy guarantee."
+            "with the label and changes over time. That is no privacy guarantee."
         )
         groups = config.table.subgroup
         by_group = f", also by {names_text(groups)}" if groups else ""
-        yield f"The number of rows, and the model's scores and errors on them{by_group}."
+        yield f"The number of rows in all and in each class, and the model's scores{by_group}."
+        yield "The score of a model that this site trains alone, for comparison."
     else:
         yield "The number of rows and the model's overall score, but no statistic of a column."
     if spec.backbones and not config.privacy.is_on:

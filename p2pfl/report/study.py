@@ -1,0 +1,42 @@
+"""What a seal shows of the study under which its model was trained.
+
+A site states the study's digest in its receipt once it has approved that study. This shows a
+mistake, such as a node that joined with the key and its own options. It proves nothing against a
+site that lies.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from p2pfl.core.results.seal import Seal
+from p2pfl.report.notation import names
+from p2pfl.report.sites import Site
+
+_FACT = "study"
+
+
+def digest_of(seal: Seal) -> str:
+    """Return the digest of the study that the swarm is named after; empty if no site states it."""
+    digest = seal.candidate.swarm.rpartition("-")[2]
+    return digest if any(receipt.fact(_FACT) == digest for receipt in seal.receipts) else ""
+
+
+def departures(digest: str, sites: Sequence[Site]) -> Iterator[tuple[str, str]]:
+    """Yield a heading and a text for each way in which the sites were not the study's."""
+    if not digest:
+        return
+    if lacking := [site.name for site in sites if site.facts.get(_FACT) != digest]:
+        yield (
+            "Not every site kept to the study",
+            f"Took part without approving it, and so with settings of its own: {names(lacking)}.",
+        )
+    # Sites with equal names are told apart by " (id)", and a study's names have no brackets.
+    uses = Counter(site.name.partition(" (")[0] for site in sites if site.name not in lacking)
+    if twice := [name for name, count in uses.items() if count > 1]:
+        yield (
+            "A site took part twice",
+            f"Several nodes had the same name, so one of the study's sites may be missing: "
+            f"{names(twice)}.",
+        )
