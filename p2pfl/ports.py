@@ -92,6 +92,8 @@ TIED, PROGRESS = "tied", "progress"
 """JSON entries: further names of the model's arrays; the position in the schedule and the data."""
 BLUEPRINT = "blueprint"
 """JSON entry: how a loop's model of transformers is built."""
+PROCESSOR = "processor"
+"""Entry beside it: a zip archive of the files of that model's tokenizer or processor."""
 
 
 def with_prefix(state: State, prefix: str) -> dict[str, NDArray[Any]]:

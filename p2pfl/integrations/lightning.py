@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 import math
-from collections.abc import Mapping
+from array import array
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from lightning.pytorch import Callback
 
 from p2pfl.errors import ConfigError
+from p2pfl.integrations.copies import check_options, state_for_copy
 from p2pfl.integrations.loaders import rows_of
 from p2pfl.loop import Swarm, join
+
+log = logging.getLogger(__name__)
+
+_AVERAGING = {"WeightAveraging", "StochasticWeightAveraging"}
+"""Lightning's callbacks that end with an average of the weights; older releases lack the first."""
 
 
 class SwarmCallback(Callback):
@@ -30,8 +39,14 @@ class SwarmCallback(Callback):
     def __init__(self, swarm: str | None = None, **options: Any) -> None:
         self.swarm: Swarm | None = None
         self._name, self._options, self._step = swarm, options, 0
+        self._validated: bytes | None = None
+        self._has_told_of_swap = False
+
+    def __getstate__(self) -> dict[str, Any]:
+        return state_for_copy(self)
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
+        check_options(self._options)
         if trainer.world_size > 1:
             raise ConfigError(f"world size is {trainer.world_size}, expected 1: run a node per GPU")
         self._step = trainer.global_step
@@ -40,17 +55,24 @@ class SwarmCallback(Callback):
         options = self._options | resumed
         if options.get("members") and "steps" not in options:
             options["steps"] = _steps_left(trainer, module)
+            if trainer.reload_dataloaders_every_n_epochs and trainer.max_steps < 0:
+                log.warning(
+                    "the lockstep plans %d steps, by the length of this epoch; if later epochs "
+                    "differ, give SwarmCallback steps=, the sum over all of them",
+                    options["steps"],
+                )
         if options.get("members"):
             options.setdefault("samples", rows_of(trainer.train_dataloader))
         self.swarm = join(self._name, module, trainer.optimizers, **options)
-        save = trainer.save_checkpoint
-
-        def mix_and_save(*arguments: Any, **options: Any) -> None:
-            self._mix(trainer)
-            save(*arguments, **options)
-
+        if any(
+            kind.__name__ in _AVERAGING for one in trainer.callbacks for kind in type(one).mro()
+        ):
+            log.warning(
+                "an average of the weights stays with this trainer and is not the swarm's result; "
+                "`p2pfl export` gives that"
+            )
         # Lightning calls no hook before it saves only the weights
-        trainer.save_checkpoint = mix_and_save
+        trainer.save_checkpoint = partial(self._mix_and_save, trainer, trainer.save_checkpoint)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
         if self.swarm and trainer.global_step > self._step:  # not while gradients accumulate
@@ -59,34 +81,69 @@ class SwarmCallback(Callback):
             if loss is not None and module.automatic_optimization:
                 loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it
             self.swarm.step(loss)
+            if self.swarm.is_over and not (trainer.should_stop or _is_finished(trainer)):
+                log.warning(
+                    "the lockstep is over, so the trainer stops after %d steps although it has "
+                    "more; give SwarmCallback steps=, the number of all of them",
+                    trainer.global_step,
+                )
             trainer.should_stop |= self.swarm.is_over
 
     def on_validation_start(self, trainer: Any, *_: Any) -> None:
+        self._validated = None
         self._mix(trainer)
 
+    def on_validation_batch_start(self, trainer: Any, module: Any, *_: Any, **__: Any) -> None:
+        if self.swarm and self._validated is None:
+            self._validated = _fingerprint(module)
+
     def on_validation_end(self, trainer: Any, module: Any) -> None:
+        if not self.swarm or trainer.sanity_checking or self._validated is None:
+            return
+        if self._validated != _fingerprint(module):
+            if not self._has_told_of_swap:
+                log.warning(
+                    "the trainer validates other weights than the swarm's, such as an average, "
+                    "so the node does not record its scores"
+                )
+            self._has_told_of_swap = True
+            return
         logged = {k: float(v) for k, v in trainer.callback_metrics.items() if k.startswith("val")}
         for name in [name for name in logged if name[4:] in ("acc", "accuracy", "loss")]:
             if name.endswith("loss") or 0 <= logged[name] <= 1:
                 logged["loss" if name.endswith("loss") else "accuracy"] = logged.pop(name)
-        if self.swarm:
-            limit = trainer.limit_val_batches  # an integer counts batches
-            is_counted = self._options.get("members") and isinstance(limit, float) and limit == 1
-            rows = rows_of(trainer.val_dataloaders) if is_counted else 0
-            self.swarm.report(test_rows=rows, **logged)
+        limit = trainer.limit_val_batches  # an integer counts batches
+        is_counted = self._options.get("members") and isinstance(limit, float) and limit == 1
+        rows = rows_of(trainer.val_dataloaders) if is_counted else 0
+        self.swarm.report(test_rows=rows, **logged)
 
     def on_train_end(self, trainer: Any, *_: Any) -> None:
         if self.swarm:
             vars(trainer).pop("save_checkpoint", None)
             self.swarm.close()
 
-    on_exception = on_train_end
+    def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
+        if self.swarm:
+            vars(trainer).pop("save_checkpoint", None)
+            self.swarm.__exit__(type(exception), exception, exception.__traceback__)
+
+    def _mix_and_save(
+        self, trainer: Any, save: Callable[..., None], /, *arguments: Any, **options: Any
+    ) -> None:
+        self._mix(trainer)
+        save(*arguments, **options)
 
     def _mix(self, trainer: Any) -> None:
         if self.swarm and _is_finished(trainer):
             self.swarm.result()
         elif self.swarm:
             self.swarm.sync()
+
+
+def _fingerprint(module: Any) -> bytes:
+    """Return the norms of the trained weights, which show whether others were swapped in."""
+    norms = (float(one.detach().float().norm()) for one in module.parameters() if one.requires_grad)
+    return array("d", norms).tobytes()  # as bytes, NaN equals itself
 
 
 def _steps_left(trainer: Any, module: Any) -> int:

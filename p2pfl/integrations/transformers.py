@@ -8,6 +8,7 @@ from typing import Any
 from transformers import TrainerCallback
 
 from p2pfl.errors import ConfigError
+from p2pfl.integrations.copies import check_options, state_for_copy
 from p2pfl.integrations.loaders import rows_of
 from p2pfl.loop import Swarm, join
 
@@ -33,7 +34,11 @@ class SwarmCallback(TrainerCallback):
         self._name, self._options, self._loss = swarm, options, None
         self._saved_apart: set[int] = set()
 
+    def __getstate__(self) -> dict[str, Any]:
+        return state_for_copy(self)
+
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        check_options(self._options)
         if args.world_size > 1:
             raise ConfigError(f"world size is {args.world_size}, expected 1: run a node per GPU")
         resumed = {"resume": False, "age": state.global_step} if state.global_step else {}
@@ -42,14 +47,21 @@ class SwarmCallback(TrainerCallback):
             if state.global_step >= state.max_steps:
                 return  # resumed from the last checkpoint
             steps = state.max_steps - state.global_step
-            options = {"steps": steps, "samples": rows_of(given.get("train_dataloader"))} | options
+            rows = rows_of(given.get("train_dataloader"))
+            options = {"steps": steps, "samples": rows, "processor": _processor(given)} | options
         self.swarm = join(self._name, given["model"], given["optimizer"], **options)
         self._saved_apart.clear()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self.swarm:
             self.swarm.step(self._loss)
-            control.should_training_stop |= self.swarm.is_over
+            if self.swarm.is_over and not control.should_training_stop:
+                control.should_training_stop = True
+                log.warning(
+                    "the lockstep is over, so the trainer stops after %d of its %d steps",
+                    state.global_step,
+                    state.max_steps,
+                )
             self.on_epoch_end(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -88,3 +100,11 @@ class SwarmCallback(TrainerCallback):
         """Whether the trainer's best checkpoint was saved apart, and the swarm has a result."""
         is_apart = any(checkpoint.endswith(f"-{step}") for step in self._saved_apart)
         return is_apart and swarm.has_shared_result
+
+
+def _processor(given: dict[str, Any]) -> Any:
+    """Return the tokenizer or processor that the trainer would save with its model, or None."""
+    collator = getattr(given.get("train_dataloader"), "collate_fn", None)
+    collator = getattr(collator, "data_collator", collator)  # the trainer may have wrapped it
+    candidates = given.get("processing_class"), getattr(collator, "tokenizer", None)
+    return next((one for one in candidates if hasattr(one, "save_pretrained")), None)

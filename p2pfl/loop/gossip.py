@@ -119,9 +119,10 @@ class GossipLoop:
                 self._learner.load(self._state)
         return self._held()
 
-    def result(self, model: str | None) -> Any:
+    def result(self, model: str | None, *, is_urgent: bool) -> Any:
         """See `Loop`."""
-        self._finish()
+        if not is_urgent:
+            self._finish()
         return self.show(model)
 
     def show(self, model: str | None) -> Any:
@@ -172,10 +173,14 @@ class GossipLoop:
             if sync and self._thread.is_running:
                 self.put_back()
                 self._learner.flush(self._state, SYNC_TIMEOUT_S)
-                if cause != "error":
+                if cause not in ("exception", "error"):
                     self._finish()
                 self._thread.mix_whole()
                 self.show(None)
+                if self._learner.has_steps:
+                    log.warning(
+                        "the node was too busy to take the last steps; the swarm lacks them"
+                    )
         finally:
             self._thread.stop()
         is_latest = sync and self._shown is None and not self._learner.has_steps
@@ -192,12 +197,9 @@ class GossipLoop:
         self._learner.advance(self._state, steps, loss)
 
     def _finish(self) -> None:
-        """Wait for the peers' last updates, once after the latest step.
-
-        A program that is handling an error or Ctrl-C wants to end, so it does not wait.
-        """
+        """Wait for the peers' last updates, once after the latest step."""
         limit_s = self.last_updates_s if self._thread.is_running else 0.0
-        if not (limit_s and self._may_wait) or sys.exception() is not None:
+        if not (limit_s and self._may_wait):
             return
         self._may_wait = False
         self.put_back()

@@ -87,6 +87,7 @@ class LoopLearner(Learner):
     Attributes:
         has_peers: kept up to date by the node's thread.
         notes: further entries of its `state`.
+        describe: returns the `notes` that say how the model is built; a lockstep calls it.
     """
 
     is_loop = True
@@ -99,6 +100,7 @@ class LoopLearner(Learner):
         self.layout, self.summary, self.samples = weights.layout, weights.summary, samples
         self.has_peers = False
         self.notes: State = {}
+        self.describe: Callable[[], State] = dict
         self.weights = weights
         self._clock = timing.clock
         self._cpu_clock = timing.cpu_clock

@@ -17,6 +17,8 @@ from functools import partial
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, cast
 
+import numpy as np
+
 from p2pfl.config import DeviceConfig
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.lockstep import coding
@@ -159,9 +161,8 @@ class LockstepLoop:
         self._began_at = 0.0
         self._loss: Any = math.nan
         self._told: dict[str, float] = {}
-        self._has_surplus = False
+        self._told_once: set[str] = set()
         self._is_closed = False
-        self._is_apart = False
 
     @property
     def is_over(self) -> bool:
@@ -208,7 +209,7 @@ class LockstepLoop:
             self._start -= moved
         return self._model
 
-    def result(self, model: str | None) -> Any:
+    def result(self, model: str | None, *, is_urgent: bool) -> Any:
         """See `Loop`."""
         if model is None and not (self._is_closed or self.is_over):
             with self._leaving_on_error():
@@ -232,15 +233,27 @@ class LockstepLoop:
         self._load()
 
     def report(self, found: Evaluation) -> None:
-        """Record an evaluation."""
-        self._thread.call(
-            partial(self._member.report, found, is_of_common_model=not self._is_apart)
-        )
+        """Record an evaluation; the seal gets it only if the loop holds the final model."""
+        if self._own.is_done:
+            if not self._member.has_score:
+                self._tell_once(
+                    "this evaluation comes after the seal, so `p2pfl report` has no score of this "
+                    "member. Evaluate after the last step and before the swarm is closed; a "
+                    'Trainer does that with eval_strategy="epoch", and Lightning when it validates'
+                )
+            is_of_result = False
+        elif (is_of_result := self.is_over) and not self._holds_common_model():
+            self._tell_once(
+                "this evaluation is of other weights than the lockstep's result, such as an "
+                "average, so the seal does not get it; evaluate right after swarm.sync()"
+            )
+            is_of_result = False
+        self._thread.call(partial(self._member.report, found, is_of_common_model=is_of_result))
 
     def close(self, cause: CloseCause, *, sync: bool) -> None:
         """See `Loop`. A member that leaves with steps to go is expected back by the others."""
         self._is_closed = True
-        wants_end = cause == "call" or (cause == "exit" and self.is_over)
+        wants_end = cause == "call" or (cause in ("exception", "exit") and self.is_over)
         stays = wants_end and self._thread.is_running
         with ExitStack() as afterwards:
             afterwards.callback(self._thread.stop)
@@ -278,6 +291,7 @@ class LockstepLoop:
         share = self._share
         kinds = " + ".join(type(one).__name__ for one in self._optimizers)
         own = share.steps, share.round_steps, kinds, share.add_updates
+        self._describe_model()
         self._thread.call(partial(self._member.begin, *own))
         self._wait(silent_s=_POLL_S)
         if self._member.has_given_up:
@@ -295,16 +309,15 @@ class LockstepLoop:
         if loss is not None:
             self._loss = loss.detach() if hasattr(loss, "detach") else loss
         if self.is_over or not self.steps_left:
-            if not self._has_surplus:
-                log.warning("the lockstep is over: further steps do not enter its result")
-            self._has_surplus = True
-            self._is_apart = True
+            self._tell_once("the lockstep is over: further steps do not enter its result")
             return
         self.steps_left -= 1
         self._steps += 1
         if self._steps < self._steps_due:
             return
         seconds = self._clock() - self._began_at
+        if not self._own.position.round:
+            self._describe_model()  # a model may complete its configuration in its first step
         update = self._encode(), self._steps, self._rates, float(self._loss), seconds
         self._thread.call(partial(self._member.offer, *update))
         self._wait()
@@ -322,6 +335,7 @@ class LockstepLoop:
                 dropped,
             )
         self.steps_left = self._steps = 0
+        self._describe_model()
         self._thread.call(self._member.finish)
         self._wait()
         text = self._member.describe()["text"]
@@ -364,9 +378,17 @@ class LockstepLoop:
 
     def _load(self) -> None:
         self._weights.write(self._thread.state.x)
-        self._is_apart = False
         is_rounded = not self._weights.exact_size
         self._start = self._weights.read(self._start) if is_rounded else None
+
+    def _holds_common_model(self) -> bool:
+        """Whether the loop's trained weights are still those that `_load` has given it."""
+        loaded = self._thread.state.x if self._start is None else self._start
+        size = self._weights.layout.trained_size
+        return np.array_equal(self._weights.read()[:size], loaded[:size])
+
+    def _describe_model(self) -> None:
+        self._learner.notes = self._learner.describe()
 
     def _encode(self) -> Bytes | None:
         start = self._thread.state.x if self._start is None else self._start
@@ -417,6 +439,11 @@ class LockstepLoop:
         topic = re.sub(r"round \d+", "", text)
         if topic not in self._told:
             self._told[topic] = now
+            log.warning("%s", text)
+
+    def _tell_once(self, text: str) -> None:
+        if text not in self._told_once:
+            self._told_once.add(text)
             log.warning("%s", text)
 
     def _say(self, text: str) -> None:

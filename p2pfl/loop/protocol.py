@@ -7,10 +7,14 @@ from typing import Any, Literal, Protocol, TypeAlias
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.ports import Evaluation
 
-CloseCause: TypeAlias = Literal["call", "exit", "replaced", "error"]
-"""Why a loop is closed: the program has asked for it, is ending, has joined again, or has failed.
+CloseCause: TypeAlias = Literal["call", "exception", "exit", "replaced", "error"]
+"""Why a loop is closed; from this it decides whether it still waits for the others.
 
-Each loop decides from this whether it still waits for the others.
+    call       the program has asked for it
+    exception  it has asked while it handles an exception, which may or may not be a failure
+    exit       the program is ending
+    replaced   it has joined again
+    error      it has failed, or is interrupted
 """
 
 
@@ -47,8 +51,11 @@ class Loop(Protocol):
         """Put the swarm's current weights into the model, and return it."""
         ...
 
-    def result(self, model: str | None) -> Any:
-        """Wait for what the others still add to the result, and then do as `show`."""
+    def result(self, model: str | None, *, is_urgent: bool) -> Any:
+        """Wait for what the others still add to the result, and then do as `show`.
+
+        If it is urgent, as after Ctrl-C, the loop waits only for what it cannot do without.
+        """
         ...
 
     def show(self, model: str | None) -> Any:

@@ -69,6 +69,7 @@ def join(
     steps: int | None = None,
     round_steps: int | None = None,
     add_updates: bool | None = None,
+    processor: Any = None,
     quiet: bool = False,
     **options: Any,
 ) -> Swarm:
@@ -109,6 +110,8 @@ def join(
         steps: the optimizer steps that this loop will take in the lockstep, from now on.
         round_steps: those of a round; by default 5, and 10 for two members from 200 steps on.
         add_updates: False averages them; by default only those of Adam and its kin are added.
+        processor: the tokenizer or processor of a lockstep's model of transformers; it is stored
+            for `p2pfl export --pretrained`, and never sent.
         quiet: do not print the node's address and what it shares.
 
     Raises:
@@ -128,6 +131,11 @@ def join(
     if result not in (None, LATEST, SHARED, BEST):
         raise ConfigError(
             f"join: result is {result!r}, expected 'latest', 'shared', 'best' or None"
+        )
+    if processor is not None and not hasattr(processor, "save_pretrained"):
+        raise ConfigError(
+            f"join: processor is {type(processor).__name__}, expected a tokenizer or processor of "
+            "transformers, or None"
         )
     for each in as_list(optimizer):
         if not (is_module(model) and hasattr(each, "param_groups")):
@@ -166,7 +174,7 @@ def join(
     def make_learner(given: Any, mechanism: Mechanism | None) -> LoopLearner:
         if not is_module(given):
             return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples, timing)
-        from p2pfl.learning.pytorch.blueprint import blueprint_of
+        from p2pfl.learning.pytorch.blueprint import Blueprint
         from p2pfl.learning.pytorch.second_moments import shared_moments
         from p2pfl.learning.pytorch.weights import ModuleWeights
         from p2pfl.loop.private import PrivateLoop
@@ -176,7 +184,8 @@ def join(
         if share is not None:  # the optimizer of a finite run is for its trainer to save
             learner = LoopLearner(weights, None, samples, timing)
             learner.moments = shared_moments(partial(as_list, optimizer), weights)
-            learner.notes = blueprint_of(given, (entry.name for entry in weights.layout.entries))
+            names = [entry.name for entry in weights.layout.entries]
+            learner.describe = Blueprint(given, names, processor).entries
             return learner
         if mechanism is None:
             return LoopLearner(weights, optimizer, samples, timing)
@@ -236,6 +245,7 @@ class Swarm:
         self._thread: NodeThread | None = None
         self._loop: Loop
         self._is_closed = False
+        self._note_harmless_errors()
         if model is not None:
             self._start(model)
 
@@ -280,6 +290,7 @@ class Swarm:
                 "swarm.step() needs join(name, torch_module); arrays go to swarm.mix()"
             )
         if not self._is_closed:
+            self._note_harmless_errors()
             self._loop.step(loss)
             self._close_if_finished()
 
@@ -333,6 +344,7 @@ class Swarm:
             self._start(weights)
         if not isinstance(self._weights, ArrayWeights):
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
+        self._note_harmless_errors()
         cast(GossipLoop, self._loop).take_arrays(weights, int(steps), loss)
         self._close_if_finished()
         return self._weights.tree()
@@ -364,7 +376,7 @@ class Swarm:
         Raises:
             ConfigError: there is no such model.
         """
-        return self._started_loop().result(model)
+        return self._started_loop().result(model, is_urgent=self._new_error() is not None)
 
     @contextmanager
     def mixed(self, model: str | None = None) -> Iterator[Any]:
@@ -406,28 +418,37 @@ class Swarm:
     def close(self, *, sync: bool = True) -> None:
         """Save a checkpoint and leave the swarm; the model gets its `result`, unless not `sync`.
 
-        In a lockstep it first waits for the sealed model, unless an error is being handled.
+        In a lockstep it first waits for the sealed model. It does not after Ctrl-C, or if an
+        exception has ended the loop before its last step.
         """
-        error = sys.exception()
-        if error is None:
-            self._close("call", sync=sync)
-        elif isinstance(error, SystemExit) and not error.code:
-            self._close("exit", sync=sync)
-        else:
-            self._close("error", sync=sync)
+        error = self._new_error()
+        self._close("exception" if isinstance(error, Exception) else _cause_of(error), sync=sync)
 
     def _close(self, cause: CloseCause, *, sync: bool) -> None:
         was_closed, self._is_closed = self._is_closed, True
         if was_closed or self._thread is None or self._thread.pid != os.getpid():
             return  # a forked DataLoader worker has no node
         del self._runtime.joined[self._identity]
+        self._harmless_errors = ()
         self._loop.close(cause, sync=sync)
 
     def __enter__(self) -> Swarm:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, *raised: Any) -> None:
+        self._close(_cause_of(raised[1] if raised else None), sync=True)
+
+    def _note_harmless_errors(self) -> None:
+        """Remember the exceptions in spite of which the program trains, so they are no failure.
+
+        It may train in an `except` branch, or in a notebook where an earlier cell has failed.
+        """
+        self._harmless_errors: tuple[object, ...] = sys.exception(), _uncaught_error()
+
+    def _new_error(self, *, is_at_exit: bool = False) -> BaseException | None:
+        """Return the exception that has been raised since the latest step, and still stands."""
+        error = sys.exception() or (_uncaught_error() if is_at_exit else None)
+        return None if any(error is known for known in self._harmless_errors) else error
 
     def _close_if_finished(self) -> None:
         if self.is_running and self._started().is_finished:
@@ -470,9 +491,20 @@ class Swarm:
         return LockstepLoop(*parts, share=self._share, leave=leave, quiet=self._quiet)
 
 
+def _uncaught_error() -> BaseException | None:
+    """Return the exception that has ended the program, or the latest one of a notebook."""
+    return getattr(sys, "last_value", None)
+
+
+def _cause_of(error: BaseException | None) -> CloseCause:
+    if error is None:
+        return "call"
+    return "exit" if isinstance(error, SystemExit) and not error.code else "error"
+
+
 def _close_all(runtime: Runtime) -> None:
-    has_failed = hasattr(sys, "last_value")  # an exception has ended the program
     for swarm in list(runtime.joined.values()):
+        has_failed = _cause_of(swarm._new_error(is_at_exit=True)) == "error"
         try:
             swarm._close("error" if has_failed else "exit", sync=True)
         except Exception:  # the loop may have died of a broken accelerator

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
 
 from p2pfl.core.lockstep import coding
 from p2pfl.errors import LockstepError
@@ -22,6 +23,7 @@ from tests.loop.programs import Loops, join
 from tests.loop.test_lockstep import EAST, NORTH, Slope
 
 SUM = [30 * RATE] * 2
+USUAL = {"members": 2, "steps": 20, "add_updates": True}
 
 
 def run(loops, name, target, steps=30, **options):
@@ -104,6 +106,43 @@ def test_the_run_ends_when_all_stop_early(loops):
     outcomes = loops.together(a=loop(EAST, 10**6, stops=10), b=loop(NORTH, 10**6, stops=20))
     assert_one_model(outcomes)
     assert outcomes[0].swarm.provenance.age == 30
+
+
+@pytest.mark.parametrize("how", ["trains in a branch", "closes in a branch", "exits"])
+def test_an_exception_that_is_no_failure_leaves_a_member_its_seal(loops, how):
+    def train(swarm):
+        for _ in range(20):
+            swarm.step()
+
+    def program():
+        model = Point()
+        swarm = join(model, torch.optim.SGD(model.parameters(), RATE), **USUAL)
+        if how != "trains in a branch":
+            train(swarm)
+        try:
+            raise StopIteration
+        except StopIteration:
+            if how == "trains in a branch":
+                train(swarm)
+            if how != "exits":
+                swarm.close()
+        return swarm
+
+    swarm, other = loops.together(a=program, b=loop(EAST))
+    assert other.signers == ["a", "b"]
+    assert swarm.provenance.sealed.model_id == other.seal.model_id
+
+
+def test_the_score_of_weights_that_the_program_has_swapped_in_is_not_signed(loops, caplog):
+    def report(step, model, swarm):
+        if step == 20:
+            model.w.data += 1
+            swarm.report(loss=0.5, test_rows=9)
+
+    outcomes = loops.together(a=loop(EAST, after_step=report), b=loop(NORTH))
+    assert_one_model(outcomes)
+    assert [one.loss for one in outcomes[0].seal.receipts] == [None, None]
+    assert "this evaluation is of other weights" in caplog.text
 
 
 def test_a_member_that_fails_after_its_last_step_holds_nobody_up(loops):

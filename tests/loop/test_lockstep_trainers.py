@@ -16,7 +16,7 @@ ROWS = 40
 """Ten steps of two batches of two."""
 
 
-def fit_transformers(folder, checkpoint=None):
+def fit_transformers(folder, checkpoint=None, *, evaluates=True, afterwards=None, **options):
     from transformers import Trainer, TrainingArguments
 
     from p2pfl.integrations.transformers import SwarmCallback
@@ -33,7 +33,7 @@ def fit_transformers(folder, checkpoint=None):
         optim="sgd",
         learning_rate=RATE,
         lr_scheduler_type="constant",
-        eval_strategy="steps",
+        eval_strategy="steps" if evaluates else "no",
         eval_steps=4,
         save_steps=5,
         use_cpu=True,
@@ -41,15 +41,17 @@ def fit_transformers(folder, checkpoint=None):
         disable_tqdm=True,
     )
     data = [{"x": 0.0, "labels": 0}] * ROWS
-    model, callback = Model(), SwarmCallback("loop", **OPTIONS)
+    model, callback = Model(), SwarmCallback("loop", **OPTIONS | options)
     trainer = Trainer(
         model, arguments, train_dataset=data, eval_dataset=data[:6], callbacks=[callback]
     )
     trainer.train(resume_from_checkpoint=checkpoint and str(folder / f"checkpoint-{checkpoint}"))
+    if afterwards:
+        afterwards(trainer)
     return model, callback.swarm
 
 
-def fit_lightning(folder, **options):
+def fit_lightning(folder, others=(), steps=None, **options):
     warnings.filterwarnings("ignore", module="lightning")  # advice on workers, and its deprecations
     import lightning
 
@@ -65,10 +67,13 @@ def fit_lightning(folder, **options):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), RATE)
 
-    model, callback = Model(), SwarmCallback("loop", **OPTIONS)
+    model, callback = (
+        Model(),
+        SwarmCallback("loop", **OPTIONS | ({"steps": steps} if steps else {})),
+    )
     usual = {"max_epochs": 2, "accumulate_grad_batches": 2, "default_root_dir": folder}
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
-    trainer = lightning.Trainer(callbacks=[callback], **usual | quiet | options)
+    trainer = lightning.Trainer(callbacks=[callback, *others], **usual | quiet | options)
     trainer.fit(model, *(torch.utils.data.DataLoader([0] * rows, 2) for rows in (ROWS, 6)))
     return model, callback.swarm
 
@@ -112,3 +117,61 @@ def test_lightning_without_an_end_is_refused(loops, tmp_path):
             fit_lightning(tmp_path, max_epochs=-1)
 
     loops.together(a=program)
+
+
+def receipt_of_a(loops, program):
+    (_, swarm), peer = loops.together(a=program, b=loop(NORTH, model=Slope))
+    assert swarm.provenance.sealed is not None
+    return next(one for one in peer.seal.receipts if one.name == "a")
+
+
+def test_the_score_of_an_average_of_the_weights_is_not_signed(loops, tmp_path, caplog):
+    lightning = pytest.importorskip("lightning", reason="lightning is not installed")
+    averaging = lightning.pytorch.callbacks.EMAWeightAveraging(decay=0.9)
+    assert receipt_of_a(loops, lambda: fit_lightning(tmp_path, [averaging])).loss is None
+    assert caplog.text.count("validates other weights than the swarm's") == 1
+    assert "an average of the weights stays with this trainer" in caplog.text
+
+
+@pytest.mark.parametrize("evaluates", [False, True])
+def test_an_evaluation_after_the_seal_is_named_if_the_seal_has_none(
+    loops, tmp_path, caplog, evaluates
+):
+    pytest.importorskip("transformers", reason="transformers is not installed")
+    options = {"evaluates": evaluates, "afterwards": lambda trainer: trainer.evaluate()}
+    receipt = receipt_of_a(loops, lambda: fit_transformers(tmp_path, **options))
+    assert (receipt.loss is not None) == evaluates
+    assert ("this evaluation comes after the seal" in caplog.text) != evaluates
+
+
+@pytest.mark.parametrize("fit", [fit_transformers, fit_lightning])
+@pytest.mark.parametrize("steps", [10, 20])
+def test_a_trainer_that_is_stopped_before_its_last_step_says_so(
+    loops, tmp_path, caplog, fit, steps
+):
+    library = fit.__name__.removeprefix("fit_")
+    pytest.importorskip(library, reason=f"{library} is not installed")
+    receipt_of_a(loops, lambda: fit(tmp_path, steps=steps))
+    assert ("so the trainer stops after" in caplog.text) == (steps == 10)
+
+
+@pytest.mark.parametrize("fit", [fit_transformers, fit_lightning])
+def test_a_trainer_in_an_except_branch_gets_the_seal(loops, tmp_path, fit):
+    library = fit.__name__.removeprefix("fit_")
+    pytest.importorskip(library, reason=f"{library} is not installed")
+
+    def program():
+        try:
+            raise FileNotFoundError
+        except FileNotFoundError:
+            return fit(tmp_path)
+
+    assert receipt_of_a(loops, program).loss is not None
+
+
+def test_a_trainer_can_be_pickled_for_a_spawned_worker_while_it_trains(loops, tmp_path):
+    pytest.importorskip("lightning", reason="lightning is not installed")
+    from tests.loop.spawned import fit_and_pickle
+
+    (copies,) = loops.together(a=lambda: fit_and_pickle(tmp_path, OPTIONS | {"members": 1}))
+    assert [trainer.callbacks[0].swarm for trainer in copies] == [None, None]

@@ -1,19 +1,37 @@
 """Writes a model of transformers or peft as a folder that `from_pretrained` and `pipeline` load.
 
 Besides the weights, a pipeline needs the tokenizer or processor, and the names of the classes.
+An adapter is written alone only if its base, with all weights and settings, is what its name loads.
 """
 
 from __future__ import annotations
 
 import inspect
+import json
 import logging
-from collections.abc import Sequence
+import tempfile
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import ConfigError
-from p2pfl.learning.pytorch.blueprint import rebuild
+from p2pfl.learning.pytorch.blueprint import (
+    active_adapters,
+    base_of,
+    has_adapters,
+    rebuild,
+    revisions_of,
+    several_adapters,
+    write_processor,
+)
+from p2pfl.learning.pytorch.published import (
+    UNAVAILABLE,
+    cached_revisions,
+    is_published,
+    without_adapters,
+)
 from p2pfl.learning.pytorch.settings import are_placeholders
 from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import State
@@ -30,7 +48,16 @@ _PREPROCESSORS = (
     "FeatureExtractionMixin",
 )
 """Their base classes in transformers; a processor contains the others."""
-_UNAVAILABLE = (OSError, ValueError, ImportError)
+_MODEL_FILES = (
+    "config.json",
+    "generation_config.json",
+    "adapter_config.json",
+    "adapter_model.safetensors",
+    "model.safetensors",
+    "model.safetensors.index.json",
+    "model-*-of-*.safetensors",
+)
+"""If an earlier export left one of these, `from_pretrained` would mix it with the new files."""
 
 
 def save_pretrained(parts: Prepared, out: Path) -> None:
@@ -46,25 +73,72 @@ def save_pretrained(parts: Prepared, out: Path) -> None:
             f"--pretrained needs a model of transformers or peft, and model() gives "
             f"{type(model).__name__}; export a .safetensors file instead"
         )
-    _save(model, parts.schema.classes, out, parts)
+    _save(model, parts.schema.classes, out, partial(_save_of_task, parts, out))
 
 
 def save_rebuilt(state: State, arrays: State, classes: Sequence[str], out: Path) -> None:
     """Write the model of a training loop into the folder `out`; see `blueprint.rebuild`."""
-    _save(rebuild(state, arrays), classes, out, None)
+    _save(rebuild(state, arrays), classes, out, partial(_save_of_loop, state, out))
 
 
-def _save(model: Any, classes: Sequence[str], out: Path, parts: Prepared | None) -> None:
+def _save(
+    model: Any, classes: Sequence[str], out: Path, save_processor: Callable[[Any, Path], None]
+) -> None:
     config: Any = getattr(model, "config", None)
-    with user_errors(f"writing {out}"):
-        if not hasattr(config, "name_or_path"):  # another library's, or peft around plain torch
+    if not hasattr(config, "name_or_path"):  # another library's, or peft around plain torch
+        with user_errors(f"writing {out}"):
             model.save_pretrained(out)
-            return
-        _name_classes(config, classes)
-        model.save_pretrained(out)
-        if hasattr(model, "unload") and not _is_published(model.get_base_model()):
-            model.unload().save_pretrained(out)
-        _save_preprocessors(config.name_or_path, parts, out)
+        return
+    if len(active := active_adapters(model)) > 1:
+        raise several_adapters(active)
+    _name_classes(config, classes)
+    with user_errors(f"writing {out}"):
+        out.mkdir(parents=True, exist_ok=True)
+        # what the folder holds is replaced only once all has been written
+        with tempfile.TemporaryDirectory(dir=out) as scratch:
+            folder = Path(scratch)
+            if has_adapters(model):
+                _save_adapter(model, active[0], folder, out)
+            else:
+                model.save_pretrained(folder)
+            save_processor(config, folder)
+            _move_files(folder, out)
+
+
+def _save_adapter(model: Any, active: str, folder: Path, out: Path) -> None:
+    """Write the adapters, and the base too unless `from_pretrained` can get it by its name."""
+    base = base_of(model)
+    model.save_pretrained(folder)
+    if (folder / active).is_dir():  # peft puts only the adapter "default" where it is looked for
+        _move_files(folder / active, folder)
+        (folder / active).rmdir()
+    path = folder / "adapter_config.json"
+    options = json.loads(path.read_text(encoding="utf-8"))
+    name = base.config.name_or_path
+    if Path(name).resolve() != out.resolve() and is_published(base):
+        options["revision"] = next(iter(cached_revisions(base.config)), None)
+        if Path(name).is_dir():
+            options["base_model_name_or_path"] = str(Path(name).absolute())
+    else:
+        without_adapters(model).save_pretrained(folder)
+        # transformers takes the base in the folder, but peft goes by this name
+        options |= {"base_model_name_or_path": str(out.absolute()), "revision": None}
+        if "init_lora_weights" in options:  # PiSSA and its kin would change the base once more
+            options["init_lora_weights"] = True
+    path.write_text(json.dumps(options, indent=2, sort_keys=True), encoding="utf-8")
+
+
+def _move_files(source: Path, target: Path) -> None:
+    for pattern in _MODEL_FILES:
+        for stale in target.glob(pattern):
+            stale.unlink()
+    for path in sorted(source.rglob("*"), reverse=True):
+        if path.is_dir():
+            path.rmdir()
+        else:
+            moved = target / path.relative_to(source)
+            moved.parent.mkdir(parents=True, exist_ok=True)
+            path.replace(moved)
 
 
 def _name_classes(config: Any, classes: Sequence[str]) -> None:
@@ -75,34 +149,41 @@ def _name_classes(config: Any, classes: Sequence[str]) -> None:
         config.label2id = {name: number for number, name in enumerate(classes)}
 
 
-def _is_published(base: Any) -> bool:
-    """Whether an adapter's base is what its name loads; one with a new head, say, is not."""
-    from transformers import AutoConfig
-
-    if not base.config.name_or_path:
-        return False
-    try:
-        revision = getattr(base.config, "_commit_hash", None) or "main"  # the one that was loaded
-        theirs = AutoConfig.from_pretrained(
-            base.config.name_or_path, revision=revision, trust_remote_code=False
-        )
-    except _UNAVAILABLE:
-        return False
-    sizes = [getattr(config, "vocab_size", None) for config in (base.config, theirs)]
-    return (
-        type(base).__name__ in (theirs.architectures or ())
-        and base.config.id2label == theirs.id2label
-        and sizes[0] == sizes[1]
-    )
-
-
-def _save_preprocessors(base: str, parts: Prepared | None, out: Path) -> None:
-    found = (_in_task_file(parts) if parts else []) or _of_base(base)
+def _save_of_task(parts: Prepared, out: Path, config: Any, folder: Path) -> None:
+    found = _in_task_file(parts)
     for preprocessor in found:
-        preprocessor.save_pretrained(out)
+        preprocessor.save_pretrained(folder)
     if not found:
-        fix = f"make yours a global variable of {parts.task.name}" if parts else "save yours there"
+        fix = f"make yours a global variable of {parts.task.name}"
+        _save_of_base(config, cached_revisions(config), folder, out, fix)
+
+
+def _save_of_loop(state: State, out: Path, config: Any, folder: Path) -> None:
+    if not write_processor(state, folder):
+        fix = "save yours there, and next time give it as processing_class or join(processor=)"
+        _save_of_base(config, revisions_of(state), folder, out, fix)
+
+
+def _save_of_base(config: Any, revisions: Sequence[str], folder: Path, out: Path, fix: str) -> None:
+    """Write the tokenizer or processor of the published model; that is a guess, so say it."""
+    from transformers import AutoConfig, AutoProcessor
+
+    name = config.name_or_path
+    options = {"revision": revisions[0] if revisions else "main", "trust_remote_code": False}
+    loader: Any = AutoProcessor
+    found = None
+    with suppress(*UNAVAILABLE):
+        if name and _vocabulary(AutoConfig.from_pretrained(name, **options)) == _vocabulary(config):
+            found = loader.from_pretrained(name, **options)
+    if found is None:
         log.warning("%s has no tokenizer or processor, which pipeline() needs; %s", out, fix)
+    else:
+        found.save_pretrained(folder)
+        log.warning("%s has the tokenizer or processor of %s; if yours differs, %s", out, name, fix)
+
+
+def _vocabulary(config: Any) -> int | None:
+    return getattr(config.get_text_config(), "vocab_size", None)
 
 
 def _in_task_file(parts: Prepared) -> list[Any]:
@@ -117,14 +198,3 @@ def _in_task_file(parts: Prepared) -> list[Any]:
         if kind := next((kind for kind in _PREPROCESSORS if kind in bases), None):
             found.setdefault(kind, variables[name])
     return [found[_PREPROCESSORS[0]]] if _PREPROCESSORS[0] in found else list(found.values())
-
-
-def _of_base(name: str) -> list[Any]:
-    """What was published with the pretrained model."""
-    from transformers import AutoProcessor
-
-    if name:
-        with suppress(*_UNAVAILABLE):
-            loader: Any = AutoProcessor
-            return [loader.from_pretrained(name, trust_remote_code=False)]
-    return []

@@ -78,7 +78,7 @@ class Member:
     has_given_up: bool = False
     _is_loop_waiting: bool = False
     _checked: set[bytes] = field(default_factory=set)
-    _evaluation: Evaluation = _UNSCORED
+    _evaluations: dict[bytes, Evaluation] = field(default_factory=dict)
     _parts_at: float = math.inf
     _unseated: set[str] = field(default_factory=set)
     _outsiders: dict[str, str] = field(default_factory=dict)
@@ -153,7 +153,7 @@ class Member:
         """Record the loop's evaluation; that of the final model goes into its seal."""
         self.progress.record_evaluation(found, self.state.age)
         if self._rounds.own.is_final and is_of_common_model:
-            self._evaluation = found
+            self._evaluations = {self._rounds.own.position.model: found}
 
     # --- what is known ---------------------------------------------------------------------------
 
@@ -166,6 +166,16 @@ class Member:
         names = {seat.node: seat.name for seat in own.plan.seats}
         position = own.position
         return Provenance(now, position.age, names, position.steps_apart, run=own.plan.run)
+
+    @property
+    def has_score(self) -> bool:
+        """Whether the loop has reported an evaluation of the final model."""
+        return self._evaluation is not _UNSCORED
+
+    @property
+    def _evaluation(self) -> Evaluation:
+        """The loop's evaluation goes by the digest, since the final model may still be replaced."""
+        return self._evaluations.get(self._rounds.own.position.model, _UNSCORED)
 
     def waiting_text(self) -> str:
         """Say for whom the loop waits; empty if it does not."""
