@@ -32,9 +32,10 @@ class TableRole(Role):
         found = resuming.last_checkpoint(path)
         options = resuming.with_earlier_options(config.table, path)
         split = resuming.earlier_split(path)
+        memory = resuming.earlier_memory(path)
         cached = resuming.with_cache(options, path)
         self.table = table = TableTask(
-            config.model_copy(update={"table": cached}), seed, found, split
+            config.model_copy(update={"table": cached}), seed, found, split, memory
         )
         recipe = resuming.recipe(options, table.site, config.task)
         label = table.site.table.source
@@ -47,6 +48,7 @@ class TableRole(Role):
 
     def services(self, node: Node, path: Path) -> dict[str, Job]:
         """Return the job that scores the model and compares this site with the others."""
+        self.table.site.remember_in(path)  # only now is it certain that the node will train
         return {"analytics": partial(self._analyst.run, node, path)}
 
     def headline(self, status: Mapping[str, Any]) -> str:

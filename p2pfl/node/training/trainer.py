@@ -456,7 +456,8 @@ class Trainer:
             self.progress.data_change = change
             self.rest.wake(self.clock())
             if self.spending is None:
-                self.recorder.notice("data", change)
+                # Members can read this, and the change may name a file or count a single row.
+                self.recorder.notice("data", "the data were read again")
 
     def _fault_once(self, kind: events.FaultKind, detail: str) -> None:
         """Record a fault unless it repeats the previous outcome; an empty detail is a success."""

@@ -192,9 +192,14 @@ class TableExaminer:
         return figures.pack()
 
     def _published(self) -> Examples:
-        if self._site.summary is not self._summary:
+        """The rows as they were at the last summary, unless held-out ones are trained on since."""
+        examples, latest = self._examples, self._latest()
+        if latest is not examples and (
+            self._site.summary is not self._summary
+            or np.isin(examples.hashes[examples.held_out], latest.hashes[latest.train]).any()
+        ):
             self._summary = self._site.summary
-            self._examples = self._latest()
+            self._examples = latest
         return self._examples
 
     def _scale_sums(self, weights: Vector, examples: Examples) -> ScaleSums | None:

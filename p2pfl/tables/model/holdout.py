@@ -1,7 +1,7 @@
 """Chooses the rows that a site keeps out of training, by a hash of each row.
 
-The choice does not depend on the order of rows or columns, and a row that was trained on is never
-held out after the file has grown.
+The choice does not depend on the order of rows or columns. It is made once for each row, which then
+keeps its side (`history.py`).
 
 The mixing function is the finaliser of SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
 """
@@ -17,6 +17,8 @@ from p2pfl.tables.spec.spec import Spec
 Hashes = NDArray[np.uint64]
 
 SHARE = 0.2
+PARTS = 8
+"""The number of `partial_hashes` of a row."""
 _LEAST_SHARE = 0.05
 _ENOUGH_ROWS = 200
 _MOST_ROWS = 10_000
@@ -51,6 +53,30 @@ def row_hashes(table: Table, *, with_label: bool = False, spec: Spec | None = No
 def pattern_hashes(table: Table) -> Hashes:
     """(rows,) as `row_hashes`, but equal rows all have the hash of the first one."""
     return _mix(_sums(table, with_label=False))
+
+
+def partial_hashes(table: Table) -> NDArray[np.uint32]:
+    """(rows, `PARTS`) a hash of each row's label, and then of different halves of its features.
+
+    A column's name decides in which halves it is. So if one or two columns change, come or go,
+    most likely some of these hashes stay as they were.
+    """
+    parts = np.zeros((PARTS, table.rows), np.uint32)
+    if table.label is not None:
+        parts[0] = _mix(table.label.bits()).astype(np.uint32)
+    for key, column in table.features.items():
+        name = text_hash(key)
+        cells = _mix(column.bits() ^ np.uint64(name)).astype(np.uint32)
+        cells[column.is_missing] = 0
+        for part in range(1, PARTS):
+            if name >> part & 1:
+                parts[part] += cells
+    return parts.T
+
+
+def shuffled(hashes: Hashes) -> NDArray[np.intp]:
+    """An order of these rows that is the same for the same rows, and unlike it for any others."""
+    return np.argsort(_mix(hashes ^ hashes.sum()))
 
 
 def group_hashes(groups: Groups, hashes: Hashes) -> Hashes:

@@ -158,9 +158,7 @@ class TableLearner(Learner):
             if change:
                 self._use(self.site.examples(self.spec))
         except TaskError as error:
-            if not self.site.is_embedded:
-                raise
-            # it may quote a text or a file's name, and faults are public
+            # it may quote a cell or a file's name, and faults are public
             log.warning("%s; the data are read again at their next change or at a restart", error)
             raise TaskError("the changed data cannot be used; this node's log says why") from None
         return change

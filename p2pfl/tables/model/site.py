@@ -27,6 +27,8 @@ from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Numbers, Table, level_key, name_key
 from p2pfl.tables.model import holdout, split
 from p2pfl.tables.model.encoding import Encoder
+from p2pfl.tables.model.history import RowHistory
+from p2pfl.tables.model.memory import RowMemory, save_memory
 from p2pfl.tables.model.network import Targets
 from p2pfl.tables.reading.folder import CLASS, FolderWatch, is_folder
 from p2pfl.tables.reading.reading import read_table
@@ -52,7 +54,8 @@ class Examples:
 
     Attributes:
         targets: (rows,) what the model is to give for each.
-        train, held_out: row indices; rows of a class that the spec lacks are in neither.
+        train, held_out: row indices; rows of a class that the spec lacks are in neither, nor
+            are held-out rows that no figure may cover yet (`RowHistory.is_scored`).
         hashes: (rows,) of the rows, the same under every spec.
     """
 
@@ -109,11 +112,13 @@ class Site:
         pinned: the spec that says what the columns are; without one they are guessed.
         is_private: nothing about one row may then depend on the others.
         earlier: how the run held out rows before this start.
+        memory: of the rows of earlier starts.
 
     Attributes:
         table: as it was read last.
         outline: of a study; it says what the columns are, and no other's name is published.
         split: which rows are held out together.
+        split_warnings: of rows that belong together and lie on both sides all the same.
         summary: follows the table once `CELL_ROWS` rows have changed, so that two summaries do not
             give a single row away.
 
@@ -130,6 +135,7 @@ class Site:
         pinned: Spec | None = None,
         is_private: bool = False,
         earlier: split.Split | None = None,
+        memory: RowMemory | None = None,
     ) -> None:
         self.config = config
         self.pinned = pinned
@@ -159,11 +165,15 @@ class Site:
             table, config.group, earlier, pinned if is_private else None
         )
         self._options = replace(self._options, earlier_group=self.split.group)
-        is_held_out = self.split.is_held_out(table, hashes, config.holdout)
-        self._split_warnings = self._leaks(table, is_resumed=earlier is not None)
-        self._latest = self._explained(table, is_held_out, earlier), hashes, is_held_out
+        self._state_dir: Path | None = None
+        memory = memory or RowMemory(RowHistory(share=config.holdout))
+        history, changes = self._resumed(memory.history, table, hashes, earlier)
+        self.split_warnings = self._leaks(table, is_resumed=earlier is not None)
+        self._latest = self._explained(table, history.is_held_out, changes), hashes, history
         self.summary = self._summarize(self.table)
         self._summarized = holdout.with_labels(table, hashes)
+        if memory.summary is not None and memory.stands_for(self.summary, self._summarized):
+            self.summary, self._summarized = memory.summary, memory.summarized
         if pinned is None and not is_folder(source):
             # they were perhaps taken for lack of others, and must stay when a column is added
             embedded = (f"{one.name}={one.kind}" for one in self.summary.columns if one.backbone)
@@ -176,6 +186,11 @@ class Site:
         return self._latest[0]
 
     @property
+    def history(self) -> RowHistory:
+        """Which of its rows it has trained on, and which it holds out."""
+        return self._latest[2]
+
+    @property
     def is_embedded(self) -> bool:
         """Whether it learns from images or texts."""
         return any(column.backbone for column in self.summary.columns)
@@ -184,6 +199,12 @@ class Site:
     def options(self) -> ReadOptions:
         """With which it reads the next time."""
         return self._options
+
+    def remember_in(self, state_dir: Path) -> None:
+        """Store the memory of the rows for the next start, now and whenever they change."""
+        if state_dir != self._state_dir:
+            self._state_dir = state_dir
+            self._remember()
 
     def refresh(self) -> str:
         """Read the file again if it changed, and has rested since the last call; say what is new.
@@ -207,18 +228,10 @@ class Site:
             log.warning("%s", error)
             raise TaskError("the changed data do not fit the study")
         table, hashes = read.result()
-        labelled = holdout.with_labels(table, hashes)
-        if len(np.setxor1d(labelled, self._summarized, assume_unique=True)) >= CELL_ROWS:
-            self.summary = self._summarize(table)
-            self._summarized = labelled
         new = int(np.isin(hashes, self._latest[1], assume_unique=True, invert=True).sum())
         gone = self.table.rows + new - table.rows
         warned = self.table.warnings
-        self._latest = table, hashes, self.split.is_held_out(table, hashes, self.config.holdout)
-        if not self._split_warnings:
-            self._split_warnings = self._leaks(table, is_resumed=True)
-            for warning in self._split_warnings:
-                log.warning("%s: %s", table.source, printable(warning))
+        self._take(table, hashes)
         counts = f"{table.rows:,} rows, {new:,} new, {gone:,} gone"
         if not self.is_embedded and self.outline is None:
             return f"{table.source} was read again: {counts}"
@@ -232,12 +245,18 @@ class Site:
         Raises:
             TaskError: the table does not fit the spec.
         """
-        table, hashes, is_held_out = self._latest
-        if self.pinned is None and not self._is_read_as(table, spec):
+        is_read_again = self.pinned is None and not self._is_read_as(self.table, spec)
+        if is_read_again and not self.is_embedded:
+            self._catch_up()
+        table, hashes, history = self._latest
+        is_held_out, is_scored = history.is_held_out, history.is_scored
+        if is_read_again:
+            numbers = table.row_numbers
             table = self._read_as(spec, table)
             if table.rows != len(hashes):
                 hashes = holdout.row_hashes(table)
-                is_held_out = self.split.is_held_out(table, hashes, self.config.holdout)
+                is_held_out = np.isin(table.row_numbers, numbers[is_held_out])
+                is_scored = np.isin(table.row_numbers, numbers[is_scored])
         targets = _targets(table, spec)
         is_known = targets != _UNKNOWN if spec.classes else np.ones(table.rows, bool)
         if not is_known.all():
@@ -245,8 +264,59 @@ class Site:
         train = np.flatnonzero(is_known & ~is_held_out)
         if not len(train):
             raise TaskError(f"{table.source} has no row left to train on; add rows, or --holdout 0")
-        held_out = np.flatnonzero(is_known & is_held_out)
+        held_out = np.flatnonzero(is_known & is_scored)
         return Examples(table, Encoder(spec, table), targets, train, held_out, hashes)
+
+    def _resumed(
+        self,
+        before: RowHistory,
+        table: Table,
+        hashes: holdout.Hashes,
+        earlier: split.Split | None,
+    ) -> tuple[RowHistory, list[str]]:
+        """The history of this start, and warnings of what has changed since the last one."""
+        share, warnings = self.config.holdout, []
+        if earlier is not None and not before.has_rows:
+            # The last start kept no history, so it is taken to have had the same rows.
+            before = replace(before, is_partial=True).updated(table, hashes, earlier, before.share)
+            if change := split.change(earlier, self.split, table):
+                before = before.doubted()
+                warnings.append(change)
+        history = before.updated(table, hashes, self.split, share)
+        if history.is_doubtful and not warnings:
+            warnings.append(split.DOUBT)
+        is_regrouped = earlier is not None and earlier.group != self.split.group
+        if before.has_rows and (share != before.share or is_regrouped or table.sides is not None):
+            drawn = self.split.is_held_out(table, hashes, share)
+            if np.count_nonzero(drawn) > np.count_nonzero(history.is_held_out):
+                warnings.append(split.too_late(history.is_held_out, drawn))
+        return history, warnings
+
+    def _take(self, table: Table, hashes: holdout.Hashes) -> None:
+        """Go on with a table that was read again."""
+        labelled = holdout.with_labels(table, hashes)
+        if len(np.setxor1d(labelled, self._summarized, assume_unique=True)) >= CELL_ROWS:
+            self.summary = self._summarize(table)
+            self._summarized = labelled
+        before = self.history
+        self._latest = table, hashes, before.updated(table, hashes, self.split, self.config.holdout)
+        self._remember()
+        warnings = [split.DOUBT] if self.history.is_doubtful and not before.is_doubtful else []
+        if not self.split_warnings:
+            self.split_warnings = self._leaks(table, is_resumed=True)
+            warnings += self.split_warnings
+        for warning in warnings:
+            log.warning("%s: %s", table.source, printable(warning))
+
+    def _catch_up(self) -> None:
+        """Take a change of the file at once, so that a second reading finds the same rows."""
+        if self._watch is not None and (self._watch.has_changed() or self._changes_unread):
+            self._changes_unread = 1  # `refresh` is still to tell of it
+            self._take(*self._read())
+
+    def _remember(self) -> None:
+        if self._state_dir is not None:
+            save_memory(self._state_dir, RowMemory(self.history, self.summary, self._summarized))
 
     def _is_due(self) -> bool:
         if self._watch is not None and self._watch.has_changed():
@@ -268,17 +338,13 @@ class Site:
         is_given = self.config.group is not None
         return list(split.leaks(self.split, table, is_given=is_given, is_resumed=is_resumed))
 
-    def _explained(
-        self, table: Table, is_held_out: NDArray[np.bool_], earlier: split.Split | None
-    ) -> Table:
+    def _explained(self, table: Table, is_held_out: NDArray[np.bool_], changes: list[str]) -> Table:
         """The table, with the notes and warnings on its hold-out."""
         if self.config.holdout == 0:
             return table
         note = split.note(self.split, table, is_given=self.config.group is not None)
-        warnings = [*self._split_warnings]
-        if earlier is not None and (change := split.change(earlier, self.split, table)):
-            warnings.append(change)
-        if note and not is_held_out.any():
+        warnings = [*self.split_warnings, *changes]
+        if note and not is_held_out.any() and not changes:
             warnings.append(
                 "no group is held out, so there is no score; give a larger --holdout"
                 if self.split.sides(table) is None

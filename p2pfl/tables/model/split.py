@@ -33,6 +33,12 @@ _SAMPLE_ROWS = 50_000
 _COPIES_SHARE = 0.05
 """Fewer copies hardly move a score, and get no warning."""
 
+DOUBT = (
+    "rows that were trained on have gone and unknown ones have come; if these are the same cases "
+    "in another form, the held-out score is too high, and only a new --state-dir at every site "
+    "gives a true one"
+)
+
 
 class Split(Record):
     """How a run holds out rows; it is stored in the state directory, and never published.
@@ -58,24 +64,28 @@ class Split(Record):
         key = name_key(self.group or "")
         return next((one for one in table.groups if name_key(one.name) == key), None)
 
+    def units(self, table: Table, hashes: holdout.Hashes) -> holdout.Hashes:
+        """(rows,) a hash that is equal for rows that stay together, from `holdout.row_hashes`."""
+        if self.joins_equal_rows:
+            hashes = holdout.pattern_hashes(table)
+        groups = self.groups(table)
+        return hashes if groups is None else holdout.group_hashes(groups, hashes)
+
     def is_held_out(
         self, table: Table, hashes: holdout.Hashes, share: float | None
     ) -> NDArray[np.bool_]:
-        """(rows,) whether each is held out.
+        """(rows,) whether each is drawn for the hold-out, whatever side it has had before.
 
         Args:
             hashes: its `holdout.row_hashes`.
             share: None takes the usual one.
         """
-        if self.joins_equal_rows:
-            hashes = holdout.pattern_hashes(table)
         units = table.rows
         if (groups := self.groups(table)) is not None:
-            hashes = holdout.group_hashes(groups, hashes)
             units -= int(groups.sizes.sum()) - len(groups.sizes)
         if share is None:
             share = holdout.SHARE if self.is_private else holdout.usual_share(table.rows, units)
-        drawn = holdout.is_held_out(hashes, share)
+        drawn = holdout.is_held_out(self.units(table, hashes), share)
         if share == 0 or (sides := self.sides(table)) is None:
             return drawn
         return np.where(sides == UNASSIGNED, drawn, sides == HELD_OUT)
@@ -158,7 +168,7 @@ def leaks(split: Split, table: Table, *, is_given: bool, is_resumed: bool) -> It
 
 
 def change(earlier: Split, split: Split, table: Table) -> str:
-    """A warning if a resumed run holds out other rows than before; else empty."""
+    """A warning if a run without a history of its rows holds out other ones; else empty."""
     if name_key(earlier.group or "") != name_key(split.group or ""):
         cause = "the groups have changed"
     elif split.group is not None:
@@ -170,6 +180,14 @@ def change(earlier: Split, split: Split, table: Table) -> str:
     return cause and (
         f"{cause}, so rows that the model has trained on are now in the hold-out, and its score "
         "may be too high; a run in a new --state-dir has a true one"
+    )
+
+
+def too_late(is_held_out: NDArray[np.bool_], is_drawn: NDArray[np.bool_]) -> str:
+    """The warning for a resumed run that is asked to hold out rows that it has learnt."""
+    return (
+        f"{is_held_out.sum():,} rows are held out instead of {is_drawn.sum():,}, since the model "
+        "has trained on the others; to hold those out too, give every site a new --state-dir"
     )
 
 

@@ -24,6 +24,8 @@ from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.ports import StoredModel
 from p2pfl.tables.columns.table import name_key
+from p2pfl.tables.model.history import RowHistory
+from p2pfl.tables.model.memory import RowMemory, load_memory
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.model.split import Split
 from p2pfl.tables.reading.folder import is_folder
@@ -110,7 +112,8 @@ def last_site(state_dir: Path) -> Site:
     split = _split_of(saved)
     is_private = split is not None and split.is_private
     config = with_cache(config, state_dir)
-    return Site(path, config, pinned=pinned, is_private=is_private, earlier=split)
+    memory = load_memory(state_dir)
+    return Site(path, config, pinned=pinned, is_private=is_private, earlier=split, memory=memory)
 
 
 def with_earlier_options(given: TableConfig, state_dir: Path) -> TableConfig:
@@ -134,6 +137,27 @@ def with_earlier_options(given: TableConfig, state_dir: Path) -> TableConfig:
 def earlier_split(state_dir: Path) -> Split | None:
     """How the last start held out rows; None if there was none, or that cannot be read."""
     return _split_of(_last_recipe(state_dir))
+
+
+def earlier_memory(state_dir: Path) -> RowMemory | None:
+    """What the last start knew of its rows; of release 0.4, only the share that it held out.
+
+    Raises:
+        StateError: a later release wrote it.
+    """
+    if "table" not in (saved := _last_recipe(state_dir)):
+        return None
+    return load_memory(state_dir) or RowMemory(RowHistory(share=saved["table"].get("holdout")))
+
+
+def earlier_history(state_dir: Path) -> RowHistory | None:
+    """The rows that a node has trained on, also while it runs; None if they are not known.
+
+    Raises:
+        StateError: a later release wrote them.
+    """
+    memory = load_memory(state_dir)
+    return None if memory is None else memory.history
 
 
 def _split_of(saved: dict[str, Any]) -> Split | None:

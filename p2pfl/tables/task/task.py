@@ -21,6 +21,7 @@ from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.carry_over import carry_over
 from p2pfl.tables.model.figures.subgroups import check_subgroups
 from p2pfl.tables.model.learner import TableLearner
+from p2pfl.tables.model.memory import RowMemory
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.model.split import Split
@@ -48,7 +49,7 @@ class TableTask:
         config: of the node.
         seed: of the order of rows.
         found: the checkpoint, which may have the spec to go on with.
-        split: how the last start held out rows.
+        split, memory: how the last start held out rows, and what it knew of them.
 
     Attributes:
         config: as given.
@@ -62,7 +63,12 @@ class TableTask:
     latest: TableLearner
 
     def __init__(
-        self, config: DeviceConfig, seed: int, found: StoredModel | None, split: Split | None = None
+        self,
+        config: DeviceConfig,
+        seed: int,
+        found: StoredModel | None,
+        split: Split | None = None,
+        memory: RowMemory | None = None,
     ) -> None:
         self.config = config
         self._seed = seed
@@ -78,6 +84,7 @@ class TableTask:
             pinned=pinned,
             is_private=config.privacy.is_on,
             earlier=split,
+            memory=memory,
         )
         check_subgroups(self.site.table, config.table.subgroup)
         if config.table.subgroup and not self._shares:
