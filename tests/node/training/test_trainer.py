@@ -53,7 +53,7 @@ async def test_evaluation_and_reload_failures_are_reported_once_and_stop_nothing
     assert [fault.kind for fault in journal.of(Fault)] == ["evaluation", "data"]
     made.reload = lambda: "7 new"
     await asyncio.sleep(3)
-    assert journal.of(Notice)[-1].detail == "7 new"
+    assert journal.of(Notice)[-1].detail == "the data were read again"  # members read this
     assert node.trainer.cycles > 20
 
 
