@@ -25,7 +25,7 @@ from typing import Any, TypeAlias
 
 import msgpack
 
-from p2pfl.core.replication.kinds import DocumentKind, declare
+from p2pfl.core.replication.kinds import DocumentKind, check_name, declare
 from p2pfl.core.wire.messages import DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Holding, Piece
 from p2pfl.errors import ConfigError
 
@@ -149,9 +149,10 @@ class DocumentStore:
             kind: a bare name stands for a kind that need not be declared here.
 
         Raises:
-            ConfigError: it is too large.
+            ConfigError: it is too large, or its name is not allowed.
         """
         name = _name_of(kind)
+        check_name(name)
         if len(data) > DOCUMENT_BYTES_MAX:
             raise ConfigError(
                 f"the {name} has {len(data):,} bytes, at most {DOCUMENT_BYTES_MAX:,} are allowed"

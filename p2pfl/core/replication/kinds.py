@@ -6,9 +6,12 @@ need to know: how its content is parsed, and whether it says anything about its 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
+
+from p2pfl.errors import ConfigError
 
 T = TypeVar("T")
 
@@ -37,12 +40,21 @@ def declare(name: str, parse: Callable[[bytes], T], *, tells_of_data: bool) -> D
     """Register a kind of document and return it.
 
     Raises:
-        ValueError: another kind has this name.
+        ConfigError: the name is not allowed, or another kind has it.
     """
+    check_name(name)
     if name in KINDS:
-        raise ValueError(f"a kind of document named '{name}' is declared already")
+        raise ConfigError(f"a kind of document named '{name}' is declared already")
     kind = KINDS[name] = DocumentKind(name, parse, tells_of_data)
     return kind
+
+
+def check_name(name: str) -> None:
+    """Raise `ConfigError` for a name with which peers would refuse all of a node's documents."""
+    if not re.fullmatch("[a-z0-9-]{1,16}", name):
+        raise ConfigError(
+            f"a document cannot be named '{name}'; use 1 to 16 lower-case letters, digits and -"
+        )
 
 
 def may_tell_of_data(name: str) -> bool:

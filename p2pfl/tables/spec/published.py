@@ -48,7 +48,7 @@ def _parse_offer(data: bytes) -> Offer:
 SUMMARY = declare("summary", _parse_summary, tells_of_data=True)
 OFFER = declare("spec", _parse_offer, tells_of_data=True)
 FINDINGS = declare("findings", SiteName.unpack, tells_of_data=True)
-"""The analytics, which build on this package, parse the rest of it."""
+"""This kind reads only the site's name. `analytics/sites.py` reads the whole document."""
 TABLE_KINDS: tuple[DocumentKind[Any], ...] = SUMMARY, OFFER, FINDINGS
 
 

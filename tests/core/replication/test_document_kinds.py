@@ -7,7 +7,7 @@ from p2pfl.core.replication.kinds import DocumentKind, declare, may_tell_of_data
 from p2pfl.core.replication.reader import Reader
 from p2pfl.core.results.statement import STATEMENT
 from p2pfl.core.sums.messages import DOCUMENTS
-from p2pfl.errors import WireError
+from p2pfl.errors import ConfigError, WireError
 
 
 def words(data):
@@ -54,6 +54,16 @@ def test_only_a_declared_kind_is_known_to_tell_nothing_of_data():
     assert may_tell_of_data("of-a-later-one")
 
 
+@pytest.mark.parametrize("name", ["", "contact_address", "Contact", "a" * 17, "contact\n"])
+def test_a_name_that_peers_would_refuse_is_neither_declared_nor_published(name):
+    with pytest.raises(ConfigError, match="1 to 16 lower-case letters"):
+        declare(name, words, tells_of_data=False)
+    store = DocumentStore("east", 1)
+    with pytest.raises(ConfigError, match="1 to 16 lower-case letters"):
+        store.publish(name, b"a", 0.0)
+    assert not list(store)
+
+
 def test_two_kinds_cannot_have_one_name():
-    with pytest.raises(ValueError, match="'run' is declared already"):
+    with pytest.raises(ConfigError, match="'run' is declared already"):
         declare("run", words, tells_of_data=False)
