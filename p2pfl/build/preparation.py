@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from p2pfl.build.options import TASK_OPTIONS, state_path
 from p2pfl.build.role import MakeLearner, Role
@@ -38,6 +38,9 @@ from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Learner
 from p2pfl.tables.reading.folder import is_folder
 from p2pfl.tables.reading.reading import is_table
+
+if TYPE_CHECKING:
+    from p2pfl.build.roster_study import StudyTerms
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +89,7 @@ def prepare(
     join: str | None = None,
     allow_code: bool = False,
     make_learner: MakeLearner | None = None,
+    terms: StudyTerms | None = None,
 ) -> Prepared:
     """Validate the configuration and load the task and its data; blocks, and Ctrl-C interrupts.
 
@@ -95,6 +99,7 @@ def prepare(
         join: an invitation, as text or the path of its file.
         allow_code: whether the task may be a Python file, which is then executed.
         make_learner: is used in place of a task.
+        terms: of the approved study, if that has secure sums.
 
     Raises:
         CodeError: the task is a Python file and `allow_code` is False.
@@ -114,7 +119,7 @@ def prepare(
     _check_study(config)
     seed = secrets.randbits(63) if config.seed is None else config.seed
     if config.roster is not None:
-        role = _with_roster(config, ours, is_loop=make_learner is not None)
+        role = _with_roster(config, ours, terms, is_loop=make_learner is not None)
     else:
         role = _role(config, seed, invitation, make_learner, allow_code=allow_code)
     config = role.config
@@ -220,11 +225,17 @@ def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:
     return Role(config, follower.first_learner, follower=follower)
 
 
-def _with_roster(config: DeviceConfig, access: Access, *, is_loop: bool) -> Role:
+def _with_roster(
+    config: DeviceConfig, access: Access, terms: StudyTerms | None, *, is_loop: bool
+) -> Role:
     from p2pfl.build.roster_site import RosterSite
 
     if is_loop:
         raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
+    if terms is not None:
+        from p2pfl.build.roster_study import StudySite
+
+        return StudySite(config, access, _likely_state_path(config), terms)
     return RosterSite(config, access, _likely_state_path(config))
 
 

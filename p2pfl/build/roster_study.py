@@ -42,6 +42,8 @@ class StudyTerms:
         digest, name: of the study.
         sites: their names.
         questions: those that are approved with the study; see `tables/sums/listed.py`.
+        epsilon: the study's, although this site may have a smaller one.
+        has_roster_file: this site was given `--roster`, and needs no roll call.
     """
 
     digest: str
@@ -49,10 +51,12 @@ class StudyTerms:
     sites: tuple[str, ...]
     colluding: int = 1
     questions: tuple[str, ...] = ()
+    epsilon: float | None = None
+    has_roster_file: bool = False
 
 
 class StudySite(RosterSite):
-    """Takes the roster from a roll call, unless `has_roster_file`, and asks the listed questions.
+    """Takes the roster from a roll call, and asks the questions that the study lists.
 
     Raises:
         ConfigError: the table, a question or an option cannot be used.
@@ -62,23 +66,17 @@ class StudySite(RosterSite):
     _standing: Standing | None = None
 
     def __init__(
-        self,
-        config: DeviceConfig,
-        access: Access,
-        state_dir: Path,
-        terms: StudyTerms,
-        *,
-        has_roster_file: bool = False,
+        self, config: DeviceConfig, access: Access, state_dir: Path, terms: StudyTerms
     ) -> None:
         from p2pfl.tables.sums.listed import parse_listed
 
         # Until the ids are known, the names stand in for them.
         by_name = Roster({name: name for name in terms.sites}, terms.colluding)
-        super().__init__(config, access, state_dir, None if has_roster_file else by_name)
+        super().__init__(config, access, state_dir, None if terms.has_roster_file else by_name)
         if self.rows is None:
             raise ConfigError("a site of a study needs its table")
         self._terms = terms
-        self._listed = parse_listed(terms.questions, self.rows.spec, config.privacy.epsilon)
+        self._listed = parse_listed(terms.questions, self.rows.spec, terms.epsilon)
         self._is_busy = asyncio.Lock()
 
     def services(self, node: Node, path: Path) -> dict[str, Job]:

@@ -42,7 +42,7 @@ JOIN_OPTIONS: Sections = {
     "Reading the data": "--missing --not-missing --decimal --dates --encoding --sheet --group "
     "--layout --image-folder --image-model --text-model --backbones --embedding-cache",
     "Sending less than the study allows": "--share-stats --epsilon",
-    "Secure sums": "--roster --approve-all",
+    "Secure sums": "--stay --roster --approve-all",
     "Network": "--peer --port --bind --advertise --interface --mdns --deny --deny-list",
     "Limits on this device": NODE_OPTIONS["Limits on this device"],
     "State and output": "--state-dir --change-protection --wait-minutes --run-number --page "

@@ -49,6 +49,9 @@ Examples:
     type=click.Path(path_type=Path),
     help="The report to write at the end. Default: report.html, or a new name beside that.",
 )
+@click.option(
+    "--stay", is_flag=True, help="With secure sums, go on after the questions that the study lists."
+)
 @config_options(*(_NAME if option[0] == "--name" else option for option in OPTIONS))
 @click.option("--config", "config_file", metavar="FILE", help="TOML file with this site's options.")
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Set any key of it.")
@@ -61,6 +64,7 @@ def join(
     only_check: bool,
     approve: str | None,
     out: Path | None,
+    stay: bool,
     config_file: str | None,
     settings: tuple[str, ...],
     as_json: bool,
@@ -90,11 +94,21 @@ def join(
             f"--approve is not the digest of the study in {invitation}, which may have been "
             "amended; nothing was sent. Read it with --check"
         )
+    if stay and study.method != "sums":
+        raise ConfigError("--stay is for a study with secure sums; leave it out")
     checked = check(invited, data, _own_settings(config_file, settings, options))
     if only_check:
         echo(json_text(checked.screen.as_json()) if as_json else _screen_text(checked.screen))
         return
     _get_approval(checked, is_given=approve is not None, quiet=quiet)
+    if study.method == "sums":
+        from p2pfl.cli.study_sums import StudySums
+
+        sums = StudySums(out, stays=stay, quiet=quiet, verbose=verbose)
+        code = run_here(
+            checked.config, checked.prepare, quiet=quiet, verbose=verbose, attend=sums.attend
+        )
+        exit_now(code or sums.exit_status)
     code = run_here(checked.config, checked.prepare, quiet=quiet, verbose=verbose)
     exit_now(_write_report(checked.state_dir, out, quiet=quiet) or code)
 

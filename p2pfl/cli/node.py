@@ -7,11 +7,11 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 import click
 
@@ -37,6 +37,8 @@ from p2pfl.support.text import one_line
 if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
     from p2pfl.node.sums import Sums
+
+Attend: TypeAlias = Callable[["RunningNode", "Prepared"], Awaitable[str]]
 
 _POLL_S = 1.0
 _POLL_PER_MEMBER_S = 0.01
@@ -188,8 +190,13 @@ def run_here(
     *,
     quiet: bool,
     verbose: bool,
+    attend: Attend | None = None,
 ) -> int:
-    """Load a node and run it in this process until it stops; return the exit status."""
+    """Load a node and run it in this process until it stops; return the exit status.
+
+    Args:
+        attend: runs beside it in place of the progress lines, and stops it by returning a reason.
+    """
     from p2pfl.build.options import state_path
 
     _renice(config.nice)
@@ -201,9 +208,9 @@ def run_here(
         kept = "the embeddings so far are kept" if cache.is_dir() else "nothing was written"
         echo(f"stopped while the task was being loaded; {kept}", err=True)
         sys.exit(INTERRUPTED)
-    reason, code = system.run(_run(ready, network, quiet=quiet, verbose=verbose))
+    reason, code = system.run(_run(ready, network, attend, quiet=quiet, verbose=verbose))
     if not quiet:
-        _report(f"stopped: {reason}")
+        say(f"stopped: {reason}")
     return code
 
 
@@ -270,7 +277,7 @@ def _renice(nice: int) -> None:
 
 
 async def _run(
-    ready: Prepared, network: Path | None, *, quiet: bool, verbose: bool
+    ready: Prepared, network: Path | None, attend: Attend | None, *, quiet: bool, verbose: bool
 ) -> tuple[str, int]:
     """Run the node; return the reason why it stopped and the exit code.
 
@@ -302,6 +309,8 @@ async def _run(
 
             wrap_transport = on_faulty_network(network, ready.seed)
         async with run_node(ready, wrap_transport) as started:
+            if attend is not None:
+                return await attend(started, ready), 0
             jobs = {} if quiet else {"progress": _print_progress(started, ready, verbose=verbose)}
             async with background(**jobs):
                 return await started.stopped(), 0
@@ -313,7 +322,7 @@ async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: boo
     from p2pfl.build import banner, state_path
     from p2pfl.cli.node_news import NodeNews
 
-    _report(banner(started, ready, verbose=verbose))
+    say(banner(started, ready, verbose=verbose))
     if ready.role.sums is not None:
         await _print_questions(started, ready.role.sums, state_path(ready.config))
     is_log = not (sys.stdout and sys.stdout.isatty())
@@ -362,13 +371,13 @@ def _own_status(started: RunningNode) -> dict[str, Any]:
 
 def _tell(lines: Sequence[str]) -> None:
     for line in lines:
-        _report(f"{time.strftime('%H:%M:%S')}  {one_line(line)}")
+        say(f"{time.strftime('%H:%M:%S')}  {one_line(line)}")
 
 
-def _report(text: str) -> None:
+def say(text: str, *, nl: bool = True) -> None:
     """Print text; a closed pipe or a full disk does not stop the node."""
     try:
-        echo(text)
+        echo(text, nl=nl)
     except BrokenPipeError:
         pass
     except OutputError as error:

@@ -18,11 +18,11 @@ class RosterNews:
     """Turns a roster node's statuses and questions into lines; none of them has a figure.
 
     Args:
-        prints_results: the caller prints how questions end, so these lines do not.
+        is_brief: leave out the single sums, and how a question ends, which the caller prints.
     """
 
-    def __init__(self, sums: Sums, state_dir: Path, *, prints_results: bool = False) -> None:
-        self._prints_results = prints_results
+    def __init__(self, sums: Sums, state_dir: Path, *, is_brief: bool = False) -> None:
+        self._is_brief = is_brief
         self._sums = sums
         self._command = command_for(state_dir)
         self._attendance = Attendance()
@@ -51,10 +51,12 @@ class RosterNews:
         return [f"open questions go on at the next start: {numbers}"] if numbers else []
 
     def _texts(self, record: Record, waiting: wording.Waiting | None) -> list[str]:
-        if record.end and self._prints_results:
+        if record.end and self._is_brief:
             return []
         name = f"question {record.number}"
         state = wording.progress(record, waiting, time.time())
+        if self._is_brief and state.startswith("is at sum"):
+            state = "is being answered"
         if record.has_result:
             state += f"; `{self._command} --show {record.number}` prints it"
         elif not (record.end or record.is_approved):

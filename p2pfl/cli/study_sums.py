@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.build import banner, state_path
 from p2pfl.cli.new_files import write_new
+from p2pfl.cli.node import say
 from p2pfl.cli.roster_news import RosterNews
 from p2pfl.cli.typed_lines import TypedLines, has_terminal
 from p2pfl.core.sums.archive import Record
@@ -48,13 +49,11 @@ class _Prompt:
     Attributes:
         reply: turns what was typed into a command; None asks again.
         introduction: is printed once, before it.
-        on_success: is printed once the node has carried out the command.
     """
 
     text: str
     reply: Callable[[str], Command | None]
     introduction: tuple[str, ...] = ()
-    on_success: str = ""
 
 
 class StudySums:
@@ -63,7 +62,6 @@ class StudySums:
     Args:
         out: the report; None chooses a name.
         stays: go on after that, for further questions. A study that lists none always does.
-        say: prints text, with or without a line end.
 
     Attributes:
         exit_status: 1 once a question of the study has ended without a result.
@@ -71,15 +69,12 @@ class StudySums:
 
     _folder: QuestionsFolder
 
-    def __init__(
-        self, out: Path | None, *, stays: bool, quiet: bool, verbose: bool, say: Callable[..., None]
-    ) -> None:
+    def __init__(self, out: Path | None, *, stays: bool, quiet: bool, verbose: bool) -> None:
         self.exit_status = 0
         self._out = out
         self._stays = stays
         self._quiet = quiet
         self._verbose = verbose
-        self._print = say
         self._typed = TypedLines() if has_terminal() else None
         self._asked: tuple[str, tuple[str, ...]] | None = None
         self._is_prompt_shown = False
@@ -92,7 +87,7 @@ class StudySums:
         sums, state_dir = ready.role.sums, state_path(ready.config)
         assert sums is not None
         self._folder = QuestionsFolder(state_dir)
-        news = RosterNews(sums, state_dir, prints_results=True)
+        news = RosterNews(sums, state_dir, is_brief=True)
         if not self._quiet:
             self._say(banner(started, ready, verbose=self._verbose))
         began, due = time.monotonic(), math.inf
@@ -170,7 +165,7 @@ class StudySums:
         if prompt is None:
             return
         if not self._is_prompt_shown:
-            self._print(one_line(prompt.text) + " ", nl=False)
+            say(one_line(prompt.text) + " ", nl=False)
             self._is_prompt_shown = True
         if (line := self._typed.take()) is None:
             return
@@ -181,8 +176,10 @@ class StudySums:
             error = (await asyncio.to_thread(self._folder.send, command)).error
         except StateError as failure:
             error = str(failure)
-        if text := error or (prompt.on_success if command.verb == "confirm" else ""):
-            self._say(wrapped(text))
+        if error:
+            self._say(wrapped(error))
+        elif command.verb == "confirm":
+            self._say("correct")
 
     def _tell(self, lines: Sequence[str]) -> None:
         for line in lines:
@@ -190,12 +187,12 @@ class StudySums:
 
     def _say(self, text: str) -> None:
         self._end_prompt()
-        self._print(text)
+        say(text)
 
     def _end_prompt(self) -> None:
         if self._is_prompt_shown:
             self._is_prompt_shown = False
-            self._print("")
+            say("")
 
 
 def _reason_to_end(records: Sequence[Record], due: float) -> str:
@@ -221,7 +218,7 @@ def _prompt_for(standing: Standing | None, records: Sequence[Record]) -> _Prompt
             confirm = Command(verb="confirm", site=site, digits=line)
             return _again(line) or (confirm if line else None)
 
-        return _Prompt(f"What does {site} say?", heard, on_success="correct")
+        return _Prompt(f"What does {site} say?", heard)
     for record in records:
         # Its words are known once it has rows. Before that, there is nothing to read.
         if record.rows and not (record.end or record.is_approved or is_call(record.request)):

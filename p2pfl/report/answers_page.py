@@ -20,7 +20,7 @@ from p2pfl.report.page import document
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.sums.fit import Fit
 from p2pfl.tables.sums.fit_sheet import fit_sheet
-from p2pfl.tables.sums.listed import Listed, parse_listed
+from p2pfl.tables.sums.listed import parse_listed
 from p2pfl.tables.sums.sheet import Sheet
 from p2pfl.tables.sums.statistics import Statistics
 from p2pfl.tables.sums.statistics_sheet import statistics_sheet
@@ -53,11 +53,7 @@ def read_answers(folder: QuestionsFolder) -> list[Answer]:
         StateError: the node's status cannot be read.
     """
     status = folder.status()
-    listed: dict[int, Listed] = {}
-    if status.listed:
-        spec = Spec.model_validate_json(status.spec)
-        questions = parse_listed(status.listed_lines, spec, status.epsilon)
-        listed = dict(zip(status.listed, questions, strict=False))
+    lines = dict(zip(status.listed, status.listed_lines, strict=False))
     found = []
     for number in folder.archive.numbers():
         with suppress(StateError):  # `p2pfl questions` tells of a damaged file
@@ -65,7 +61,7 @@ def read_answers(folder: QuestionsFolder) -> list[Answer]:
             is_present = record.request.roster.hex() == status.roster
             if record.end and is_present and not calls.is_call(record.request):
                 result = folder.archive.result(number) if record.has_result else None
-                found.append(_answer(record, result, listed.get(number)))
+                found.append(_answer(record, result, lines.get(number), status.spec))
     return found
 
 
@@ -99,8 +95,9 @@ def answers_page(folder: QuestionsFolder) -> str:
     return document(title, parts)
 
 
-def _answer(record: Record, result: Result | None, listed: Listed | None) -> Answer:
-    is_listed = listed is not None
+def _answer(record: Record, result: Result | None, line: str | None, spec: str) -> Answer:
+    """`line` is the question as its study lists it, which says how a fit is to be stated."""
+    is_listed = line is not None
     if result is None:
         return Answer(record, is_listed, lines=(f"It {wording.standing(record, None)}.",))
     if record.request.program == "train":
@@ -109,7 +106,8 @@ def _answer(record: Record, result: Result | None, listed: Listed | None) -> Ans
     if record.request.program == "stats":
         return Answer(record, is_listed, statistics_sheet(Statistics.model_validate(result.values)))
     fit = Fit.model_validate(result.values)
-    if listed is not None:
+    if line is not None:
+        (listed,) = parse_listed([line], Spec.model_validate_json(spec))
         with suppress(ConfigError):  # no row has the wanted reference; the table names its own
             fit = fit.restated({}, listed.increases)
             fit = fit.restated(listed.references, {})

@@ -40,6 +40,7 @@ _HINTS_FOR_TABLES = """\
 # epsilon = 3            differential privacy
 # method = "sums"        odds ratios and statistics by secure sums, in place of gossip
 # The last two need range = [18, 95] in each number, and levels = ["no", "yes"] in each category.
+# questions = ["regress age sex", "stats"]    with "sums": what sites approve with the study
 
 # Add the classes that only other sites have. Of two, the second is the positive one.
 """

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.build import Prepared, prepare, state_path
+from p2pfl.build.roster_study import StudyTerms
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import Invitation
@@ -20,8 +21,9 @@ from p2pfl.lan.storage.roster_file import read_roster
 from p2pfl.study import approval
 from p2pfl.study.dry_check import check_data
 from p2pfl.study.screen import Screen, make_screen
-from p2pfl.study.settings import configure
+from p2pfl.study.settings import configure, has_roster_file
 from p2pfl.study.study import Study, parse_study
+from p2pfl.tables.sums.listed import is_affordable
 
 
 @dataclass(frozen=True)
@@ -70,7 +72,22 @@ class Checked:
         if not self.is_approved:
             raise ConfigError(f"study {self.study.digest} is not approved at this site")
         approval.write_node_files(self.state_dir, self.study, self.data)
-        return prepare(self.config, join=self.invitation.text, allow_code=bool(self.study.code))
+        invitation, has_code = self.invitation.text, bool(self.study.code)
+        return prepare(self.config, join=invitation, allow_code=has_code, terms=self._terms())
+
+    def _terms(self) -> StudyTerms | None:
+        study = self.study
+        if study.method != "sums":
+            return None
+        return StudyTerms(
+            study.digest,
+            study.name,
+            study.sites,
+            study.colluding,
+            study.questions,
+            study.epsilon,
+            has_roster_file(self.config),
+        )
 
 
 def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> Checked:
@@ -91,6 +108,7 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
     config = configure(study, data, own)
     if "roster" in own:
         _check_roster(study, Path(own["roster"]))
+    _check_budget(study, config)
     state_dir = state_path(config)
     before = approval.read_approval(state_dir)
     approval.check_owner(state_dir, study, config.name, before)
@@ -112,6 +130,16 @@ def _check_given(study: Study, data: Path | None) -> None:
         raise ConfigError(f"there is no {data}; give the path of this site's data")
     if study.task is not None and study.data is None and data.suffix == ".py":
         raise ConfigError(f"the study brings its own task file; give data in place of {data.name}")
+
+
+def _check_budget(study: Study, config: DeviceConfig) -> None:
+    """A site that is stricter than its study would end the listed questions for all."""
+    epsilon = config.privacy.epsilon
+    if epsilon is not None and not is_affordable(study.listed(), epsilon):
+        raise ConfigError(
+            f"with --epsilon {epsilon:g} this site could not answer the study's questions; leave "
+            "it out, or have the study amended"
+        )
 
 
 def _check_roster(study: Study, path: Path) -> None:

@@ -17,6 +17,7 @@ from p2pfl.core.sums import wording
 from p2pfl.core.sums.question import Roster
 from p2pfl.core.sums.wording import names_text
 from p2pfl.study.dry_check import Fit
+from p2pfl.study.settings import has_roster_file
 from p2pfl.study.study import Study
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, list_text
@@ -25,6 +26,7 @@ from p2pfl.tables.columns.table import Categories, level_key
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySpec
 from p2pfl.tables.spec.spec import ClassLabel, Spec
+from p2pfl.tables.sums.cautions import outside_sentences
 
 _UNUSED_SHOWN = 12
 
@@ -83,6 +85,8 @@ def make_screen(
         parts["Not used"] = _unused(fit)
         parts["Warnings"] = _warnings(study, spec, fit)
         is_summed = study.method == "sums"
+        if is_summed:
+            parts["Questions"] = _questions(study, config)
         parts["Leaves"] = _of_sums(study, config) if is_summed else _of_model(spec, config)
     if study.method == "model":
         parts["Ends"] = _end(study, config)
@@ -98,7 +102,10 @@ def _amendment(earlier: Study, study: Study) -> Iterator[str]:
     changed = [key.replace("task_file", "the code") for key in now if before[key] != now[key]]
     what = f"It differs in {names_text(changed)}." if changed else "Only its wording differs."
     yield f'This replaces the study "{earlier.name}", {earlier.digest[:8]}, at this site. {what}'
-    yield "Training starts anew. The earlier results are kept in a folder of the state directory."
+    if earlier.method == "sums":
+        yield "The earlier results stay in the state directory, and count for later warnings."
+    else:
+        yield "Training starts anew. Earlier results are kept in a folder of the state directory."
 
 
 def _company(study: Study, config: DeviceConfig) -> Iterator[str]:
@@ -112,6 +119,11 @@ def _company(study: Study, config: DeviceConfig) -> Iterator[str]:
         yield (
             "Whoever has the invitation is a member, also a host, and can see all that leaves. "
             "Nothing verifies the names."
+        )
+    elif not has_roster_file(config):
+        yield (
+            "Once all sites have joined, each reads six digits to the others, as by telephone, to "
+            "prove who it is. Nothing is answered before you have typed theirs."
         )
     if config.fault_model == "byzantine":
         yield "Training is guarded against a minority of members that lie."
@@ -164,6 +176,8 @@ def _warnings(study: Study, spec: Spec, fit: Fit) -> Iterator[str]:
     table = fit.table
     for warning in table.warnings:
         yield f"{warning}."
+    if study.is_pinned:
+        yield from (f"{sentence}." for _, sentence in outside_sentences(table, spec))
     for key, column in table.features.items():
         listed = spec.features[key]
         if column.is_missing.all():
@@ -201,10 +215,6 @@ def _of_model(spec: Spec, config: DeviceConfig) -> Iterator[str]:
 
 def _of_sums(study: Study, config: DeviceConfig) -> Iterator[str]:
     yield "Only masked parts of sums. No model, statistic or score of this site alone."
-    if config.approve_all:
-        yield "With --approve-all, a question waits for you only after a warning."
-    else:
-        yield "Each question waits for your approval."
     roster = Roster({site: site for site in study.sites}, study.colluding)
     _, totals, exact = wording.limits(config.name, roster, None)
     yield totals
@@ -216,6 +226,18 @@ def _of_sums(study: Study, config: DeviceConfig) -> Iterator[str]:
             f"for each row, while at most {study.colluding} of the others give their noise away."
         )
     yield "Whoever has the invitation sees the questions and who approves, but no figure."
+
+
+def _questions(study: Study, config: DeviceConfig) -> Iterator[str]:
+    if listed := study.listed():
+        yield "With the study you approve these, each to be answered once:"
+        yield from (f"{number}. {one.title}" for number, one in enumerate(listed, 1))
+    if config.approve_all:
+        yield "With --approve-all, a question waits for you only after a warning."
+    elif listed:
+        yield "Any other question waits for your approval, and so does one that gets a warning."
+    else:
+        yield "Each question waits for your approval."
 
 
 def _of_code(study: Study, data: Path | None) -> Iterator[str]:

@@ -46,6 +46,11 @@ _OWN_WITH_SUMS = ("roster", "approve_all")
 _SMALLER_IS_STRICTER = ("privacy.epsilon", "privacy.delta", "stop.minutes")
 
 
+def has_roster_file(config: DeviceConfig) -> bool:
+    """Whether a site of a study with secure sums has given a `--roster` of its own."""
+    return Path(config.roster or "").parts[-2:] != (STUDY_FOLDER, ROSTER_FILE)
+
+
 def state_dir_for(study: Study, site: str) -> Path:
     """Return a site's default state directory. An amended study has the same, to keep its id."""
     return default_path(f"{study.name}-study", site)

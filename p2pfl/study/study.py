@@ -34,6 +34,7 @@ from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.figures.records import SUBGROUP_COLUMNS_MAX
 from p2pfl.tables.spec.spec import VERSION, Spec, lowest_version
 from p2pfl.tables.spec.spec_file import spec_of_values
+from p2pfl.tables.sums.listed import Listed, parse_listed
 
 NAME_MAX = 31
 """The swarm's name has room for this, a dash and the digest."""
@@ -139,6 +140,11 @@ class Study(Frozen):
         columns = [self._completed(one, "column", _COLUMN_KEYS) for one in self.columns]
         spec = spec_of_values({"version": VERSION, "label": label, "columns": columns})
         return spec.model_copy(update={"version": lowest_version(spec.label, spec.columns)})
+
+    def listed(self) -> tuple[Listed, ...]:
+        """Return its `questions`, or raise `ConfigError` for one that its sites cannot answer."""
+        spec = self.spec
+        return parse_listed(self.questions, spec, self.epsilon) if spec is not None else ()
 
     @property
     def _why_pinned(self) -> str:
@@ -256,6 +262,7 @@ def _check_parts(study: Study) -> None:
     if (spec := study.spec) is None:
         _check_task(study)
         return
+    study.listed()
     if len(spec.classes) == 1:
         raise ConfigError("the label has one class; add those that the other sites have")
     for name in study.subgroups:

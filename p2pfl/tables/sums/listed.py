@@ -65,7 +65,7 @@ def parse_listed(
             found.append(_listed(line, spec, epsilon))
         except (ConfigError, SumError, ValueError) as error:
             raise ConfigError(one_line(f'the question "{line[:80]}": {error}')) from None
-    if epsilon is not None and not _is_affordable(found, epsilon):
+    if epsilon is not None and not is_affordable(found, epsilon):
         raise ConfigError(
             f"the questions spend more than the study's epsilon of {epsilon:g}; list fewer, or "
             "give each a smaller --epsilon"
@@ -73,9 +73,9 @@ def parse_listed(
     return tuple(found)
 
 
-def _is_affordable(trainings: Sequence[Listed], epsilon: float) -> bool:
-    """Adding epsilons overstates what several spend together, so no site will have to refuse."""
-    return math.fsum(one.question.arguments["epsilon"] for one in trainings) <= epsilon
+def is_affordable(listed: Sequence[Listed], epsilon: float) -> bool:
+    """Whether an unspent budget surely pays for these questions; it pays for no exact one."""
+    return math.fsum(one.question.arguments.get("epsilon") or math.inf for one in listed) <= epsilon
 
 
 def _listed(line: str, spec: Spec, budget: float | None) -> Listed:
