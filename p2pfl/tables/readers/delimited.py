@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from importlib.util import find_spec
 from itertools import repeat
 
@@ -29,8 +29,11 @@ SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _RARE_SEPARATORS = {" ": "spaces", ":": "colons", "~": "tildes", "^": "carets"}
 """Tried only if the others do not divide the rows, since texts and times hold these too."""
 
-LINE_MAX = 2**20
-"""Characters of a line."""
+LINE_MAX = 2**24
+"""Characters of a row; one cell may be a whole document."""
+
+_HEAD_MAX = 2**22
+"""Characters among which the header is looked for."""
 
 _BATCH_MIN = 2**21
 _BATCH_MAX = 2**24
@@ -53,6 +56,8 @@ def read_csv(file: Readable, expected: Expected, encoding: str | None = None) ->
     Raises:
         ConfigError: it is empty, not text, ragged, or beyond a limit.
     """
+    # the csv module has one limit for the whole process, so it is only ever raised
+    csv.field_size_limit(max(csv.field_size_limit(), LINE_MAX))
     reader = TextReader(file, expected.bytes_max, LINE_MAX, encoding)
     chunks = (chunk.replace(BREAK, "").replace(EXACT, "") for chunk in reader)
     beginning = _beginning(chunks)
@@ -81,7 +86,7 @@ def _beginning(chunks: Iterator[str]) -> str:
     text = ""
     for chunk in chunks:
         text += chunk
-        if text.count("\n") >= HEAD_ROWS or len(text) > 4 * LINE_MAX:
+        if text.count("\n") >= HEAD_ROWS or len(text) > _HEAD_MAX:
             break
     if is_binary(text):
         raise ConfigError("it is not text; save it as CSV")
@@ -175,30 +180,29 @@ class _Records:
 
     def parse(self, chunk: str, rows_before: int) -> list[list[str]]:
         lines = [*self._unfinished, *(f"{line}\n" for line in chunk[:-1].split("\n"))]
+        if self.is_open and '"' not in chunk.replace('""', ""):
+            return self._keep_open(lines, [], rows_before)  # parsing it again would be quadratic
         if self._separator == " ":
             lines = [f"{line.strip()}\n" for line in lines]
         reader = csv.reader([*lines, _END], delimiter=self._separator, skipinitialspace=True)
         rows: list[list[str]] = []
+        spans: dict[int, list[str]] = {}
         done = 0
         try:
             for row in reader:
                 if reader.line_num > len(lines):
                     break
-                if reader.line_num > done + 1 and self._holds_rows(
-                    row, lines[done : reader.line_num]
-                ):
-                    raise self.unclosed(rows_before + len(rows))
+                if reader.line_num > done + 1:
+                    spans[len(rows)] = lines[done : reader.line_num]
                 rows.append(row)
                 done = reader.line_num
         except csv.Error:
-            raise ConfigError(
-                f"{self._row_word} {rows_before + len(rows) + 1} has a cell of more than "
-                f"{csv.field_size_limit():,} characters, or a double quote that is never closed"
-            ) from None
-        self._unfinished = lines[done:]
-        if sum(map(len, self._unfinished)) > LINE_MAX:
-            raise self.unclosed(rows_before + len(rows))
-        return rows
+            raise self._too_long(rows_before + len(rows)) from None
+        values = _short_cells(rows) if spans else set()
+        for at, spanned in spans.items():
+            if self._ends_within_cell(spanned) or self._holds_rows(rows[at], spanned, values):
+                raise self.unclosed(rows_before + at)
+        return self._keep_open(lines[done:], rows, rows_before)
 
     def unclosed(self, rows_before: int) -> ConfigError:
         return ConfigError(
@@ -206,19 +210,76 @@ class _Records:
             "close it or take it out"
         )
 
-    def _holds_rows(self, row: Sequence[str], lines: Sequence[str]) -> bool:
+    def _keep_open(
+        self, lines: list[str], rows: list[list[str]], rows_before: int
+    ) -> list[list[str]]:
+        self._unfinished = lines
+        if sum(map(len, lines)) > LINE_MAX:
+            raise self._too_long(rows_before + len(rows))
+        return rows
+
+    def _too_long(self, rows_before: int) -> ConfigError:
+        return ConfigError(
+            f"{self._row_word} {rows_before + 1} has more than {LINE_MAX:,} characters, or opens a "
+            "double quote that is never closed"
+        )
+
+    def _ends_within_cell(self, lines: Sequence[str]) -> bool:
+        """Whether text follows the quote that ends a cell of several lines, as in `24" screen`.
+
+        No program writes that, so two stray quotes have taken the rows between them.
+        """
+        separator = re.escape(self._separator)
+        blanks = "[ ]*+" if self._separator != " " else ""
+        cells = re.finditer(
+            rf'{blanks}(?:"((?:[^"]++|"")*+)")?([^{separator}\n]*+)[{separator}\n]', "".join(lines)
+        )
+        return any("\n" in (cell[1] or "") and cell[2].strip() for cell in cells)
+
+    def _holds_rows(
+        self, row: Sequence[str], lines: Sequence[str], values: Collection[tuple[int, str]]
+    ) -> bool:
         """Whether a cell has swallowed rows: each of its line breaks comes with a row's cells.
 
         The commas of prose have a blank after them; they count only if those of its row have too.
+        In a narrow table a sentence may well have so few, so the cells must look like others too.
         """
-        if len(row) < 4 or self._separator == " ":
-            return False  # a sentence may well have so few
+        if len(row) < 2 or self._separator == " ":
+            return False
         spaced = f"{self._separator} "
         in_cells = sum(cell.count(spaced) for cell in row)
         is_spaced = sum(line.count(spaced) for line in lines) > in_cells
-        return any(
-            cell.count(self._separator) == cell.count("\n") * (len(row) - 1)
-            and (is_spaced or 2 * cell.count(spaced) < cell.count(self._separator))
-            for cell in row
-            if "\n" in cell
+        for at, cell in enumerate(row):
+            breaks = len(re.findall(r"\n+", cell))
+            if not breaks or cell.count(self._separator) != breaks * (len(row) - 1):
+                continue
+            if len(row) < 4:
+                if self._look_like_rows(lines, at, len(row), values):
+                    return True
+            elif is_spaced or 2 * cell.count(spaced) < cell.count(self._separator):
+                return True
+        return False
+
+    def _look_like_rows(
+        self, lines: Sequence[str], at: int, width: int, values: Collection[tuple[int, str]]
+    ) -> bool:
+        """Whether the lines have a row's cells, with a known value beside the one at `at`."""
+        rows = [line.split(self._separator) for line in lines if line.strip()]
+        if len(rows) < 2 or any(len(row) != width for row in rows):
+            return False
+        fitting = sum(
+            any((n, _shape(cell)) in values for n, cell in enumerate(row) if n != at)
+            for row in rows
         )
+        return fitting == len(rows) or fitting > max(2, len(rows) / 2)
+
+
+def _short_cells(rows: Sequence[Sequence[str]]) -> set[tuple[int, str]]:
+    """The column and the `_shape` of the labels, numbers and ids in a narrow table."""
+    narrow = (row for row in rows if len(row) < 4)
+    return {(at, _shape(cell)) for row in narrow for at, cell in enumerate(row) if len(cell) < 100}
+
+
+def _shape(cell: str) -> str:
+    """A cell with a zero for each run of digits, so that an id equals the others of its column."""
+    return re.sub(r"\d+", "0", cell.strip())

@@ -31,7 +31,12 @@ def read_parquet(file: BinaryIO, expected: Expected) -> Grid:
     try:
         about = pq.read_metadata(file)
         _check_metadata(about, expected)
-        parquet = pq.ParquetFile(file, metadata=about, read_dictionary=_dictionary_paths(about))
+        parquet = pq.ParquetFile(
+            file,
+            metadata=about,
+            read_dictionary=_dictionary_paths(about),
+            coerce_int96_timestamp_unit="us",  # Spark's times overflow nanoseconds after 2262
+        )
         names = [name for name in parquet.schema_arrow.names if not name.startswith("__index_")]
         if len(set(names)) < len(names):
             raise ConfigError("two of its columns have the same name; rename one")

@@ -7,23 +7,26 @@ import gzip
 import io
 import lzma
 import os
+import re
 import zipfile
 import zlib
 from pathlib import Path
 from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
+from p2pfl.support.decoding import Readable
 from p2pfl.support.files import open_bounded
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.readers.delimited import read_csv
 from p2pfl.tables.readers.grid import Expected, Grid, quoted
+from p2pfl.tables.readers.json_lines import is_json_lines, read_json_lines
 from p2pfl.tables.reading.parquet import read_parquet
 from p2pfl.tables.workbooks.archive import part_key
 from p2pfl.tables.workbooks.process import read_workbook
 
-TEXT_ENDINGS = (".csv", ".tsv", ".tab", ".txt", ".data", ".dat")
+TEXT_ENDINGS = (".csv", ".tsv", ".tab", ".txt", ".data", ".dat", ".jsonl", ".ndjson")
 _TYPED_ENDINGS = (".xlsx", ".xlsm", ".xlsb", ".xltx", ".xltm", ".xls", ".ods", ".parquet", ".pq")
-ENDINGS = (*TEXT_ENDINGS, ".gz", ".zip", *_TYPED_ENDINGS)
+ENDINGS = (*TEXT_ENDINGS, ".json", ".gz", ".zip", *_TYPED_ENDINGS)
 
 _GZIP = b"\x1f\x8b"
 _ZIP = (b"PK\x03\x04", b"PK\x05\x06")
@@ -49,8 +52,6 @@ _OTHER_FORMATS = {
     b"<!doctype": "a web page",
     b"<html": "a web page",
     b"<?xml": "XML",
-    b'[{"': "JSON",
-    b'{"': "JSON",
     b"version https://git-lfs": "a Git LFS pointer, not the data",
 }
 _OTHER_ARCHIVES = {
@@ -58,6 +59,7 @@ _OTHER_ARCHIVES = {
     "ppt/presentation.xml": "a PowerPoint presentation",
     "index/document.iwa": "a document of Numbers, Pages or Keynote",
 }
+_JSON_LIST = re.compile(rb'\s*\[\s*\{\s*"')
 _WORKBOOK_PARTS = {"_rels/.rels", "xl/workbook.xml", "xl/workbook.bin", "content.xml"}
 _ENCRYPTED = 0x1
 
@@ -90,15 +92,22 @@ def _read(file: BinaryIO, expected: Expected, options: ReadOptions) -> Grid:
         return read_parquet(file, expected)
     _refuse_other_formats(magic)
     if not magic.startswith(_GZIP):
-        return read_csv(file, expected, options.encoding)
+        return _read_text(file, magic, expected, options)
     with gzip.GzipFile(fileobj=file) as unpacked:
         if file.seekable():
             _check_unpacked_size(file, unpacked, expected.bytes_max)
         _check_packed_text(unpacked.peek(512))
-        return read_csv(unpacked, expected, options.encoding)
+        return _read_text(unpacked, unpacked.peek(512), expected, options)
+
+
+def _read_text(file: Readable, head: bytes, expected: Expected, options: ReadOptions) -> Grid:
+    read = read_json_lines if is_json_lines(head) else read_csv
+    return read(file, expected, options.encoding)
 
 
 def _refuse_other_formats(magic: bytes) -> None:
+    if _JSON_LIST.match(magic.removeprefix(codecs.BOM_UTF8)):
+        raise _other_format("one list in JSON")
     for beginning, what in _OTHER_FORMATS.items():
         if magic.removeprefix(codecs.BOM_UTF8).lstrip().startswith(beginning):
             raise _other_format(what)
@@ -138,7 +147,9 @@ def _read_zip(file: BinaryIO, expected: Expected, options: ReadOptions) -> Grid:
             if member.flag_bits & _ENCRYPTED:
                 raise ConfigError("it has a password; unpack it")
             with archive.open(member) as unpacked:
-                return read_csv(unpacked, expected, options.encoding)
+                head = unpacked.read(512)
+            with archive.open(member) as unpacked:
+                return _read_text(unpacked, head, expected, options)
     except RuntimeError:
         raise ConfigError("it is packed by a method that Python lacks; unpack it") from None
 
@@ -155,7 +166,7 @@ def _only_table(archive: zipfile.ZipFile) -> zipfile.ZipInfo:
 
 
 def _other_format(what: str) -> ConfigError:
-    return ConfigError(f"it is {what}; give the table as CSV, xlsx or Parquet")
+    return ConfigError(f"it is {what}; give the table as CSV, xlsx, Parquet or JSON lines")
 
 
 def _too_large(limit: int) -> ConfigError:

@@ -122,3 +122,32 @@ def test_pyarrow_leaves_a_blank_before_the_first_quote_of_a_row_to_python(start)
     from p2pfl.tables.readers.arrow import split_columns
 
     assert split_columns(f'{start} "a",1\n', ",", 2) is None
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t"])
+@pytest.mark.parametrize("ending", ['the 24" screen', 'a screen of 24"'])
+@pytest.mark.parametrize("row", ["{text}|{ill}", "{ill}|{text}", "{at}|{text}|{ill}"])
+@pytest.mark.parametrize("last", [4, 15])
+def test_stray_quotes_in_a_narrow_table_swallow_no_rows(separator, ending, row, last):
+    texts = [f"text number {at}" for at in range(20)]
+    texts[3], texts[last] = '"it begins', ending
+    lines = [row.format(at=at, text=one, ill=["yes", "no"][at % 2]) for at, one in enumerate(texts)]
+    content = "\n".join([row.format(at="id", text="text", ill="ill"), *lines])
+    with pytest.raises(ConfigError, match="row 5 opens a double quote"):
+        read(content.replace("|", separator))
+
+
+@pytest.mark.parametrize("cell", ["Sir, hello\nthanks", "1,000\nor more", 'a 24"" screen,\nno'])
+def test_a_text_of_several_lines_in_a_narrow_table_is_one_cell(cell):
+    grid = read(f'text,ill\nfirst one,yes\n"{cell}",no\nlast one,no\n')
+    assert grid.columns[0][1] == cell.replace('""', '"')
+
+
+def test_a_cell_may_be_a_long_document_up_to_the_limit(monkeypatch):
+    document = 'A ""line"" of it, and more.\n' * 30_000
+    content = f'text,ill\nfirst one,yes\n"{document}",no\nlast one,no\n'
+    assert read(content).columns[0][1] == document.replace('""', '"')
+    monkeypatch.setattr(delimited, "LINE_MAX", 1000)
+    monkeypatch.setattr(delimited, "_HEAD_MAX", 1000)
+    with pytest.raises(ConfigError, match="row 3 has more than 1,000 characters"):
+        read(content)
