@@ -30,7 +30,7 @@ class TableRole(Role):
 
     def __init__(self, config: DeviceConfig, seed: int, path: Path) -> None:
         found = resuming.last_checkpoint(path)
-        options = resuming.with_earlier_options(config.table, path)
+        options = resuming.with_earlier_options(config.table, path, config.task)
         split = resuming.earlier_split(path)
         memory = resuming.earlier_memory(path)
         cached = resuming.with_cache(options, path)

@@ -27,6 +27,7 @@ BACKBONE_OPTIONS = (
     ("--backbones", "DIR", ""),
 )
 EMBEDDING_OPTIONS = (
+    ("--layout", "LEVELS", ""),
     ("--image-folder", "DIR", ""),
     *BACKBONE_OPTIONS,
     ("--embedding-cache", "DIR", ""),

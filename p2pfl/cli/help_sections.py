@@ -24,7 +24,8 @@ NODE_OPTIONS: Sections = {
     "To begin with": "--swarm --join --name --members --minutes",
     "Tables": "--label --negative --ignore --missing --kind --spec --holdout --share-stats "
     "--subgroup --group --not-missing --decimal --dates --encoding --sheet",
-    "Images and text": "--image-model --text-model --backbones --image-folder --embedding-cache",
+    "Images and text": "--layout --image-model --text-model --backbones --image-folder "
+    "--embedding-cache",
     "Access and privacy": "--key-file --key --epsilon --cert --swarm-cert --deny --deny-list "
     "--fault-model --roster --approve-all --change-protection",
     "Network": "--peer --no-data --port --bind --advertise --interface --mdns --topology --codec",

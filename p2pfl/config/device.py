@@ -60,6 +60,12 @@ class TableConfig(Frozen):
         min_length=1,
         description="folder of the images that a table names; by default that of the table",
     )
+    layout: str | None = Field(
+        None,
+        min_length=1,
+        description="what each level of a folder is, as in split/patient/class: split, class, "
+        "patient or other; by default the top folders are the classes, unless that is in doubt",
+    )
     image_model: str | None = Field(
         None,
         min_length=1,
@@ -113,7 +119,7 @@ class TableConfig(Frozen):
     def _as_list(cls, value: object) -> object:
         return (value,) if isinstance(value, str | int | float) else value
 
-    @field_validator("spec", "outline", *MEDIA_KEYS, mode="before")
+    @field_validator("spec", "outline", "layout", *MEDIA_KEYS, mode="before")
     @classmethod
     def _emptied(cls, value: object) -> object:
         """TOML has no None with which to take back an option of the last start."""

@@ -5,18 +5,22 @@ is not in the cache. It knows nothing of tables.
 """
 
 from p2pfl.media.backbones.pin import WIDTH_MAX, Backbone, Kind
-from p2pfl.media.choice import Places, known, named, pinned
+from p2pfl.media.choice import Places, at_commit_of, known, named, pinned
 from p2pfl.media.embedder import Embedded, Embedder
 from p2pfl.media.images.content import is_image
 from p2pfl.media.images.folder import (
     ImageFile,
     Scan,
     file_beside,
+    folder_stamp,
     has_images,
+    has_texts,
     holds_image,
+    images_below,
     is_image_name,
     scan_folder,
 )
+from p2pfl.media.layout import Hints
 from p2pfl.media.mistakes import Mistake, write_mistakes
 from p2pfl.media.ngrams import HASHED
 from p2pfl.media.sifting import Sifted, near_copies, sift, unused_notices
@@ -27,15 +31,20 @@ __all__ = [
     "Backbone",
     "Embedded",
     "Embedder",
+    "Hints",
     "ImageFile",
     "Kind",
     "Mistake",
     "Places",
     "Scan",
     "Sifted",
+    "at_commit_of",
     "file_beside",
+    "folder_stamp",
     "has_images",
+    "has_texts",
     "holds_image",
+    "images_below",
     "is_image",
     "is_image_name",
     "known",

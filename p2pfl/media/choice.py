@@ -1,7 +1,8 @@
 """Finds the backbone that the user named, or that a spec pins.
 
 A spec may come from a peer, so its name for a backbone is never used as an address or a path. It
-can only choose, by digest, from the catalog and from what the user has named or brought.
+can only choose, by digest, from the catalog and from what the user has named or brought, and
+within a repository that the user has named, the commit.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING
 from p2pfl.errors import ConfigError
 from p2pfl.media.backbones import hub
 from p2pfl.media.backbones.catalog import DEFAULTS, Known, known_by_digest, known_by_name
-from p2pfl.media.backbones.files import ModelFiles
+from p2pfl.media.backbones.files import ModelFiles, is_commit
 from p2pfl.media.backbones.pin import NAME_MAX, Backbone, Kind
 from p2pfl.media.cache import Cache
 from p2pfl.media.embedder import Embedder
@@ -74,7 +75,7 @@ def named(kind: Kind, name: str | None = None, places: Places = _NOWHERE) -> Emb
     source = _locate(kind, name, places.backbones)
     if isinstance(source, Known):
         return _from_catalog(source, places)
-    return _from_files(source, _public_name(name or ""), places)
+    return _from_files(source, _with_commit(name or "", source.commit), places)
 
 
 def pinned(backbone: Backbone, name: str | None = None, places: Places = _NOWHERE) -> Embedder:
@@ -90,18 +91,27 @@ def pinned(backbone: Backbone, name: str | None = None, places: Places = _NOWHER
     """
     kind = backbone.kind
     if name is not None:
-        found = named(kind, name, places)
+        found = named(kind, at_commit_of(name, backbone.name), places)
     elif backbone == HASHED:
         found = named(kind, HASHED.name, places)
     else:
         require_extra(kind, f"the {kind} model {backbone.name}")
         found = _by_digest(backbone, places)
+    if found.former is not None and found.former.backbone == backbone:
+        return found.former
     if found.backbone != backbone:
         raise ConfigError(
             f"the {kind} model must be {backbone}, and {found.backbone} is another; "
             f"give --{kind}-model with the same files as at the other sites"
         )
     return found
+
+
+def at_commit_of(name: str, pinned_name: str) -> str:
+    """The user's `owner/model` at the commit of a pin of that repository; else the name itself."""
+    repository, _, commit = pinned_name.partition("@")
+    is_same = name.casefold() == repository.casefold() and not os.path.isdir(name)
+    return f"{name}@{commit}" if is_same and is_commit(commit) and not known_by_name(name) else name
 
 
 def copy_backbone(kind: Kind, name: str | None, out: Path) -> ModelFiles:
@@ -138,14 +148,26 @@ def _locate(kind: Kind, name: str | None, brought: Path | None) -> Known | Model
         )
     if brought is None:
         return hub.fetch_named(kind, name)
-    if not os.path.isdir(brought / _folder_name(name)):
-        raise _not_brought(kind, name, brought)
-    return ModelFiles.in_folder(kind, brought / _folder_name(name))
+    repository, _, revision = name.partition("@")
+    if os.path.isdir(folder := brought / _folder_name(name)):
+        return ModelFiles.in_folder(kind, folder)
+    if is_commit(revision) and os.path.isdir(folder := brought / _folder_name(repository)):
+        files = ModelFiles.in_folder(kind, folder)
+        if files.commit in (revision, ""):  # a copy by release 0.4 does not say
+            return files
+    raise _not_brought(kind, name, brought)
 
 
 def _folder_name(name: str) -> str:
     """The folder of a backbone within that of `p2pfl backbones`."""
     return _public_name(name).replace("/", "--")
+
+
+def _with_commit(name: str, commit: str) -> str:
+    """The name in a pin; a model of the hub has its commit in it, since its owner may move on."""
+    is_from_hub = commit and not os.path.isdir(os.path.expanduser(name))  # noqa: PTH111
+    whole = f"{name.partition('@')[0]}@{commit}"
+    return whole if is_from_hub and len(whole) <= NAME_MAX else _public_name(name)
 
 
 def _public_name(name: str) -> str:
@@ -160,7 +182,7 @@ def _by_digest(backbone: Backbone, places: Places) -> Embedder:
     if entry := known_by_digest(backbone.digest):
         return _from_catalog(entry, places)
     for files in _brought(backbone.kind, places.backbones):
-        if files.digest == backbone.digest:
+        if backbone.digest in (files.digest, replace(files, is_as_0_4=True).digest):
             return _from_files(files, backbone.name, places)
     raise ConfigError(
         f"the {backbone.kind} model {backbone} is none that p2pfl fetches by itself; if you trust "
@@ -200,6 +222,20 @@ def _from_catalog(entry: Known, places: Places) -> Embedder:
 
 
 def _from_files(files: ModelFiles, name: str, places: Places) -> Embedder:
+    found = _embedder(files, name, places)
+    if files.needs_processor:
+        former = replace(files, is_as_0_4=True)
+        found.former = Embedder(
+            replace(found.backbone, digest=former.digest),
+            partial(_network, former, name, places),
+            side=files.pixels().side,
+            cache=places.cache,
+            quiet=places.quiet,
+        )
+    return found
+
+
+def _embedder(files: ModelFiles, name: str, places: Places) -> Embedder:
     side = files.pixels().side if files.kind == "image" else 0
     cache = places.cache
     if entry := known_by_digest(files.digest):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -33,6 +34,8 @@ _COST_CHARACTERS = (20, 1200)
 """The least and the most that a text counts for in a batch and in the time left."""
 _SETTLED_NS = 2 * 10**9
 """A file that is younger may change again without a new time: FAT counts in steps of 2 s."""
+_REVISED = b"\2"
+"""Follows an image's digest in the cache; without it, the image was decoded as by release 0.4."""
 
 
 class Encoder(Protocol):
@@ -57,6 +60,7 @@ class Embedded:
         patients: row -> the PatientID of its DICOM file.
         cut: texts of which only the beginning was used.
         fresh: distinct contents that were embedded now, and not found in the cache.
+        outdated: those of them that were decoded as by release 0.4, and are shown wrongly so.
     """
 
     vectors: NDArray[np.float32]
@@ -66,6 +70,7 @@ class Embedded:
     patients: dict[int, str]
     cut: int
     fresh: int
+    outdated: int = 0
 
 
 class Embedder:
@@ -77,6 +82,9 @@ class Embedder:
         side: pixels of the square that an image is squeezed to.
         cache: the folder of the cache.
         quiet: show no progress.
+
+    Attributes:
+        former: the same files with the preprocessing of release 0.4, where that was another.
     """
 
     def __init__(
@@ -89,6 +97,7 @@ class Embedder:
         quiet: bool = False,
     ) -> None:
         self.backbone = backbone
+        self.former: Embedder | None = None
         self._load = load
         self._encoder: Encoder | None = None
         self._side = side
@@ -132,23 +141,27 @@ class Embedder:
                     progress.advance(len(batch), sum(costs[row] for row in batch))
             return rows.result()
 
-    def images(self, files: Sequence[Path | bytes | None], what: str = "images") -> Embedded:
+    def images(
+        self, files: Sequence[Path | bytes | None], what: str = "images", *, is_as_0_4: bool = False
+    ) -> Embedded:
         """Embed image files, given by path or content; None is missing, and a bad file is broken.
 
         Args:
             files: one for each row.
             what: names them in the progress.
+            is_as_0_4: see `decode_image`.
 
         Raises:
             ConfigError: the backbone cannot be loaded.
         """
         with Cache(self._cache) as cache:
-            rows = _Rows(len(files), self.backbone, cache)
+            rows = _Rows(len(files), self.backbone, cache, b"" if is_as_0_4 else _REVISED)
             with self._progress(f"reading {what}", len(files)) as progress:
                 for row, file in enumerate(files):
                     try:
                         if file is not None:
                             rows.look_up(row, _digest(file, cache))
+                            self._take_over(file, row, rows)
                     except BrokenImageError as error:
                         rows.broken[row] = str(error)
                     cache.save_if_due()
@@ -181,19 +194,35 @@ class Embedder:
         self, files: Sequence[Path | bytes | None], row: int, rows: _Rows
     ) -> tuple[NDArray[np.uint8], str] | None:
         """The pixels and the patient of a row; None, and marked in `rows`, if it is broken."""
+        try:
+            data = _content(files[row], rows.waiting[row])
+            if not rows.suffix and self._has_changed(data):
+                rows.outdated.add(row)
+            return self._squeezed(data, is_as_0_4=not rows.suffix)
+        except BrokenImageError as error:
+            rows.broken[row] = str(error)
+            return None
+
+    def _take_over(self, file: Path | bytes, row: int, rows: _Rows) -> None:
+        """Keep the embedding that release 0.4 has cached, if that saw the same pixels."""
+        if row in rows.waiting and (entry := rows.former_entry(row)):
+            with suppress(BrokenImageError):  # it is named when it is to be embedded
+                if not self._has_changed(_content(file, rows.waiting[row])):
+                    rows.take_over(row, entry)
+
+    def _has_changed(self, data: bytes) -> bool:
+        """Whether a file is now decoded to other pixels than by release 0.4; no JPEG is."""
+        if data.startswith(b"\xff\xd8"):
+            return False
+        old, new = (self._squeezed(data, is_as_0_4=way)[0] for way in (True, False))
+        return not np.array_equal(old, new)
+
+    def _squeezed(self, data: bytes, *, is_as_0_4: bool) -> tuple[NDArray[np.uint8], str]:
         from PIL.Image import Resampling
 
         from p2pfl.media.images.decoding import decode_image
 
-        file = files[row]
-        try:
-            data = read_image_file(file) if isinstance(file, Path) else file or b""
-            if content_digest(data) != rows.waiting[row]:
-                raise BrokenImageError("was changed while it was read")
-            image, patient = decode_image(data, self._side)
-        except BrokenImageError as error:
-            rows.broken[row] = str(error)
-            return None
+        image, patient = decode_image(data, self._side, is_as_0_4=is_as_0_4)
         return np.asarray(image.resize((self._side, self._side), Resampling.BICUBIC)), patient
 
     def _loaded(self) -> Encoder:
@@ -212,9 +241,13 @@ class _Rows:
     Attributes:
         waiting: row -> digest, for the first row of each content that the cache lacks.
         broken: row -> the reason.
+        outdated: see `Embedded`.
+        suffix: follows each digest in the cache.
     """
 
-    def __init__(self, count: int, backbone: Backbone, cache: Cache) -> None:
+    def __init__(self, count: int, backbone: Backbone, cache: Cache, suffix: bytes = b"") -> None:
+        self.suffix = suffix
+        self.outdated: set[int] = set()
         self.waiting: dict[int, bytes] = {}
         self.broken: dict[int, str] = {}
         self._backbone = backbone
@@ -232,15 +265,22 @@ class _Rows:
         first = self._first_rows.setdefault(content, row)
         if first != row:
             self._repeats[row] = first
-        elif entry := self._cache.entry(self._backbone, content):
+        elif entry := self._cache.entry(self._backbone, content + self.suffix):
             self._fill(row, content, entry)
         else:
             self.waiting[row] = content
 
     def add(self, row: int, entry: Entry) -> None:
-        self._cache.add(self._backbone, self.waiting[row], entry)
-        self._fill(row, self.waiting[row], entry)
+        self.take_over(row, entry)
         self._fresh += 1
+
+    def former_entry(self, row: int) -> Entry | None:
+        return self._cache.entry(self._backbone, self.waiting[row])
+
+    def take_over(self, row: int, entry: Entry) -> None:
+        content = self.waiting.pop(row)
+        self._cache.add(self._backbone, content + self.suffix, entry)
+        self._fill(row, content, entry)
 
     def result(self) -> Embedded:
         for row, first in self._repeats.items():
@@ -257,6 +297,7 @@ class _Rows:
             patients=self._patients,
             cut=int(self._is_cut.sum()),
             fresh=self._fresh,
+            outdated=len(self.outdated),
         )
 
     def _fill(self, row: int, content: bytes, entry: Entry) -> None:
@@ -286,6 +327,13 @@ def _batches(costs: dict[int, int]) -> Iterator[list[int]]:
         count = _BATCH_CHARACTERS // costs[rows[at]]
         yield rows[at : at + count]
         at += count
+
+
+def _content(file: Path | bytes | None, digest: bytes) -> bytes:
+    data = read_image_file(file) if isinstance(file, Path) else file or b""
+    if content_digest(data) != digest:
+        raise BrokenImageError("was changed while it was read")
+    return data
 
 
 def _digest(file: Path | bytes, cache: Cache) -> bytes:

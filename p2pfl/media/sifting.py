@@ -14,7 +14,8 @@ from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
 from p2pfl.media.embedder import Embedded
-from p2pfl.media.images.folder import Scan, is_like_a_split
+from p2pfl.media.images.content import NO_IMAGE
+from p2pfl.media.images.folder import Scan
 from p2pfl.support.units import count_text, list_text
 
 _BROKEN_SHARE_MAX = 0.1
@@ -44,18 +45,21 @@ class Sifted:
 def sift(names: Sequence[str], labels: Sequence[Hashable], embedded: Embedded) -> Sifted:
     """Leave out broken files; keep the first of equal ones, or none if their labels differ.
 
+    A sound DICOM file without an image, such as a dose report, is left out but is not broken.
+
     Raises:
         ConfigError: more than one file, and more than a tenth of all, are broken.
     """
-    broken = {names[row]: reason for row, reason in embedded.broken.items()}
+    reports = [names[row] for row, reason in embedded.broken.items() if reason == NO_IMAGE]
+    faults = {row: reason for row, reason in embedded.broken.items() if reason != NO_IMAGE}
+    broken = {names[row]: reason for row, reason in faults.items()}
     reasons = [f"{name} {reason}" for name, reason in broken.items()]
-    files = int(embedded.present.sum()) + len(embedded.broken)
-    if (
-        len(embedded.broken) > max(1, _BROKEN_SHARE_MAX * files)
-        or len(embedded.broken) == files > 0
-    ):
+    files = int(embedded.present.sum()) + len(faults)
+    if reports and not files:
+        raise ConfigError(f"its DICOM files hold no images: {list_text(reports, 3)}")
+    if len(faults) > max(1, _BROKEN_SHARE_MAX * files) or len(faults) == files > 0:
         raise ConfigError(
-            f"{len(embedded.broken):,} of {count_text(files, 'image')} cannot be used, at most a "
+            f"{len(faults):,} of {count_text(files, 'image')} cannot be used, at most a "
             f"tenth may: {list_text(reasons, 3)}; mend or remove them"
         )
     keep = np.ones(len(names), bool)
@@ -73,6 +77,7 @@ def sift(names: Sequence[str], labels: Sequence[Hashable], embedded: Embedded) -
         f"left out {count_text(len(found), noun)}{why}: {list_text(found, most)}"
         for found, noun, why, most in (
             (reasons, "broken file", "", 20),
+            (reports, "DICOM file", " without an image", 3),
             (copies, "duplicate", "", 3),
             (contradictions, "image", " with two labels", 10),
         )
@@ -89,23 +94,13 @@ def _equal_rows(embedded: Embedded) -> list[list[int]]:
 
 
 def unused_notices(scan: Scan) -> Iterator[str]:
-    """Say what a folder holds besides the images of its classes, and what may be no class."""
+    """Say what a folder holds besides the images or texts of its classes."""
     if scan.others:
         count = count_text(len(scan.others), "file")
-        yield f"skipped {count} of other kinds than images: {list_text(scan.others, 3)}"
+        yield f"skipped {count} of other kinds than {scan.kind}s: {list_text(scan.others, 3)}"
     if loose := [file.name for file in scan.files if not file.label]:
-        count = count_text(len(loose), "image")
+        count = count_text(len(loose), scan.kind)
         yield f"left out {count} outside the folders of classes: {list_text(loose, 3)}"
-    groups = defaultdict(set)
-    for file in scan.files:
-        if file.label and not file.split:
-            groups[file.label].add(file.group)
-    for label, below in groups.items():
-        if None not in below and len(below) > 1 and (len(groups) == 1 or is_like_a_split(label)):
-            yield (
-                f"'{label}' is taken as a class; if the folders in it are the classes "
-                f"({list_text(sorted(map(str, below)), 3)}), give the node that folder"
-            )
 
 
 def near_copies(

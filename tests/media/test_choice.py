@@ -16,6 +16,7 @@ from tests.cli.commands import json_output, refusal
 from tests.media.tiny import WIDTH, StandIn
 
 FILES = {"config.json": b"{}", "tokenizer.json": b"{}", "model.safetensors": b"weights" * 1000}
+COMMIT = "1a" * 20
 UNWANTED = {"pytorch_model.bin": b"pickled", "modeling.py": b"code"}
 LISTED = replace(
     catalog.ENGLISH_MINILM,
@@ -39,7 +40,7 @@ class Hub:
         self._capsys = capsys
 
     def _path(self, repository, name):
-        return self.constants.HF_HUB_CACHE / repository / "commit" / name
+        return self.constants.HF_HUB_CACHE / repository / "snapshots" / COMMIT / name
 
     def try_to_load_from_cache(self, repository, name, revision):
         return str(path) if (path := self._path(repository, name)).exists() else None
@@ -47,7 +48,7 @@ class Hub:
     def model_info(self, repository, revision, timeout):
         self.requests.append(repository)
         siblings = [SimpleNamespace(rfilename=name) for name in self.files[repository]]
-        return SimpleNamespace(sha="commit", siblings=siblings)
+        return SimpleNamespace(sha=COMMIT, siblings=siblings)
 
     def hf_hub_url(self, repository, name, revision):
         return repository, name
@@ -145,6 +146,18 @@ def test_a_pin_of_the_catalog_is_fetched_from_the_catalogs_address_when_it_is_ne
     assert hub.requests == []
     embedder.texts(["a"])
     assert hub.said.startswith("downloading owner/listed (91.3 MB)")
+
+
+def test_a_named_model_is_pinned_by_its_commit_which_a_later_download_asks_for(hub, monkeypatch):
+    backbone = named("text", "owner/other").backbone
+    assert backbone.name == f"owner/other@{COMMIT}"
+    asked = []
+    monkeypatch.setattr(
+        hub, "try_to_load_from_cache", lambda repository, name, revision: asked.append(revision)
+    )
+    pinned(backbone, "owner/other")
+    pinned(replace(backbone, name=f"stranger/model@{COMMIT}"), "owner/other")
+    assert asked == [COMMIT, "main"]
 
 
 def test_a_download_with_another_hash_is_refused(hub):

@@ -13,7 +13,7 @@ import pytest
 
 from p2pfl.media import is_image
 from p2pfl.media.images.content import BrokenImageError
-from tests.media.tiny import saved
+from tests.media.tiny import StandIn, saved
 
 Image = pytest.importorskip("PIL.Image")
 pydicom = pytest.importorskip("pydicom")
@@ -36,7 +36,8 @@ def dicom(values, interpretation="MONOCHROME2", syntax=None, **tags):
     dataset = pydicom.Dataset()
     dataset.SOPClassUID = pydicom.uid.SecondaryCaptureImageStorage
     dataset.SOPInstanceUID = "1.2.3"
-    dataset.set_pixel_data(values, interpretation, 8 if values.itemsize == 1 else 12)
+    bits = 8 if values.itemsize == 1 else 12
+    dataset.set_pixel_data(values, interpretation, tags.get("BitsStored", bits))
     dataset.update(tags)
     if syntax == pydicom.uid.RLELossless:
         dataset.compress(syntax)
@@ -149,6 +150,111 @@ def test_a_compression_that_pillow_lacks_is_not_called_damage(name, reason):
         decode_image(data, 64)
 
 
+def tiff(values, order="<", is_packed=False):
+    """A TIFF file of 16 bits a band, which Pillow cannot write."""
+    height, width, bands = values.shape
+    data = values.astype(f"{order}u2").tobytes()
+    data = zlib.compress(data) if is_packed else data
+    start = 8 + 2 * bands
+    tags = {256: width, 257: height, 258: 8, 259: 8 if is_packed else 1, 262: 2, 273: start}
+    tags |= {277: bands, 278: height, 279: len(data)}
+    entries = b"".join(
+        struct.pack(f"{order}HHII", tag, 3 if tag == 258 else 4, bands if tag == 258 else 1, value)
+        for tag, value in tags.items()
+    )
+    head = struct.pack(f"{order}HI{bands}H", 42, start + len(data), *[16] * bands)
+    count = struct.pack(f"{order}H", len(tags))
+    return (b"II" if order == "<" else b"MM") + head + data + count + entries + bytes(4)
+
+
+def deep_png(values):
+    height, width, bands = values.shape
+    header = struct.pack(">IIBB3x", width, height, 16, {2: 4, 3: 2, 4: 6}[bands])
+    rows = b"".join(b"\0" + row.astype(">u2").tobytes() for row in values)
+    chunks = (b"IHDR" + header, b"IDAT" + zlib.compress(rows), b"IEND")
+    return b"\x89PNG\r\n\x1a\n" + b"".join(
+        struct.pack(">I", len(one) - 4) + one + struct.pack(">I", zlib.crc32(one)) for one in chunks
+    )
+
+
+@pytest.mark.parametrize("bits", [8, 10, 12, 14, 16])
+@pytest.mark.parametrize(
+    "write",
+    [
+        tiff,
+        lambda values: tiff(values, ">"),
+        lambda values: tiff(values, is_packed=True),
+        lambda values: tiff(values, ">", is_packed=True),
+        deep_png,
+        lambda values: deep_png(np.dstack([values, np.full(GREY.shape, 65535)])),
+        lambda values: b"P6 64 48 65535\n" + values.astype(">u2").tobytes(),
+        lambda values: dicom(values, "RGB", BitsStored=16, HighBit=15),
+    ],
+)
+def test_colour_in_16_bits_is_shown_by_the_bits_that_it_uses(write, bits):
+    assert error(write(COLOUR.astype(np.uint16) << bits - 8), COLOUR) < 1
+
+
+def test_deep_grey_with_opacity_is_shown_by_the_bits_that_it_uses():
+    assert error(deep_png(np.dstack([DEEP, np.full(GREY.shape, 65535)])), GREY) == 0
+
+
+def test_a_dark_image_of_8_bits_stays_dark():
+    for kind in ("PNG", "TIFF", "PPM", "JPEG2000"):
+        assert error(saved(Image.fromarray(COLOUR // 8), kind), COLOUR // 8) == 0
+
+
+def test_deep_grey_whose_least_value_is_white_is_inverted():
+    data = saved(Image.fromarray(DEEP), "TIFF")
+    black_is_zero = struct.pack("<HHIH", 262, 3, 1, 1)
+    assert error(data.replace(black_is_zero, black_is_zero[:-2] + bytes(2)), 255 - GREY) < 1
+
+
+def test_white_strokes_on_transparency_are_laid_on_black():
+    strokes = np.where(COLUMNS % 8, 0, 255).astype(np.uint8)
+    assert error(saved(Image.fromarray(np.dstack([strokes * 0 + 255, strokes]))), strokes) == 0
+
+
+def item(**tags):
+    found = pydicom.Dataset()
+    found.update(tags)
+    return found
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_an_enhanced_file_is_shown_like_the_classic_one(is_shared):
+    rescale = {"RescaleSlope": 2, "RescaleIntercept": -1024}
+    window = {"WindowCenter": 2000, "WindowWidth": 900}
+    group = item(
+        PixelValueTransformationSequence=[item(**rescale)], FrameVOILUTSequence=[item(**window)]
+    )
+    other = item(FrameVOILUTSequence=[item(WindowCenter=0, WindowWidth=5000)])
+    groups = [group] if is_shared else [other, group, other]
+    keyword = f"{'Shared' if is_shared else 'PerFrame'}FunctionalGroupsSequence"
+    classic = np.asarray(decode_image(dicom(DEEP, **rescale, **window), 64)[0])
+    assert error(dicom(np.stack([DEEP] * 3), **{keyword: groups}), classic) == 0
+
+
+def test_a_sigmoid_window_and_an_inverse_presentation_are_applied():
+    data = dicom(DEEP, WindowCenter=2000, WindowWidth=1000, VOILUTFunction="SIGMOID")
+    assert error(data, 255 / (1 + np.exp(-4 * (DEEP - 2000.0) / 1000))) < 0.5
+    assert error(dicom(4095 - DEEP, PresentationLUTShape="INVERSE"), GREY) < 1
+
+
+def test_a_cache_of_release_0_4_is_kept_but_for_the_files_that_it_showed_wrongly(tmp_path):
+    files = [saved(PHOTO), saved(PHOTO, "JPEG"), dicom(DEEP), tiff(COLOUR.astype(np.uint16) * 16)]
+    embedder = StandIn().embedder(cache=tmp_path)
+    old = embedder.images(files, is_as_0_4=True)
+    new = embedder.images(files)
+    assert (old.outdated, new.fresh, embedder.images(files).fresh) == (1, 1, 0)
+    np.testing.assert_allclose(new.vectors, old.vectors[[0, 1, 2, 0]], atol=1e-6)
+    assert (new.digests == old.digests).all()
+    assert (embedder.images(files, is_as_0_4=True).vectors == old.vectors).all()
+
+
+REPORT = dicom(DEEP, SOPClassUID=pydicom.uid.XRayRadiationDoseSRStorage).partition(b"\x28\0\2\0")[0]
+
+
 def png_that_claims(side):
     small = saved(Image.new("1", (1, 1)))
     header = b"IHDR" + struct.pack(">II", side, side) + small[24:29]
@@ -167,7 +273,9 @@ def png_that_claims(side):
         (png_that_claims(11_000), "has 11,000 x 11,000 pixels, at most 100 megapixels"),
         (png_that_claims(50_000), "has more than 100 megapixels"),
         (dicom(DEEP, Rows=60_000, Columns=60_000), "has 60,000 x 60,000 pixels"),
-        (dicom(DEEP).partition(b"\xe0\x7f\x10\0")[0], "is a DICOM file without an image"),
+        (dicom(DEEP).partition(b"\xe0\x7f\x10\0")[0], "is cut off or damaged"),
+        (REPORT, "is a DICOM file without an image"),
+        (tiff(np.zeros((4, 4, 7), np.uint16)), "is a TIFF whose bands or numbers cannot be shown"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

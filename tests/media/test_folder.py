@@ -62,13 +62,6 @@ def test_splits_are_known_as_data_sets_name_them(tmp_path, train, other, expecte
     assert found[f"{other}/3.png"][:2] == expected
 
 
-@pytest.mark.parametrize(("top", "others"), [("images", ()), ("train", ("spare/a/3.png",))])
-def test_a_class_that_may_hold_the_classes_is_noticed(tmp_path, top, others):
-    tree(tmp_path, f"{top}/cat/1.png", f"{top}/dog/2.png", *others)
-    (notice,) = unused_notices(scan_folder(tmp_path))
-    assert notice.startswith(f"'{top}' is taken as a class; if the folders in it are the classes")
-
-
 @pytest.mark.parametrize(
     "names",
     [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import shutil
 import subprocess
@@ -12,9 +13,10 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.media import Places, named
+from p2pfl.media import Places, named, pinned
 from p2pfl.media.backbones import catalog
 from p2pfl.media.backbones.files import ModelFiles
+from p2pfl.media.backbones.pin import digest_of
 from tests.media.tiny import WIDTH, noise_png, tiny_image_model, tiny_text_model
 
 pytestmark = pytest.mark.slow
@@ -133,3 +135,51 @@ def test_an_accelerator_that_fails_leaves_the_work_to_the_cpu(text_model, monkey
     monkeypatch.setattr("p2pfl.media.backbones.network._accelerator", lambda: torch.device("xla"))
     assert (named("text", str(text_model)).texts(["a"]).vectors == expected).all()
     assert "embedding on the CPU" in caplog.text
+
+
+def test_a_backbone_that_masks_at_random_is_refused(tmp_path):
+    import transformers
+
+    folder = tiny_image_model(tmp_path / "image")
+    sizes = {"hidden_size": WIDTH, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.ViTMAEConfig(image_size=28, patch_size=4, **sizes)
+    transformers.ViTMAEModel(config).save_pretrained(folder)
+    with pytest.raises(ConfigError, match="another embedding each time"):
+        named("image", str(folder))
+
+
+def test_the_encoder_of_t5_serves_without_its_decoder(text_model):
+    import transformers
+
+    config = transformers.T5Config(vocab_size=99, d_model=8, d_kv=4, d_ff=8, num_layers=1)
+    transformers.T5EncoderModel(config).save_pretrained(text_model)
+    assert named("text", str(text_model)).texts(["a b"]).vectors.shape == (1, 8)
+
+
+def test_settings_of_a_whole_processor_serve_as_well(tmp_path):
+    folder = tiny_image_model(tmp_path / "image")
+    expected = named("image", str(folder)).images([noise_png(0)]).vectors
+    alone = folder / "preprocessor_config.json"
+    whole = {"image_processor": json.loads(alone.read_text())}
+    (folder / "processor_config.json").write_text(json.dumps(whole))
+    alone.unlink()
+    assert (named("image", str(folder)).images([noise_png(0)]).vectors == expected).all()
+
+
+def test_transformers_prepares_unusual_pixels_and_a_pin_of_release_0_4_keeps_its_way(tmp_path):
+    import torch
+    import transformers
+    from PIL import Image
+
+    folder = tiny_image_model(tmp_path / "image")
+    settings = {"image_processor_type": "MobileViTImageProcessor", "size": 28, "crop_size": 28}
+    (folder / "preprocessor_config.json").write_text(json.dumps(settings))
+    with Image.open(io.BytesIO(noise_png(1))) as image:
+        values = torch.tensor(np.array(image.resize((28, 28)))).permute(2, 0, 1)[None] / 255
+    model = transformers.AutoModel.from_pretrained(folder)
+    new = named("image", str(folder))
+    old_digest = digest_of("image", ModelFiles.in_folder("image", folder).hashes)
+    old = pinned(replace(new.backbone, digest=old_digest), str(folder))
+    for embedder, given in ((new, values.flip(1)), (old, (values - 0.5) / 0.5)):
+        found = embedder.images([noise_png(1)]).vectors[0]
+        np.testing.assert_allclose(found, unit(model(given).pooler_output[0]), atol=1e-5)

@@ -11,7 +11,9 @@ import os
 import re
 import shutil
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +25,12 @@ from p2pfl.support.files import open_nonblocking, read_user_file
 CONFIG = "config.json"
 TOKENIZER = "tokenizer.json"
 
-_PREPROCESSOR = "preprocessor_config.json"
+PREPROCESSOR = "preprocessor_config.json"
+PROCESSOR = "processor_config.json"
+"""Where transformers 5 saves the same for a model of images and texts, such as CLIP."""
+
+_COMMIT = "commit.txt"
+"""Says in a copy from which commit it is; it is no part of the pin."""
 _WEIGHTS = "model.safetensors"
 _INDEX = "model.safetensors.index.json"
 _SHARD = re.compile(r"model-\d+-of-\d+\.safetensors")
@@ -51,9 +58,13 @@ def needed_files(kind: Kind, available: Collection[str], name: str) -> list[str]
             "model.save_pretrained()"
         )
     if kind == "image":
-        if _PREPROCESSOR not in available:
-            raise ConfigError(f"{name} has no {_PREPROCESSOR}; give a model for images")
-        return [CONFIG, _PREPROCESSOR, *weights]
+        for settings in (PREPROCESSOR, PROCESSOR):
+            if settings in available:
+                return [CONFIG, settings, *weights]
+        raise ConfigError(
+            f"{name} has no {PREPROCESSOR}; give a model for images as transformers saves it, "
+            "such as microsoft/resnet-50 (those of timm are not supported)"
+        )
     if TOKENIZER in available:
         return [CONFIG, TOKENIZER, *weights]
     if not any(file in available for file in _VOCABULARIES):
@@ -73,11 +84,18 @@ class Pixels:
 
 @dataclass(frozen=True)
 class ModelFiles:
-    """The files of a backbone in a folder, with the SHA-256 that each had when it was found."""
+    """The files of a backbone in a folder, with the SHA-256 that each had when it was found.
+
+    Attributes:
+        commit: of the hub's repository; empty if that is not known.
+        is_as_0_4: its pixels are only normalised, as release 0.4 did for every backbone.
+    """
 
     kind: Kind
     folder: Path
     hashes: Mapping[str, str]
+    commit: str = ""
+    is_as_0_4: bool = False
 
     @classmethod
     def in_folder(cls, kind: Kind, folder: Path) -> ModelFiles:
@@ -91,7 +109,8 @@ class ModelFiles:
         except OSError as error:
             raise ConfigError(f"cannot read the folder {folder}: {error.strerror}") from None
         names = needed_files(kind, available, str(folder))
-        found = cls(kind, folder, {name: _sha256(folder / name) for name in names})
+        hashes = {name: _sha256(folder / name) for name in names}
+        found = cls(kind, folder, hashes, _commit_of(folder))
         if _INDEX in names:
             shards = found.json(_INDEX).get("weight_map")
             if not isinstance(shards, dict) or any(one not in names for one in shards.values()):
@@ -101,7 +120,36 @@ class ModelFiles:
     @property
     def digest(self) -> str:
         """That of the backbone's pin."""
-        return digest_of(self.kind, self.hashes)
+        return digest_of(self.kind, self.hashes, by_processor=self.needs_processor)
+
+    @cached_property
+    def needs_processor(self) -> bool:
+        """Whether its settings ask for more than a mean and a deviation, as MobileViT's do.
+
+        For all others both ways give the same numbers, so they keep the pin that 0.4 gave them.
+        """
+        if self.kind != "image" or self.is_as_0_4:
+            return False
+        settings = self.pixel_settings()
+        processor = settings.get("image_processor_type") or settings.get("feature_extractor_type")
+        if not isinstance(processor, str):
+            return False
+        has_mean = "image_mean" in settings or settings.get("do_normalize") is False
+        return (
+            not (has_mean or processor.startswith("ViT"))
+            or settings.get("do_rescale") is False
+            or settings.get("rescale_factor", 1 / 255) != 1 / 255
+            or any(map(settings.get, ("do_flip_channel_order", "rescale_offset", "include_top")))
+        )
+
+    def pixel_settings(self) -> dict[str, Any]:
+        """The settings of its image processor; raises as `json`."""
+        if PREPROCESSOR in self.hashes:
+            return self.json(PREPROCESSOR)
+        settings = self.json(PROCESSOR).get("image_processor")
+        if not isinstance(settings, dict):
+            raise ConfigError(f"{self.folder / PROCESSOR} is of no model for images")
+        return settings
 
     def check(self) -> None:
         """Raises `ConfigError` if a file does not have its hash."""
@@ -125,6 +173,8 @@ class ModelFiles:
             for name in self.hashes:
                 with (self.folder / name).open("rb") as file, atomic_write(folder / name) as copy:
                     shutil.copyfileobj(file, copy)
+            with atomic_write(folder / _COMMIT) as note:
+                note.write(self.commit.encode())
         except OSError as error:
             raise ConfigError(f"cannot write {folder}: {error.strerror}") from None
         copied = ModelFiles.in_folder(self.kind, folder)
@@ -153,7 +203,7 @@ class ModelFiles:
         Raises:
             ConfigError: its file does not say so.
         """
-        settings = self.json(_PREPROCESSOR)
+        settings = self.pixel_settings()
         is_cropped = settings.get("do_center_crop", True) and settings.get("crop_size")
         size = settings.get("crop_size" if is_cropped else "size", 224)
         side = size.get("height", size.get("shortest_edge")) if isinstance(size, dict) else size
@@ -163,10 +213,23 @@ class ModelFiles:
         has_colours = all(isinstance(one, list) and len(one) == 3 for one in (mean, deviation))
         if not (has_colours and isinstance(side, int) and 0 < side <= _SIDE_MAX):
             raise ConfigError(
-                f"{self.folder / _PREPROCESSOR} must give a size of at most {_SIDE_MAX} pixels, "
-                "and three numbers each as image_mean and image_std"
+                f"the image processor of {self.folder} must give a size of at most {_SIDE_MAX} "
+                "pixels, and three numbers each as image_mean and image_std"
             )
         return Pixels(side, tuple(mean), tuple(deviation))
+
+
+def is_commit(text: str) -> bool:
+    """Whether a text is the whole name of a commit."""
+    return bool(re.fullmatch(r"[0-9a-f]{40}", text))
+
+
+def _commit_of(folder: Path) -> str:
+    """The hub's cache names a folder after its commit, and a copy has it in a file."""
+    commit = folder.name if folder.parent.name == "snapshots" else ""
+    with suppress(OSError), open_nonblocking(folder / _COMMIT) as file:
+        commit = file.read(40).decode(errors="replace")
+    return commit if is_commit(commit) else ""
 
 
 def _sha256(path: Path) -> str:

@@ -45,7 +45,7 @@ def fetch_known(known: Known) -> ModelFiles:
                 hub.hf_hub_url(known.repository, CONFIG, revision=known.commit)
             )
             folder = _download(known.repository, known.commit, names, known.size_bytes)
-    return ModelFiles(known.kind, folder, known.hashes)
+    return ModelFiles(known.kind, folder, known.hashes, known.commit)
 
 
 def fetch_named(kind: Kind, name: str) -> ModelFiles:
@@ -92,7 +92,11 @@ def _hub_errors(kind: Kind, name: str) -> Iterator[None]:
         yield
     except P2pflError:
         raise
-    except ImportError:
+    except ImportError as error:
+        if "socks" in str(error).lower():
+            raise ConfigError(
+                f"downloading {name} through a SOCKS proxy needs socksio; run: pip install socksio"
+            ) from None
         raise ConfigError(f"downloading {name} needs huggingface_hub; run: {INSTALL}") from None
     except Exception as error:  # each release of the client has another HTTP library's errors
         status = getattr(getattr(error, "response", None), "status_code", None)

@@ -13,7 +13,7 @@ import shutil
 import tempfile
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError, P2pflError
 from p2pfl.media.backbones.catalog import known_by_digest
-from p2pfl.media.backbones.files import CONFIG, TOKENIZER, ModelFiles
+from p2pfl.media.backbones.files import CONFIG, PREPROCESSOR, PROCESSOR, TOKENIZER, ModelFiles
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +35,9 @@ _CHARACTERS_MAX = 20 * TOKENS_MAX
 _PROBE_TEXT = "The Probe costs 12.50 €, Grüße aus Zürich; 联邦学习"
 _PROBE_TOLERANCE = 0.005
 """Relative error; engines in float32 differ by 0.0003, and a copy in int8 by 0.19."""
+_PROBES = 3
+_NOISE_MAX = 1e-4
+"""Between two embeddings of one input; the order of a sum may change them by about 1e-6."""
 _REDIRECTING = {"auto_map", "transformers_weights", "quantization_config", "custom_pipelines"}
 """Settings that name other code or other files, as do those that end in `_implementation`."""
 
@@ -57,13 +60,19 @@ class Network:
             self._model = _load_model(folder, files.kind, name)
             if files.kind == "image":
                 self._pixels = files.pixels()
+                self._processor = _load_processor(folder) if files.needs_processor else None
                 parameters = " ".join(dict(self._model.named_parameters()))
                 self._has_class_token = "cls_token" in parameters or "class_embedding" in parameters
             else:
                 self._tokenizer = _load_tokenizer(folder, self._model.config)
-            probe = self._probe()
+            probe, *again = (self._probe() for _ in range(_PROBES))
         if not np.isfinite(probe).all():
             raise ConfigError(f"{name} gives numbers that are not finite; give another model")
+        if any(np.linalg.norm(other - probe) > _NOISE_MAX for other in again):
+            raise ConfigError(
+                f"{name} gives one input another embedding each time, as a masked autoencoder "
+                "does; give a backbone that draws no random numbers"
+            )
         known = known_by_digest(files.digest)
         if known and not _is_close(probe[: len(known.probe)], known.probe):
             raise ConfigError(
@@ -76,9 +85,7 @@ class Network:
 
     def images(self, images: Sequence[NDArray[np.uint8]]) -> NDArray[np.float32]:
         """Embed n images of (side, side, 3) as (n, width)."""
-        values = torch.from_numpy(np.stack(images)).float() / 255
-        values = (values - torch.tensor(self._pixels.mean)) / torch.tensor(self._pixels.deviation)
-        hidden = self._last_layer({"pixel_values": values.permute(0, 3, 1, 2)})
+        hidden = self._last_layer({"pixel_values": self._pixel_values(images)})
         if hidden.ndim == 4:
             return _unit(hidden.mean((2, 3)))
         return _unit(hidden[:, 0] if self._has_class_token else hidden.mean(1))
@@ -95,15 +102,26 @@ class Network:
         ]
         return _unit((hidden * mask[:, :, None]).sum(1)), is_cut
 
+    def _pixel_values(self, images: Sequence[NDArray[np.uint8]]) -> torch.Tensor:
+        """(n, 3, side, side); the images are squeezed already, so that no edge is cropped."""
+        if self._processor is not None:
+            prepared = self._processor(
+                list(images), input_data_format="channels_last", return_tensors="pt"
+            )
+            return torch.as_tensor(prepared["pixel_values"]).float()
+        values = torch.from_numpy(np.stack(images)).float() / 255
+        values = (values - torch.tensor(self._pixels.mean)) / torch.tensor(self._pixels.deviation)
+        return values.permute(0, 3, 1, 2)
+
     def _last_layer(self, inputs: Mapping[str, torch.Tensor]) -> torch.Tensor:
         try:
             with torch.inference_mode():
                 outputs = self._model(**{key: one.to(self._device) for key, one in inputs.items()})
                 hidden: torch.Tensor = outputs.last_hidden_state.cpu()
-        except torch.OutOfMemoryError:
+        except RuntimeError as error:  # only CUDA has a class for a lack of memory
             if self._device.type == "cpu":
                 raise
-            self._fall_back("is out of memory")
+            self._fall_back(f"fails ({_first_line(error)})")
             return self._last_layer(inputs)
         return hidden
 
@@ -135,7 +153,7 @@ def _accelerator() -> torch.device | None:
 
 
 def _load_model(folder: Path, kind: str, name: str) -> Any:
-    model, report = transformers.AutoModel.from_pretrained(  # nosec B615
+    model, report = _model_class(folder).from_pretrained(  # nosec B615
         folder,
         local_files_only=True,
         trust_remote_code=False,
@@ -149,6 +167,23 @@ def _load_model(folder: Path, kind: str, name: str) -> Any:
     if tower is None:
         tower = model.get_encoder() if getattr(model.config, "is_encoder_decoder", False) else model
     return tower.float().eval()
+
+
+def _model_class(folder: Path) -> Any:
+    """`AutoModel` would add a decoder to an encoder that was saved alone, such as sentence-t5."""
+    names = json.loads((folder / CONFIG).read_text(encoding="utf-8")).get("architectures") or [""]
+    is_encoder = names[0].endswith("T5EncoderModel")
+    return getattr(transformers, names[0]) if is_encoder else transformers.AutoModel
+
+
+def _load_processor(folder: Path) -> Any:
+    return transformers.AutoImageProcessor.from_pretrained(  # nosec B615
+        folder,
+        local_files_only=True,
+        trust_remote_code=False,
+        do_resize=False,
+        do_center_crop=False,
+    )
 
 
 def _load_tokenizer(folder: Path, config: Any) -> Any:
@@ -183,11 +218,21 @@ def _staged(files: ModelFiles) -> Iterator[Path]:
                 settings = _without_redirections(files.json(name))
                 (folder / name).write_text(json.dumps(settings), encoding="utf-8")
                 continue
-            try:
-                (folder / name).symlink_to((files.folder / name).resolve())
-            except OSError:  # Windows, without the privilege
-                shutil.copyfile(files.folder / name, folder / name)
+            if name in (PREPROCESSOR, PROCESSOR):
+                settings = _without_redirections(files.pixel_settings())
+                (folder / PREPROCESSOR).write_text(json.dumps(settings), encoding="utf-8")
+                continue
+            _link(folder / name, (files.folder / name).resolve())
         yield folder
+
+
+def _link(path: Path, target: Path) -> None:
+    """Windows allows symbolic links only to some users, and hard ones only within a drive."""
+    for link in (path.symlink_to, path.hardlink_to):
+        with suppress(OSError):
+            link(target)
+            return
+    shutil.copyfile(target, path)
 
 
 def _without_redirections(settings: dict[str, Any]) -> dict[str, Any]:

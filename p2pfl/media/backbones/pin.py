@@ -19,6 +19,8 @@ NAME_MAX = 100
 _PREPROCESSING = 1
 """Part of every digest. Whatever changes an embedding (decoding, resizing, pooling) needs a new
 number, and the old way must stay for the models that were trained with it."""
+_BY_PROCESSOR = 2
+"""The number for a backbone whose pixels are prepared by its image processor in transformers."""
 
 
 @dataclass(frozen=True)
@@ -27,7 +29,8 @@ class Backbone:
 
     Attributes:
         kind: what it embeds.
-        name: for messages only. It is not compared, and nothing is ever fetched by it.
+        name: for messages, with its commit if it is from the hub. It is not compared, and never
+            chooses a repository to fetch.
         digest: 32 hex digits, over the model's files and the preprocessing.
         width: numbers in an embedding.
 
@@ -54,7 +57,8 @@ class Backbone:
         return f"{self.name} ({self.digest[:8]})"
 
 
-def digest_of(kind: Kind, hashes: Mapping[str, str]) -> str:
+def digest_of(kind: Kind, hashes: Mapping[str, str], *, by_processor: bool = False) -> str:
     """The digest of a backbone, from the SHA-256 of each of its files by name."""
-    recipe = json.dumps([kind, _PREPROCESSING, sorted(hashes.items())])
+    number = _BY_PROCESSOR if by_processor else _PREPROCESSING
+    recipe = json.dumps([kind, number, sorted(hashes.items())])
     return hashlib.sha256(recipe.encode()).hexdigest()[:32]

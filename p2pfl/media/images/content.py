@@ -18,6 +18,9 @@ from p2pfl.support.units import size_text
 FILE_BYTES_MAX = 500_000_000
 PIXELS_MAX = 100_000_000
 
+NO_IMAGE = "is a DICOM file without an image"
+"""The reason for a file that is sound, but is a report or the like."""
+
 _SIGNATURE = re.compile(
     rb"\xff\xd8\xff|\x89PNG\r\n|II[*+]\0|MM\0[*+]|GIF8[79]a|BM.{4}\0{4}|RIFF.{4}WEBP"
     rb"|\0{3}.(ftyp(avif|hei[cx]|m[is]f1)|jP  )|.{128}DICM",

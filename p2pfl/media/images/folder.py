@@ -1,8 +1,4 @@
-"""Finds the images of a folder, and reads class, group and split from where each lies.
-
-    scans/benign/1.png                the class
-    scans/benign/patient-7/1.png      and a group
-    scans/val/benign/1.png            and a split
+"""Finds the images or the texts of a folder; `layout.py` says what their folders mean.
 
 Nothing is decoded. What systems leave in folders is skipped silently; links are followed once.
 """
@@ -11,20 +7,22 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
-from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import TypeAlias
 
 from p2pfl.errors import ConfigError
+from p2pfl.media.backbones.pin import Kind
+from p2pfl.media.folder_names import Split as Split
+from p2pfl.media.folder_names import is_like_a_split as is_like_a_split
 from p2pfl.media.images.content import is_image
+from p2pfl.media.layout import Hints, Layout, read_layout
 from p2pfl.support.files import open_nonblocking
 from p2pfl.support.text import nfc, printable
 
-Split: TypeAlias = Literal["train", "held_out"]
 _Parts: TypeAlias = tuple[str, ...]
 
 _ENDINGS = (
@@ -35,21 +33,21 @@ _LITTER = {
     *("__macosx", "icon\r", "@eadir", "lost+found", "dicomdir"),
     *("$recycle.bin", "system volume information", "thumbs.db", "desktop.ini"),
 }
-_SPLIT = re.compile(
-    r"(.*?)(?:(training|train)|validation|valid|val|testing|test)(.*)", re.IGNORECASE
-)
+_TEXTS_PER_IMAGE = 10
+"""With more, a folder is one of texts; annotations beside images are about one for each."""
+_NO_HINTS = Hints()
 
 
 @dataclass(frozen=True)
 class ImageFile:
-    """An image of a folder.
+    """An image or a text file of a folder.
 
     Attributes:
         path: where it is.
         name: its path below the folder, printable, with slashes.
         label: its class; None if it lies in no folder of one.
-        group: the folder below its class, such as a patient's.
-        split: what a top folder such as `train` or `val` says.
+        group: its patient, or whatever else is held out together.
+        split: what a folder such as `train` or `val` says.
     """
 
     path: Path
@@ -64,25 +62,23 @@ class Scan:
     """What a folder holds.
 
     Attributes:
-        files: its images, by name.
+        files: its images or its texts, by name.
         others: the names of its other files.
-        stamp: changes when an image is added, removed, moved or written.
+        stamp: changes when one of `files` is added, removed, moved or written.
+        layout: how the files were placed, and whether that is in doubt.
+        kind: what they are.
     """
 
     files: tuple[ImageFile, ...]
     others: tuple[str, ...]
     stamp: str
+    layout: Layout = field(default_factory=Layout)
+    kind: Kind = "image"
 
 
 def is_image_name(text: str) -> bool:
     """Whether a text ends as the name of an image file does."""
     return text.rstrip().lower().endswith(_ENDINGS)
-
-
-def is_like_a_split(name: str) -> bool:
-    """Whether a word of a folder's name is `train`, `test` or the like."""
-    matches = map(_SPLIT.fullmatch, re.split(r"[\W\d_]", name))
-    return any(found and not found[1] and not found[3] for found in matches)
 
 
 def has_images(folder: Path) -> bool:
@@ -93,19 +89,60 @@ def has_images(folder: Path) -> bool:
         return False
 
 
-def scan_folder(folder: Path) -> Scan:
-    """List a folder.
+def has_texts(folder: Path) -> bool:
+    """Whether this is a folder with a text file in one of its subfolders."""
+    try:
+        return any(len(parts) > 1 and _is_text(parts) for parts in _walk(folder))
+    except ConfigError:
+        return False
+
+
+def scan_folder(folder: Path, hints: Hints = _NO_HINTS, kind: Kind | None = None) -> Scan:
+    """List a folder, and place its files.
+
+    Args:
+        folder: of images or of text files.
+        hints: what is known of its layout.
+        kind: which of the two to take; by default the images, unless they are only a few.
 
     Raises:
-        ConfigError: it, or a folder below it, cannot be read; a whole class might be missing.
+        ConfigError: it, or a folder below it, cannot be read; a whole class might be missing. Or
+            the given layout does not fit it.
     """
-    images: list[_Parts] = []
-    others: list[_Parts] = []
-    for parts in sorted(_walk(folder), key=_name):
-        (images if _is_image(folder, parts) else others).append(parts)
-    splits = _splits(images)
-    files = tuple(_placed(folder, parts, splits) for parts in images)
-    return Scan(files, tuple(map(_name, others)), _stamp(files))
+    kind, found, others = _listing(folder, kind)
+    layout, places = read_layout([[_name((part,)) for part in parts] for parts in found], hints)
+    files = tuple(
+        ImageFile(folder.joinpath(*parts), _name(parts), *place)
+        for parts, place in zip(found, places, strict=True)
+    )
+    return Scan(files, tuple(map(_name, others)), _stamp(folder, found), layout, kind)
+
+
+def folder_stamp(folder: Path) -> str:
+    """The `Scan.stamp` of a folder, without the work of placing its files; raises as that does."""
+    return _stamp(folder, _listing(folder, None)[1])
+
+
+def images_below(folder: Path) -> Iterator[Path]:
+    """Yield the files in and below a folder that are named as images; raises as `scan_folder`."""
+    return (folder.joinpath(*parts) for parts in _walk(folder) if is_image_name(parts[-1]))
+
+
+def _listing(folder: Path, kind: Kind | None) -> tuple[Kind, list[_Parts], list[_Parts]]:
+    """What a folder is of, the files of that kind, and the others."""
+    files = sorted(_walk(folder), key=_name)
+    texts = [parts for parts in files if _is_text(parts)]
+    images = [parts for parts in files if _is_image(folder, parts)]
+    if kind is None:
+        placed = sum(len(parts) > 1 for parts in texts)
+        kind = "text" if placed > _TEXTS_PER_IMAGE * len(images) else "image"
+    found = texts if kind == "text" else images
+    taken = set(found)
+    return kind, found, [parts for parts in files if parts not in taken]
+
+
+def _is_text(parts: _Parts) -> bool:
+    return parts[-1].lower().endswith(".txt")
 
 
 def file_beside(folder: Path, cell: str) -> Path:
@@ -165,51 +202,17 @@ def holds_image(path: Path) -> bool:
     return False
 
 
-def _splits(images: Sequence[_Parts]) -> dict[str, Split]:
-    """The top folders that are splits, if any; `train` beside `bus` is a class."""
-    below: dict[str, set[str | None]] = defaultdict(set)
-    for top, *rest in images:
-        if rest:
-            below[top].add(rest[0] if len(rest) > 1 else None)
-    families: dict[str, dict[str, Split]] = defaultdict(dict)
-    for top in below:
-        if found := _SPLIT.fullmatch(top):
-            families[f"{found[1]}{found[3]}".lower()][top] = "train" if found[2] else "held_out"
-    for addition, splits in families.items():
-        folders = set().union(*(below[top] for top in splits))
-        others = set().union(*(below[top] for top in below if top not in splits))
-        is_pair = len(set(splits.values())) == 2  # such as seg_train and seg_test
-        has_classes = None not in folders and len(folders) > 1
-        is_beside_new_images = "train" in splits.values() and has_classes and others == {None}
-        is_plain = not addition and (not others or is_beside_new_images)
-        if folders != {None} and (is_pair or is_plain):
-            return splits
-    return {}
-
-
-def _placed(root: Path, parts: _Parts, splits: Mapping[str, Split]) -> ImageFile:
-    folders = [_name((part,)) for part in parts[:-1]]
-    split = splits.get(parts[0])
-    if split:
-        is_doubled = folders[:1] == folders[1:2]  # as an archive unpacks: train/train/cat
-        folders = folders[2 if is_doubled and len(folders) > 2 else 1 :]
-    elif splits:
-        folders = []
-    label, group, *_ = *folders, None, None
-    return ImageFile(root.joinpath(*parts), _name(parts), label, group, split)
-
-
 def _name(parts: _Parts) -> str:
     """Bytes that are no UTF-8 are written as escapes, so that two such names stay two."""
     name = os.fsencode("/".join(parts)).decode(errors="backslashreplace")
     return printable(nfc(name))
 
 
-def _stamp(files: Sequence[ImageFile]) -> str:
+def _stamp(folder: Path, files: Sequence[_Parts]) -> str:
     digest = hashlib.sha256()
-    for file in files:
-        digest.update(file.name.encode())
+    for parts in files:
+        digest.update(_name(parts).encode())
         with suppress(OSError):
-            status = file.path.stat()
+            status = folder.joinpath(*parts).stat()
             digest.update(f"\0{status.st_size} {status.st_mtime_ns}\0".encode())
     return digest.hexdigest()[:32]

@@ -91,6 +91,9 @@ def node_tables(scenario: Scenario, folder: Path) -> NodeTables:
             path.write_text(texts[path.name], encoding="utf-8")
     elif is_folder(task.name):
         parts, table = _split(scenario, config, len(indices))
+        if any(column.kind == "text" for column in table.features.values()):
+            raise ConfigError("a folder of texts cannot be split; name one a node in task.tables")
+        config = config.model_copy(update={"layout": table.layout})  # a part may not show it
         titles = list(parts)
         paths = [folder / "parts" / scenario.names[index] for index in indices]
         for rows, path in zip(parts.values(), paths, strict=True):

@@ -194,6 +194,7 @@ class Analyst:
         examples = learner.examples
         reading = site.config.model_dump_json(
             exclude={"share_stats", "holdout", "group", "not_missing", "subgroup", *MEDIA_KEYS}
+            | {"layout"}
         )
         reading += "".join(site.config.not_missing)
         reading += learner.spec.label.model_dump_json(include={"kind", "negative"})

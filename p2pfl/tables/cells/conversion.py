@@ -159,6 +159,7 @@ class Converter:
         marks: the decimal marks that the source's columns prove.
         orders: the orders that the source's columns of dates prove.
         notes: receives sentences on the spellings that were met.
+        warnings: receives sentences on what the user should look at.
         locate: finds the image of a cell.
         unreadable: receives `Table.unreadable`.
     """
@@ -170,6 +171,7 @@ class Converter:
     notes: list[str] = field(default_factory=list)
     locate: Locator = inline
     unreadable: dict[int, str] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
 
     @classmethod
     def of(cls, fields: Iterable[Field], options: ReadOptions, separator: str | None) -> Converter:

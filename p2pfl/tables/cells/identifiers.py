@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 IDENTIFIER = "an identifier"
 FREE_TEXT = "free text"
+FILE_NAMES = "file names"
 
 _IDS = {"id", "ids", "uid", "uuid", "guid", "mrn", "ssn", "iban", "identifier", "phone", "pid"}
 _JOINED_ID = re.compile(r"(patient|customer|client|user|case|record|row|order|subject|sample)id")
@@ -22,6 +23,19 @@ _SUBJECT = re.compile(
 )
 _PERSONAL = {"name", "surname", "firstname", "lastname", "email", "mail", "address", "url"}
 _PROSE = {"comment", "comments", "note", "notes", "remark", "remarks", "description", "text"}
+_MESSAGES = {"subject", "mail", "email", "patient", "person"}
+"""Such a column names persons, or else holds what they have written."""
+_FILE_ENDING = re.compile(
+    r"[^\s./*]\.(jpe?g|jpe|jfif|png|tiff?|bmp|gif|webp|avif|hei[cf]|p[pgb]m|jp2|j2k|dcm|dicom|ima"
+    r"|nii|nrrd|mh[ad]|svs|ndpi|czi|edf|np[yz]|h5|mat|pdf|docx?|xlsx?|pptx?|rtf|txt|csv|xml|json"
+    r"|eml|msg|wav|mp[34]|flac|mov|avi|zip|gz)(\?\S*|['\"\]]*)$|^([a-z]:|\\)\\",
+    re.IGNORECASE,
+)
+_FILE_COLUMN = re.compile(
+    r"(image|img|photo|picture|file|scan|slide|dicom)(file)?(name|path|id)?|path|fname"
+)
+_FILES_MIN = 10
+"""With fewer values, a column called `scan` or `image` tells their sort."""
 _QUANTITIES = {"year", "age", "day", "days", "week", "month", "time", "hour"}
 
 
@@ -69,6 +83,24 @@ def is_numeric_identifier(name: str, values: NDArray[np.float64]) -> bool:
     expected_repeats = len(known) ** 2 / 2 / (known.max() - known.min() + 1)
     is_account = known.min() >= 1e8 and len(str(int(known.min()))) == len(str(int(known.max())))
     return bool(expected_repeats >= 10 or is_account)
+
+
+def names_files(name: str, levels: Collection[str]) -> bool:
+    """Whether any text of a column is the name of a file; files are often named after persons."""
+    if len(levels) >= _FILES_MIN and _FILE_COLUMN.fullmatch("".join(name_words(name))):
+        return True
+    return any(_FILE_ENDING.search(level) for level in levels)
+
+
+def holds_messages(name: str, cells: Collection[str]) -> bool:
+    """Whether a column such as `subject` or `email` holds sentences, and so names no persons."""
+    if "".join(name_words(name)) not in _MESSAGES or not cells:
+        return False
+    texts = [cell[:1000].split() for cell in cells]
+    words = [word for text in texts for word in text]
+    is_mostly_lower = 2 * sum(map(str.islower, words)) > len(words)
+    # the name of a person has capitals, and seldom five words
+    return len(words) >= (3 if is_mostly_lower else 5) * len(texts)
 
 
 def why_no_category(name: str, levels: Collection[str], filled: int) -> str | None:

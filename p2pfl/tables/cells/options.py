@@ -10,8 +10,8 @@ from p2pfl.config import TableConfig
 from p2pfl.media import Backbone
 from p2pfl.tables.cells.embedders import Embedders
 
-EDITION = 2
-"""Of the rules that guess kinds and hold rows out; 1 is that of release 0.3."""
+EDITION = 3
+"""Of the rules that guess kinds and hold rows out; 1 is that of release 0.3, and 2 that of 0.4."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,10 +48,14 @@ class ReadOptions:
         encoding: of a text file that is neither Unicode nor Windows-1252.
         sheet: of a workbook, by name; None takes the one that has the expected columns.
         image_folder: has the files that a table names; None is the table's own folder.
+        layout: what each level of a folder is, as in `patient/class`.
+        classes: those of the pinned spec or the stored model; their names are no secret.
         is_private: of --epsilon: a cell means the same whatever the other rows hold, so a spelling
             that only they would show must be given.
         edition: a resumed run keeps the one with which it began.
         earlier_group: the column by which a resumed run holds rows out, if it is still there.
+        earlier_layout: of the folder, when the run began.
+        keeps_old_media: images and HTML are read as by release 0.4, for a model that learnt so.
         trained: of the model for which the rows are read.
         embedders: of `--image-model` and the like.
         pins: by key, the backbones that a spec prescribes.
@@ -72,9 +76,13 @@ class ReadOptions:
     encoding: str | None = None
     sheet: str | None = None
     image_folder: str | None = None
+    layout: str | None = None
+    classes: tuple[str, ...] = ()
     is_private: bool = False
     edition: int = EDITION
     earlier_group: str | None = None
+    earlier_layout: str = ""
+    keeps_old_media: bool = False
     trained: Trained = Trained()
     embedders: Embedders = field(default_factory=lambda: Embedders(TableConfig()), compare=False)
     pins: Mapping[str, Backbone] = field(default_factory=dict)

@@ -254,6 +254,7 @@ class Table:
         warnings: sentences on what the user should look at.
         groups: the column of `--group`, or else the identifiers that repeat, the likeliest first.
         sides: (rows,) whether the source has each row for training or held out, as in `val/`.
+        layout: of a folder, what each of its levels was taken for, as `--layout` says it.
         unreadable: why some rows to predict can get no prediction, by their number.
         unlabelled: how many rows of the source were left out for lack of a label.
     """
@@ -269,6 +270,7 @@ class Table:
     sides: NDArray[np.int8] | None = None
     unreadable: Mapping[int, str] = field(default_factory=dict)
     unlabelled: int = 0
+    layout: str = ""
 
     @property
     def rows(self) -> int:

@@ -99,7 +99,10 @@ def embedder_of(
     """
     options = converter.options
     pin = options.pins.get(name_key(column.name))
-    return options.embedders.named(medium) if pin is None else options.embedders.pinned(pin)
+    if pin is not None:
+        return options.embedders.pinned(pin)
+    found = options.embedders.named(medium)
+    return found.former if found.former and options.keeps_old_media else found
 
 
 class _Pinned(Record):

@@ -15,7 +15,7 @@ from p2pfl import media
 from p2pfl.errors import ConfigError
 from p2pfl.tables.cells.conversion import Converter, Field
 from p2pfl.tables.cells.options import ReadOptions
-from p2pfl.tables.columns.table import SUBJECT, Groups, Kind, Table, text_hash
+from p2pfl.tables.columns.table import SUBJECT, Categories, Groups, Kind, Table, text_hash
 from p2pfl.tables.kinds.embedding import Embeddings, EmbeddingSpec, EmbeddingSummary, embedder_of
 from p2pfl.tables.kinds.protocol import ColumnKind
 
@@ -56,7 +56,13 @@ def _convert(column: Field, converter: Converter) -> Images:
         except ConfigError as error:
             raise column.error(int(np.argmax(codes == code)), str(error)) from None
     embedder = embedder_of(column, converter, "image")
-    embedded = embedder.images(files)
+    embedded = embedder.images(files, is_as_0_4=converter.options.keeps_old_media)
+    if embedded.outdated:
+        converter.warnings.append(
+            f"this model reads images as release 0.4 did, which shows {embedded.outdated:,} of "
+            "these wrongly (deep colour, enhanced DICOM or transparency); a model that is trained "
+            "in a new --state-dir reads them rightly"
+        )
     for row in np.flatnonzero(np.isin(codes, list(embedded.broken))).tolist():
         code = codes[row]
         number = int(column.row_numbers[row])
@@ -70,7 +76,7 @@ def _sift(table: Table, key: str, names: Field, options: ReadOptions) -> Table:
     column = table.features[key]
     assert isinstance(column, Images) and table.label is not None
     patients = _patients(column)
-    if table.sides is not None:  # it is a folder
+    if table.sides is not None and options.layout is None:  # the top folders are a guess
         _refuse_patients_as_classes(table.label.bits(), patients)
     is_kept = np.isin(names.row_numbers, table.row_numbers)
     labels = [str(bits) for bits in table.label.bits()]
@@ -89,7 +95,19 @@ def _sift(table: Table, key: str, names: Field, options: ReadOptions) -> Table:
         raise ConfigError("every image is in two classes; keep each in one")
     notices = (*sifted.notices, *_near_copies(table, column, cells, rows[:_COMPARED_MAX]))
     warnings = (*table.warnings, *(f"{table.source}: {notice}" for notice in notices))
-    return replace(table.take(rows), warnings=warnings)
+    table = replace(table.take(rows), warnings=warnings)
+    return table if table.sides is None else _without_empty_classes(table)
+
+
+def _without_empty_classes(table: Table) -> Table:
+    """A folder that holds only reports or broken files is no class, and its name stays here."""
+    label = table.label
+    assert isinstance(label, Categories)
+    if label.counts.all():
+        return table
+    used, codes = np.unique(label.codes, return_inverse=True)
+    levels = tuple(label.levels[code] for code in used)
+    return replace(table, label=Categories(label.name, levels, codes.astype(np.int32)))
 
 
 def _near_copies(
@@ -129,8 +147,8 @@ def _refuse_patients_as_classes(classes: NDArray[np.uint64], patients: NDArray[n
     if len(alone) >= _PATIENT_FOLDERS_MIN and 2 * len(alone) > len(of_class):
         raise ConfigError(
             f"{len(alone):,} of its folders hold one patient each, and their names would be sent "
-            "as classes; give each class a folder, as in scans/benign/patient-7/, or name the "
-            "files in a table with --label"
+            "as classes; give each class a folder, as in scans/benign/patient-7/, name the "
+            "level of the classes with --layout, or name the files in a table with --label"
         )
 
 

@@ -40,6 +40,8 @@ log = logging.getLogger(__name__)
 
 READING = "reading"
 """The JSON entry of a saved model that says how its site read the table."""
+MEDIA = "media"
+"""The JSON entry of a model of images or texts; without it, they are read as by release 0.4."""
 
 RATE = 0.06
 BATCH_ROWS = 64
@@ -145,7 +147,8 @@ class TableLearner(Learner):
 
     def state(self) -> State:
         """How the table was read, so that new rows are read the same way."""
-        return {MODEL + READING: pack_json(reading_of(self.site.config))}
+        entries = {READING: reading_of(self.site.config), **media_entry(self.site, self.spec)}
+        return {MODEL + name: pack_json(entry) for name, entry in entries.items()}
 
     def reload(self) -> str:
         """Train on the file's present rows, if it has changed.
@@ -244,6 +247,11 @@ def reading_of(config: TableConfig) -> dict[str, Any]:
     if config.not_missing:  # release 0.3 refuses a key that it does not know
         reading["not_missing"] = list(config.not_missing)
     return reading
+
+
+def media_entry(site: Site, spec: Spec) -> dict[str, Any]:
+    """`MEDIA` and its value, if the model of this site has that entry."""
+    return {MEDIA: {"version": 2}} if spec.backbones and not site.options.keeps_old_media else {}
 
 
 def _warn_of_bounds(spec: Spec, table: Table) -> None:

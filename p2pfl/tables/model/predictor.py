@@ -25,7 +25,7 @@ from p2pfl.tables.cells.embedders import Embedders
 from p2pfl.tables.cells.options import ReadOptions, Trained
 from p2pfl.tables.columns.table import Cells, Table, level_key, name_key
 from p2pfl.tables.model.encoding import Encoder
-from p2pfl.tables.model.learner import READING
+from p2pfl.tables.model.learner import MEDIA, READING
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import read_options
 from p2pfl.tables.model.thresholds import chosen_classes, parse_thresholds
@@ -173,6 +173,8 @@ class Predictor:
             sheet=given.sheet or saved.sheet,
             embedders=saved.embedders,
             pins=self.spec.backbones,
+            classes=self.spec.classes,
+            keeps_old_media=saved.keeps_old_media,
             trained=Trained(
                 decimal=saved.decimal, dates=saved.dates, sizes=sizes, has_level=self._has_level
             ),
@@ -245,6 +247,7 @@ def predictor_of(saved: SavedModel, path: Path, embedders: Embedders | None = No
         weights = Network(spec).layout.flatten(arrays)
         reading = dict(unpack_json(arrays[READING])) if READING in arrays else {}
         options = read_options(from_mapping(reading, TableConfig))
+        options = replace(options, keeps_old_media=_has_old_media(saved))
     except (ValueError, TypeError, RecursionError) as error:
         raise StateError(f"{path} is damaged: {error}") from None
     if not is_finite(weights):
@@ -252,6 +255,13 @@ def predictor_of(saved: SavedModel, path: Path, embedders: Embedders | None = No
     return Predictor(
         spec, weights, replace(options, embedders=embedders or Embedders(TableConfig()))
     )
+
+
+def _has_old_media(saved: SavedModel) -> bool:
+    """A member without data stores neither entry, so its release decides."""
+    if READING in saved.arrays:
+        return MEDIA not in saved.arrays
+    return saved.about.get("p2pfl", "").startswith("0.4.")
 
 
 def _typed(classes: tuple[str, ...]) -> NDArray[Any]:

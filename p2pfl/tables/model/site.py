@@ -113,6 +113,7 @@ class Site:
         is_private: nothing about one row may then depend on the others.
         earlier: how the run held out rows before this start.
         memory: of the rows of earlier starts.
+        classes: those of the model that the run has stored.
 
     Attributes:
         table: as it was read last.
@@ -136,6 +137,7 @@ class Site:
         is_private: bool = False,
         earlier: split.Split | None = None,
         memory: RowMemory | None = None,
+        classes: tuple[str, ...] = (),
     ) -> None:
         self.config = config
         self.pinned = pinned
@@ -143,11 +145,15 @@ class Site:
         self._source = source
         self._name = name
         self._is_private = is_private
-        self._options = replace(
+        agreed = pinned or self.outline
+        self._options: ReadOptions = replace(
             read_options(config),
             is_private=is_private,
             edition=earlier.edition if earlier else EDITION,
             earlier_group=earlier.group if earlier else None,
+            earlier_layout=earlier.layout if earlier else "",
+            keeps_old_media=earlier is not None and earlier.edition < 3,
+            classes=agreed.classes if agreed else classes,
         )
         self._watch: FileWatch | FolderWatch | None = None
         if is_folder(source):
@@ -164,7 +170,9 @@ class Site:
         self.split = split.choose_split(
             table, config.group, earlier, pinned if is_private else None
         )
-        self._options = replace(self._options, earlier_group=self.split.group)
+        self._options = replace(
+            self._options, earlier_group=self.split.group, earlier_layout=self.split.layout
+        )
         self._state_dir: Path | None = None
         memory = memory or RowMemory(RowHistory(share=config.holdout))
         history, changes = self._resumed(memory.history, table, hashes, earlier)
@@ -351,6 +359,11 @@ class Site:
                 else "no image is held out, so there is no score; add a folder val/, or give the "
                 "node the folder for training itself"
             )
+        elif is_held_out.sum() < CELL_ROWS and not changes and _has_media(table):
+            warnings.append(
+                f"only {is_held_out.sum()} of {table.rows:,} rows are held out, and a report needs "
+                f"{CELL_ROWS} for this site's score; bring more, or give a larger --holdout"
+            )
         named = (printable(f"{table.source}: {warning}") for warning in warnings)
         notes = (*table.notes, note) if note else table.notes
         return replace(table, notes=notes, warnings=(*table.warnings, *named))
@@ -409,6 +422,10 @@ class Site:
         if self.pinned is not None:
             raise TaskError(f"{problem}; add it there at every site, or correct the file")
         log.warning("%s; %d such rows are left out until it has theirs", problem, len(rows))
+
+
+def _has_media(table: Table) -> bool:
+    return any(column.kind in ("image", "text") for column in table.features.values())
 
 
 def _unused_models(config: TableConfig, table: Table) -> list[str]:

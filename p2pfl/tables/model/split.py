@@ -50,6 +50,7 @@ class Split(Record):
         is_private: it was decided without a look at the rows.
         columns: a hash of the names and kinds of the features, by which rows are drawn; 0 if
             they are not known.
+        layout: of a folder; its level of patients stays, however the folder grows.
     """
 
     version: Literal[1] = 1
@@ -58,6 +59,7 @@ class Split(Record):
     joins_equal_rows: bool = False
     is_private: bool = False
     columns: int = 0
+    layout: str = ""
 
     def groups(self, table: Table) -> Groups | None:
         """Those of the table that stay together."""
@@ -121,7 +123,8 @@ def choose_split(
         split = split.model_copy(update={"group": group or None})
     elif is_private:
         split = split.model_copy(update={"group": None})
-    return split.model_copy(update={"is_private": is_private, "columns": _columns_hash(table)})
+    facts = {"is_private": is_private, "columns": _columns_hash(table), "layout": table.layout}
+    return split.model_copy(update=facts)
 
 
 def note(split: Split, table: Table, *, is_given: bool) -> str:
@@ -171,6 +174,8 @@ def change(earlier: Split, split: Split, table: Table) -> str:
     """A warning if a run without a history of its rows holds out other ones; else empty."""
     if name_key(earlier.group or "") != name_key(split.group or ""):
         cause = "the groups have changed"
+    elif earlier.layout and not split.layout.startswith(earlier.layout):
+        cause = "the layout has changed"
     elif split.group is not None:
         cause = "" if split.groups(table) else f"the column {quoted(split.group)} is gone"
     elif earlier.columns not in (0, split.columns):

@@ -112,6 +112,8 @@ class Grid:
         categories: the places of the columns that the source stores as categories.
         of_groups: the places of the columns that only say which rows belong together.
         sides: see `Table.sides`; by the number of a row, less one.
+        files: of a folder, the path of each row's file.
+        layout: see `Table.layout`.
     """
 
     header: list[str]
@@ -126,12 +128,16 @@ class Grid:
     categories: frozenset[int] = frozenset()
     of_groups: frozenset[int] = frozenset()
     sides: NDArray[np.int8] | None = None
+    files: RawColumn | None = None
+    layout: str = ""
 
     def keep(self, is_kept: NDArray[np.bool_]) -> None:
         """Drop all rows but those of the (rows,) mask."""
         for index, column in enumerate(self.columns):
             self.columns[index] = column.select(is_kept)
         self.row_numbers = self.row_numbers[is_kept]
+        if self.files is not None:
+            self.files = self.files.select(is_kept)
 
 
 def units_note(row: str) -> str:

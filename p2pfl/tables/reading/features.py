@@ -68,6 +68,8 @@ def guess(column: Field, converter: Converter) -> Column | str:
 
 def _special(column: Field, converter: Converter) -> Column | str | None:
     """Type persons, durations, stored categories and false dates; None for all else."""
+    if converter.options.edition > 2 and identifiers.holds_messages(column.name, column.sample):
+        return identifiers.FREE_TEXT
     is_called_person = identifiers.names_subject(column.name)
     if is_called_person and len(column.cells.distinct(_SUBJECTS_MIN)[0]) >= _SUBJECTS_MIN:
         return identifiers.IDENTIFIER
@@ -152,6 +154,8 @@ def _category(levels: Levels) -> Categories | str:
         return f"numbers with a unit, such as {unit}, which belongs in the header"
     if reason := identifiers.why_no_category(column.name, column.levels, filled):
         return reason
+    if identifiers.names_files(column.name, column.levels):
+        return identifiers.FILE_NAMES
     if not levels.is_whole or len(column.levels) > limits.LEVELS_MAX:
         raise ConfigError(
             f"column {quoted(column.name)} has more than {limits.LEVELS_MAX:,} different values, "

@@ -1,4 +1,4 @@
-"""Reads a folder of images as a table: a row for each file, with the folders above it as cells.
+"""Reads a folder of images or texts as a table: a row for each file, with its folders as cells.
 
 scans/train/benign/patient-7/left.png       image: that path; class: benign; subject: patient-7
 """
@@ -6,7 +6,7 @@ scans/train/benign/patient-7/left.png       image: that path; class: benign; sub
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,10 +16,12 @@ import numpy as np
 from p2pfl import media
 from p2pfl.errors import ConfigError
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
+from p2pfl.support.units import list_text
 from p2pfl.tables.cells.options import ReadOptions
-from p2pfl.tables.columns.table import HELD_OUT, SUBJECT, TRAINED, UNASSIGNED, Kind
+from p2pfl.tables.columns.table import HELD_OUT, SUBJECT, TRAINED, UNASSIGNED, Kind, level_key
 from p2pfl.tables.readers.columns import RawColumn, TextColumn
 from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
+from p2pfl.tables.reading.text_folder import read_texts
 
 IMAGE = "image"
 CLASS = "class"
@@ -27,6 +29,7 @@ CLASS = "class"
 FILE = "file"
 """The heading of the paths among predictions."""
 
+_LISTS = (".csv", ".tsv", ".xlsx", ".xls", ".parquet", ".jsonl")
 _SIDES = {"train": TRAINED, "held_out": HELD_OUT, None: UNASSIGNED}
 
 
@@ -47,55 +50,118 @@ def read_folder(
         kinds: the model's features, if there is one.
 
     Raises:
-        ConfigError: it has no images, or none in the folder of a class.
+        ConfigError: it has no images or texts, or it is not clear which folders are the classes.
     """
-    image = _image_column(kinds)
+    name, kind = _only_column(kinds)
     if not folder.is_dir():
-        return Grid([image], [TextColumn([folder.name])], np.ones(1, np.int64)), options
-    scan = media.scan_folder(folder)
+        if kind == "text":
+            raise ConfigError("the model reads texts; give a table, or a folder of .txt files")
+        grid = Grid([name or IMAGE], [TextColumn([folder.name])], np.ones(1, np.int64))
+        grid.files = grid.columns[0]
+        return grid, options
+    scan = media.scan_folder(folder, _hints(options), kind)
     if not scan.files:
-        raise ConfigError("it holds no images; give a folder of images, or the file of a table")
-    files = scan.files if options.label is None else _labelled(scan.files)
-    expected.check_size(len(files), 1)
-    columns = {image: [one.path.relative_to(folder).as_posix() for one in files]}
+        what = {None: "images or .txt files in subfolders", "text": ".txt files"}.get(
+            kind, "images"
+        )
+        raise ConfigError(f"it holds no {what}; give a folder of these, or the file of a table")
+    name = name or scan.kind
     label = options.label or CLASS
-    if name_key(label) in (name_key(image), SUBJECT):
+    if name_key(label) in (name_key(name), SUBJECT):
         raise ConfigError(f"--label names its classes, and {quoted(label)} is taken; give another")
-    if any(one.label for one in files):
-        columns[label] = [one.label or "" for one in files]
+    files = scan.files if options.label is None else _labelled(scan, options)
+    expected.check_size(len(files), 1)
+    warnings: list[str] = []
+    if scan.kind == "text":
+        files, contents = read_texts(files, expected, options, warnings)
+    paths = TextColumn(one.path.relative_to(folder).as_posix() for one in files)
+    columns: dict[str, RawColumn] = {name: contents if scan.kind == "text" else paths}
+    is_clear = scan.layout.is_known or not scan.layout.doubt
+    if is_clear and any(one.label for one in files):
+        columns[label] = TextColumn(one.label or "" for one in files)
     if options.label is not None:
-        columns[SUBJECT] = [one.group or "" for one in files]
-    cells: list[RawColumn] = [TextColumn(column) for column in columns.values()]
-    grid = Grid(list(columns), cells, np.arange(1, len(files) + 1, dtype=np.int64))
+        columns[SUBJECT] = TextColumn(one.group or "" for one in files)
+    grid = Grid(list(columns), list(columns.values()), np.arange(1, len(files) + 1, dtype=np.int64))
+    grid.files, grid.layout, grid.warnings = paths, scan.layout.levels, warnings
     grid.sides = np.array([_SIDES[one.split] for one in files], np.int8)
-    grid.of_groups = frozenset(at for at, name in enumerate(columns) if name == SUBJECT)
-    if options.label is None:  # every image gets a prediction, wherever it lies
+    grid.of_groups = frozenset(at for at, column in enumerate(columns) if column == SUBJECT)
+    if options.label is None:  # every file gets a prediction, wherever it lies
         scan = replace(scan, files=())
+    else:
+        grid.notes.append(_layout_note(scan.layout.levels, files))
+        grid.warnings += _cautions(scan, files, options)
     grid.notes += media.unused_notices(scan)
-    kind = (f"{image}=image", f"{label}=category", *options.kind)
+    typed = (f"{name}={scan.kind}", f"{label}=category", *options.kind)
     # the name of a folder is never a gap
     kept = (*options.not_missing, *{f"{label}={one.label}" for one in files if one.label})
-    return grid, replace(options, kind=kind, not_missing=kept)
+    return grid, replace(options, kind=typed, not_missing=kept)
 
 
-def _image_column(kinds: Mapping[str, Kind] | None) -> str:
-    if kinds and [*kinds.values()] != ["image"]:
+def _only_column(kinds: Mapping[str, Kind] | None) -> tuple[str | None, media.Kind | None]:
+    """The name and the kind of the one column that a model reads; None without a model."""
+    if not kinds:
+        return None, None
+    if [*kinds.values()] not in (["image"], ["text"]):
         names = ", ".join(map(quoted, list(kinds)[:8]))
         raise ConfigError(f"the model reads {names}, not images alone; give a table with these")
-    return next(iter(kinds or [IMAGE]))
+    ((name, kind),) = kinds.items()
+    return name, "text" if kind == "text" else "image"
 
 
-def _labelled(files: Sequence[media.ImageFile]) -> Sequence[media.ImageFile]:
-    """Held-out ones last, since the first of two equal images is kept."""
-    found = sorted((one for one in files if one.label), key=lambda one: one.split == "held_out")
-    classes = {one.label for one in found}
-    if not found or len(classes) > max(0.8 * len(found), 20):
-        seen = "nearly every image has a folder of its own" if found else "it has no subfolders"
+def _hints(options: ReadOptions) -> media.Hints:
+    known = set(map(level_key, options.classes))
+    return media.Hints(
+        given=options.layout,
+        is_class=lambda name: level_key(name) in known,
+        earlier=options.earlier_layout,
+        takes_first_folder=options.is_private or options.edition < 3,
+    )
+
+
+def _labelled(scan: media.Scan, options: ReadOptions) -> Sequence[media.ImageFile]:
+    """The files that have a class; held-out ones last, since the first of two equal is kept."""
+    found = [one for one in scan.files if one.label]
+    if len({one.label for one in found}) > max(0.8 * len(found), 20):
         raise ConfigError(
-            f"{seen}; give each class a folder, as in scans/benign/1.png, or name the files in a "
-            "table with --label"
+            f"nearly every {scan.kind} has a folder of its own; give each class a folder, as in "
+            "scans/benign/1.png, or name the files in a table with --label"
         )
-    return found
+    if scan.layout.doubt and not scan.layout.is_known:
+        tables = [name for name in scan.others if "/" not in name and name.lower().endswith(_LISTS)]
+        hint = f"; {tables[0]} in this folder may be such a table" if tables else ""
+        raise ConfigError(scan.layout.doubt + (hint if "a table" in scan.layout.doubt else ""))
+    if not found:
+        raise ConfigError(f"no {scan.kind} lies as deep as the class of --layout {options.layout}")
+    return sorted(found, key=lambda one: one.split == "held_out")
+
+
+def _layout_note(levels: str, files: Sequence[media.ImageFile]) -> str:
+    classes = list_text(sorted({str(one.label) for one in files}))
+    return f"its folders are read as --layout {levels}; these names are sent as classes: {classes}"
+
+
+def _cautions(
+    scan: media.Scan, files: Sequence[media.ImageFile], options: ReadOptions
+) -> Iterator[str]:
+    """Warnings of a layout that was guessed, and of classes that lie on one side only."""
+    if scan.layout.doubt and options.edition < 3:
+        yield f"this run keeps its classes, but {scan.layout.doubt}"
+    if scan.layout.caution and options.group != "":
+        yield scan.layout.caution
+    trained, held_out = (
+        {level_key(str(one.label)): str(one.label) for one in files if one.split == split}
+        for split in ("train", "held_out")
+    )
+    unscored = list_text([quoted(trained[key]) for key in sorted(trained.keys() - held_out)])
+    untrained = list_text([quoted(held_out[key]) for key in sorted(held_out.keys() - trained)])
+    if untrained:
+        other = f"; if {unscored} is the same class, name both alike" if unscored else ""
+        yield (
+            f"{untrained} has held-out {scan.kind}s but none to train on here, which lowers the "
+            f"score unless another site has that class{other}"
+        )
+    elif unscored and held_out:
+        yield f"{unscored} has no held-out {scan.kind}s, so the score says nothing of that class"
 
 
 class FolderWatch:
@@ -112,6 +178,6 @@ class FolderWatch:
 
     def _stamp(self) -> str | None:
         try:
-            return media.scan_folder(self._folder).stamp
+            return media.folder_stamp(self._folder)
         except ConfigError:
             return None

@@ -41,6 +41,11 @@ def repeating_identifier(column: Field) -> Groups | None:
     return groups if repeats and is_identifier else None
 
 
+def repeating_files(column: Field) -> Groups | None:
+    """Read a column of file names, whose rows describe one file each; None if none repeats."""
+    return read_groups(column) if _has_repeats(column.cells) else None
+
+
 def likeliest_first(found: list[Groups]) -> tuple[Groups, ...]:
     """Persons come before other things, and a few large groups before many small ones."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 import numpy as np
@@ -90,6 +91,17 @@ def _classes(column: Field, *, is_guess: bool, is_private: bool) -> Categories:
             "nor numbers; name another column with --label"
         )
     return found
+
+
+def look_alike(label: Categories) -> tuple[str, str] | None:
+    """Two classes that differ only in the order of their parts, or in the gaps between words."""
+    seen: dict[tuple[str, ...], str] = {}
+    for level, key in zip(label.levels, label.keys, strict=True):
+        joined = re.sub(r"(?<=[^\W\d_])[\s_-]+(?=[^\W\d_])", "", key)
+        parts = tuple(sorted(part.strip(" []'\"") for part in re.split(r"[|;]|,(?!\d)", joined)))
+        if (first := seen.setdefault(parts, level)) != level:
+            return first, level
+    return None
 
 
 def two_classes(label: Categories, negative: Sequence[str]) -> tuple[Categories, list[str]]:

@@ -47,9 +47,14 @@ from p2pfl.tables.reading.description import listed, merged_spellings
 from p2pfl.tables.reading.doubtful_rows import skip_rows_without_data
 from p2pfl.tables.reading.folder import FILE, is_folder, read_folder
 from p2pfl.tables.reading.frames import read_objects
-from p2pfl.tables.reading.groups import likeliest_first, read_groups, repeating_identifier
+from p2pfl.tables.reading.groups import (
+    likeliest_first,
+    read_groups,
+    repeating_files,
+    repeating_identifier,
+)
 from p2pfl.tables.reading.header import Header
-from p2pfl.tables.reading.label import read_label, two_classes
+from p2pfl.tables.reading.label import look_alike, read_label, two_classes
 from p2pfl.tables.reading.leaks import leak_warnings
 from p2pfl.tables.reading.sources import ENDINGS, read_file
 
@@ -58,10 +63,13 @@ _CLAIMS_NOTED = 3
 
 
 def is_table(path: str | os.PathLike[str]) -> bool:
-    """Whether a file's name says that it is a table, or it is a folder with images."""
+    """Whether a file's name says that it is a table, or it is a folder of images or texts."""
     if os.fspath(path).lower().endswith(ENDINGS):
         return True
-    return is_folder(path) and media.has_images(Path(path).expanduser())
+    if not is_folder(path):
+        return False
+    folder = Path(path).expanduser()
+    return media.has_images(folder) or media.has_texts(folder)
 
 
 def read_table(source: Any, options: ReadOptions, kinds: Mapping[str, Kind] | None = None) -> Table:
@@ -84,7 +92,7 @@ def read_table(source: Any, options: ReadOptions, kinds: Mapping[str, Kind] | No
         if not table.features and kinds is None:
             left_out = [f"{column} is {reason}" for column, reason in table.left_out.items()]
             why = listed(left_out) or "there is only the label"
-            if identifiers.IDENTIFIER in table.left_out.values():
+            if {identifiers.IDENTIFIER, identifiers.FILE_NAMES} & {*table.left_out.values()}:
                 why += "; --kind COLUMN=text learns from short texts, =image from the files named"
             raise ConfigError(f"it has no column to learn from: {why}")
         if kinds is None:
@@ -120,8 +128,8 @@ def read_for_prediction(
         shown = [at for at in range(len(grid.header)) if not _is_padding(grid, at)]
         header = tuple(grid.header[at] for at in shown)
         columns = tuple(grid.columns[at] for at in shown)
-        if _is_images(source):
-            header = (FILE, *header[1:])
+        if grid.files is not None:
+            header, columns = (FILE, *header[1:]), (grid.files, *columns[1:])
         reading = _Reading(grid, options, kinds, _locator(source, options))
         table = reading.table(name)
     return table, Cells(header, columns, grid.separator or ",", reading.decimal)
@@ -249,11 +257,14 @@ class _Reading:
         label = None if self._label_at is None else self._label(self._label_at)
         self._grid.columns.clear()
         found = self._features()
+        self._warnings += self._converter.warnings
         notes = [*self._grid.notes, *self._converter.notes]
         if not (encoding := self._grid.encoding or "utf").startswith("utf"):
             notes.insert(0, f"the text was read as {encoding}; --encoding names another encoding")
         if identifiers.IDENTIFIER in self._left_out.values():
-            notes.append("--kind COLUMN=number or =category keeps a column that was left out")
+            notes.append(
+                "--kind COLUMN=number, =category or =text keeps a column that was left out"
+            )
         warnings = tuple(f"{source}: {warning}" for warning in self._warnings)
         numbers = self._grid.row_numbers
         groups = self._groups()
@@ -262,7 +273,7 @@ class _Reading:
             return replace(table, unreadable=_without_images(table) | self._converter.unreadable)
         table = replace(table, unlabelled=rows - len(numbers))
         if self._grid.sides is not None:
-            table = replace(table, sides=self._grid.sides[numbers - 1])
+            table = replace(table, sides=self._grid.sides[numbers - 1], layout=self._grid.layout)
         for key, sift, field in self._sifts:
             table = sift(table, key, field, self._options)
         if self._awaits_subjects and not table.groups:
@@ -278,14 +289,15 @@ class _Reading:
             if key in self._kinds:
                 column: Column | str = self._convert(key, self._kinds[key], field)
             else:
-                column = self._guess(field)
+                column = features.guess(field, self._converter)
             if not isinstance(column, str):
                 found[key] = column
                 continue
             self._left_out[field.name] = column
             if kind := next((name for name, one in KINDS.items() if one.claims(field, column)), ""):
                 claimed[at] = kind, field
-            if column == identifiers.IDENTIFIER and self._options.group is None:
+            is_naming = column in (identifiers.IDENTIFIER, identifiers.FILE_NAMES)
+            if is_naming and self._options.group is None:
                 self._identifiers.setdefault(at, field)
         # a text beside images is a note like any other, and may hold names or the label
         images = [at for at, (kind, _) in claimed.items() if kind == "image"]
@@ -296,15 +308,6 @@ class _Reading:
             found[self._header.keys[at]] = self._convert(self._header.keys[at], kind, field)
         self._point_out(list(claimed.values())[:_CLAIMS_NOTED], found.values())
         return found
-
-    def _guess(self, field: Field) -> Column | str:
-        column = features.guess(field, self._converter)
-        if isinstance(column, Categories) and KINDS["image"].claims(field, ""):
-            self._converter.notes.append(
-                f"the file names in {quoted(field.name)} count as a category; "
-                f"{field.option('--kind', 'image')} learns from the images"
-            )
-        return column
 
     def _point_out(self, claimed: list[tuple[Kind, Field]], found: Collection[Column]) -> None:
         """Say how to use what was left out; urgently if the rest, being constant, is of no use."""
@@ -341,6 +344,8 @@ class _Reading:
         while self._identifiers:
             _, field = self._identifiers.popitem()
             read = read_groups if self._is_group(field.name) else repeating_identifier
+            if self._left_out.get(field.name) == identifiers.FILE_NAMES:
+                read = repeating_files
             if (groups := read(field)) is not None:
                 found.append(groups)
         return likeliest_first(found)
@@ -426,6 +431,11 @@ class _Reading:
                 )
         elif len(label.levels) == 1:
             self._warnings.append(f"every row has the same label, {levels}")
+        if alike := look_alike(label):
+            self._warnings.append(
+                f"{quoted(alike[0])} and {quoted(alike[1])} are two classes; if they mean the "
+                "same, write them alike"
+            )
         return label
 
     def _note_lost_class(self, field: Field, label: Categories) -> None:

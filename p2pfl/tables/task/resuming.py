@@ -22,6 +22,7 @@ from p2pfl.errors import StateError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.lan.storage.identity import is_in_use
+from p2pfl.media import at_commit_of
 from p2pfl.ports import StoredModel
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.history import RowHistory
@@ -44,6 +45,7 @@ _REMEMBERED = (
     "missing",
     "not_missing",
     "kind",
+    "layout",
     *MEDIA_KEYS,
     "spec",
     "outline",
@@ -83,6 +85,9 @@ def recipe(config: TableConfig, site: Site, source: str) -> str:
     if not is_prescribed and any(one.kind == "text" for one in site.summary.columns):
         # this default depends on what is installed
         options.setdefault("text_model", site.options.embedders.named("text").backbone.name)
+    for backbone in filter(None, (one.backbone for one in site.summary.columns)):
+        if (key := f"{backbone.kind}_model") in options:
+            options[key] = at_commit_of(options[key], backbone.name)
     forms = config.model_dump(include=set(_FORMS), exclude_defaults=True)
     source_facts = {"path": _absolute(source), **forms}
     return json.dumps({"table": options, "split": site.split.model_dump(), "source": source_facts})
@@ -113,12 +118,34 @@ def last_site(state_dir: Path) -> Site:
     is_private = split is not None and split.is_private
     config = with_cache(config, state_dir)
     memory = load_memory(state_dir)
-    return Site(path, config, pinned=pinned, is_private=is_private, earlier=split, memory=memory)
+    classes = stored_classes(newest(state_dir, training=False))
+    return Site(
+        path,
+        config,
+        pinned=pinned,
+        is_private=is_private,
+        earlier=split,
+        memory=memory,
+        classes=classes,
+    )
 
 
-def with_earlier_options(given: TableConfig, state_dir: Path) -> TableConfig:
-    """Add the options of the last start that were left out now, and say so."""
-    saved = _last_recipe(state_dir).get("table", {})
+def stored_classes(found: StoredModel | None) -> tuple[str, ...]:
+    """The classes of a stored model, whose names its swarm knows already."""
+    spec = spec_of_model(found.about, found.path) if found else None
+    return spec.classes if spec else ()
+
+
+def with_earlier_options(given: TableConfig, state_dir: Path, source: str = "") -> TableConfig:
+    """Add the options of the last start that were left out now, and say so.
+
+    Args:
+        source: the path of the data. In another folder, the earlier layout might name patients.
+    """
+    last = _last_recipe(state_dir)
+    saved = last.get("table", {})
+    if source and last.get("source", {}).get("path") != _absolute(source):
+        saved.pop("layout", None)
     if given.label is not None and name_key(given.label) != name_key(
         saved.get("label", given.label)
     ):
@@ -131,6 +158,9 @@ def with_earlier_options(given: TableConfig, state_dir: Path) -> TableConfig:
             " ".join(_spelled(key, value) for key, value in kept.items()),
         )
     values = given.model_dump(exclude_unset=True) | kept
+    for key in ("image_model", "text_model"):
+        if values.get(key):  # the owner of the model may have uploaded other weights since
+            values[key] = at_commit_of(values[key], str(saved.get(key, "")))
     return from_mapping(values, TableConfig, where=str(state_dir / state_files.TASK))
 
 

@@ -32,7 +32,7 @@ from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.spec_file import read_spec, spec_of_model
 from p2pfl.tables.spec.summary import Summary
 from p2pfl.tables.task.follower import SpecFollower
-from p2pfl.tables.task.resuming import earlier_spec
+from p2pfl.tables.task.resuming import earlier_spec, stored_classes
 
 log = logging.getLogger(__name__)
 
@@ -85,6 +85,7 @@ class TableTask:
             is_private=config.privacy.is_on,
             earlier=split,
             memory=memory,
+            classes=stored_classes(found),
         )
         check_subgroups(self.site.table, config.table.subgroup)
         if config.table.subgroup and not self._shares:

@@ -124,7 +124,7 @@ def test_a_restart_keeps_the_text_and_its_model_and_every_line_gets_a_prediction
     new = tmp_path / "new.csv"
     new.write_text("body\n(invoice)\nrefund please\npassword reset\nNote: account locked\n")
     assert loaded.predict(new).tolist() == ["billing"] * 2 + ["login"] * 2
-    with pytest.raises(TaskError, match="not images alone"):
+    with pytest.raises(TaskError, match="txt files; give a folder"):
         loaded.predict(scans(tmp_path / "new", seeds=[0]))
 
 

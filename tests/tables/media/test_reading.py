@@ -6,8 +6,13 @@ from threading import Event
 import numpy as np
 import pytest
 
+from p2pfl.config import TableConfig
 from p2pfl.errors import TaskError
-from p2pfl.tables.reading.reading import is_table
+from p2pfl.ports import MODEL
+from p2pfl.tables.model.learner import MEDIA
+from p2pfl.tables.model.site import Site
+from p2pfl.tables.model.split import Split
+from p2pfl.tables.reading.reading import is_table, read_for_prediction
 from p2pfl.tables.spec.fitting import fit_spec
 from tests.tables.made_up import learner, write
 from tests.tables.media.made_up import HASHED, MARK, dicom, png, put, scans, site, tickets
@@ -172,7 +177,7 @@ def studies(folder, patients, place="{y}/p{patient}/IM{at}", named=str):
 @pytest.mark.parametrize("is_private", [False, True])
 def test_folders_of_patients_are_refused_as_classes(tmp_path, is_private):
     spec = fit_spec([site(scans(tmp_path / "a")).summary]) if is_private else None
-    studies(tmp_path / "pacs", 3, "p{patient}/study/IM{at}")
+    studies(tmp_path / "pacs", 3, "{patient}/IM{at}")
     with pytest.raises(TaskError, match=r"hold one patient each.*; give each class a folder"):
         site(tmp_path / "pacs", spec, is_private)
 
@@ -222,10 +227,21 @@ def test_a_report_beside_file_names_stays_left_out_until_it_is_asked_for(tmp_pat
     assert "--kind report=text learns from its texts too" in table.notes
 
 
-def test_file_names_that_are_not_read_as_images_get_the_option(tmp_path):
-    table = site(cases(tmp_path, range(4)), label="y").table
-    assert table.features["image"].kind == "category"
-    assert "--kind image=image learns from the images" in str(table.notes)
+@pytest.mark.parametrize(
+    ("column", "name"),
+    [("a", "eyes/{}_{}.png"), ("a", "{} {}.PDF"), ("a", "C:\\scans\\{}{}"), ("image_id", "{}_{}")],
+)
+def test_file_names_that_recur_are_never_published(column, name):
+    rows = [
+        {column: name.format(MARK, at // 12), "reader": f"r{at % 12}", "y": "ab"[at // 12 % 2]}
+        for at in range(360)
+    ]
+    one = site(rows, label="y")
+    assert MARK not in one.summary.model_dump_json()
+    assert (one.table.left_out, one.split.group) == ({column: "file names"}, column)
+
+
+def test_file_names_without_an_ending_get_the_option():
     with pytest.raises(TaskError, match="=image from the files"):
         site([{"file": f"a/IM{at}", "y": "ab"[at % 2]} for at in range(40)], label="y")
 
@@ -242,3 +258,105 @@ def test_one_text_in_many_rows_is_not_published_as_their_mean():
 def test_a_private_site_with_train_alone_is_told_to_add_val(tmp_path):
     spec = fit_spec([site(scans(tmp_path / "train")).summary])
     assert "no score; add a folder val/" in str(site(tmp_path, spec, True).table.warnings)
+
+
+def test_ids_find_their_images_without_an_ending_and_in_parts(tmp_path):
+    for at in range(20):
+        put(tmp_path / f"part{at % 2}/IM_{at}.v1.{'PNG' if at % 3 else 'jpg'}", png("red", at))
+    table = write(tmp_path / "a.csv", [{"id": f"im_{at}.v1", "y": at % 2} for at in range(20)])
+    assert site(table, label="y", kind="id=image").table.rows == 20
+    put(tmp_path / "masks/IM_3.v1.png", png("blue", 0))
+    with pytest.raises(TaskError, match=r"row 5.* may be masks/IM_3.v1.png or part1/IM_3.v1.jpg"):
+        site(table, label="y", kind="id=image")
+
+
+def test_dicom_reports_are_not_broken_and_their_folder_is_no_class(tmp_path):
+    from tests.media.test_decoding import REPORT
+
+    scans(tmp_path, seeds=range(5))
+    for name in ("red/SR1", "red/SR2", "green/SR3", f"{MARK}/SR4"):
+        put(tmp_path / name, REPORT)
+    one = site(tmp_path)
+    assert (one.table.rows, one.summary.columns[0].tallies["broken"]) == (10, 0)
+    assert MARK not in one.summary.model_dump_json()
+    assert "left out 4 DICOM files without an image" in str(one.table.warnings)
+
+
+def test_folders_in_doubt_are_refused_until_an_option_or_a_spec_decides(tmp_path):
+    spec = fit_spec([site(scans(tmp_path / "a")).summary])
+    folder = scans(tmp_path / "b", seeds=range(36), place="{mark} {patient}/{colour}/{seed}.png")
+    with pytest.raises(TaskError, match="--layout patient/class if the classes are 'green', 'red'"):
+        site(folder)
+    for one in (site(folder, layout="patient/class"), site(folder, spec)):
+        assert MARK not in one.summary.model_dump_json()
+        assert (one.table.layout, len(one.split.groups(one.table).sizes)) == ("patient/class", 12)
+
+
+def test_a_run_of_release_0_4_keeps_its_classes_and_its_hold_out_but_is_warned(tmp_path):
+    folder = scans(tmp_path, seeds=range(36), place="{colour}/left/patient-{patient}/{seed}.png")
+    (folder / "red").rename(folder / "n0144")
+    one = Site(folder, TableConfig(), earlier=Split(edition=2), classes=("green", "n0144"))
+    assert one.table.layout == "class/patient"
+    assert "this run keeps its classes, but" in str(one.table.warnings)
+    with pytest.raises(TaskError, match="may be no classes"):
+        Site(folder, TableConfig(), earlier=Split(edition=2), classes=("green", "red"))
+
+
+def test_a_class_on_only_one_side_gets_a_warning(tmp_path):
+    scans(tmp_path / "train")
+    scans(tmp_path / "test", seeds=range(20, 30))
+    (tmp_path / "test/red").rename(tmp_path / "test/rot")
+    assert "'rot' has held-out images but none to train on" in str(site(tmp_path).table.warnings)
+
+
+@pytest.mark.parametrize("pair", [("cat|dog", "dog|cat"), ("no_tumor", "notumor")])
+def test_classes_that_look_alike_get_a_warning(pair):
+    rows = [{"x": at % 7, "y": pair[at % 2]} for at in range(40)]
+    assert "are two classes; if they mean the same" in str(site(rows, label="y").table.warnings)
+
+
+def test_a_folder_of_text_files_is_a_table_of_texts(tmp_path):
+    rows = [row | {"body": f"{row['body']}\nGrüße, Zoë"} for row in tickets(40)]
+    for at, row in enumerate(rows):
+        encoding = ("utf-8", "utf-8-sig", "utf-16", "cp1252")[at % 4]
+        put(
+            tmp_path / row["team"] / f"{at}.TXT", row["body"].replace("\n", "\r\n").encode(encoding)
+        )
+    put(tmp_path / "login/empty.txt", b" ")
+    put(tmp_path / "logo.png", png("red", 0))
+    one = site(tmp_path, text_model="hashed")
+    assert is_table(tmp_path)
+    assert sorted(one.table.features["text"].cells()) == sorted(row["body"] for row in rows)
+    assert "login/empty.txt is empty" in str(one.table.warnings)
+    _, cells = read_for_prediction(tmp_path / "login", {"body": "text"}, one.options)
+    assert (cells.header, len(cells.columns[0]), cells.columns[0][0]) == (("file",), 21, "1.TXT")
+
+
+def test_html_is_read_as_a_browser_shows_it_except_by_a_model_of_release_0_4(tmp_path):
+    page = "<html><style>p {{margin: 0}}</style><!-- <b>x</b> --><p class=a>{}</p>&nbsp;</html>"
+    plain = tickets(40)
+    rows = [row | {"body": page.format(row["body"])} for row in plain]
+    old = Site(rows, TableConfig(**HASHED), earlier=Split(edition=2))
+    new = site(rows, **HASHED)
+    expected = site(plain, **HASHED).table.features["body"].bits()
+    assert (new.table.features["body"].bits() == expected).all()
+    assert (old.table.features["body"].bits() != expected).all()
+    assert "reads its tags as words" in str(old.table.warnings)
+    assert [MODEL + MEDIA in learner(one).state() for one in (old, new)] == [False, True]
+
+
+def test_texts_of_which_only_a_letterhead_is_read_get_a_warning():
+    rows = [
+        row | {"body": "This mail is confidential. " * 800 + row["body"]} for row in tickets(20)
+    ]
+    assert "95% of the different texts in 'body' are the" in str(
+        site(rows, **HASHED).table.warnings
+    )
+
+
+@pytest.mark.parametrize("name", ["subject", "Email"])
+def test_a_column_of_sentences_is_text_whatever_it_is_called(name):
+    rows = [{name: row["body"], "team": row["team"]} for row in tickets(40)]
+    assert [column.kind for column in site(rows, **HASHED).summary.columns] == ["text"]
+    persons = [{name: f"Ann van Lee{at}", "x": at % 7, "team": "ab"[at % 2]} for at in range(40)]
+    assert site(persons, label="team").table.left_out == {name: "an identifier"}
