@@ -23,13 +23,15 @@ from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.node import Node
 from p2pfl.tables.analytics.alone import STEPS_MIN, Alone
 from p2pfl.tables.analytics.checks import find_warnings
+from p2pfl.tables.analytics.classes import differing_classes
 from p2pfl.tables.analytics.comparison import Predictions, compare, main_name, scores_text
 from p2pfl.tables.analytics.drift import DriftWatch
 from p2pfl.tables.analytics.findings import Findings, Noised, Profile
 from p2pfl.tables.analytics.label_profile import label_profile
+from p2pfl.tables.analytics.left_out import left_out_columns
 from p2pfl.tables.analytics.noised import release_once
 from p2pfl.tables.analytics.own_findings import Saved, load_own, save_own, with_own
-from p2pfl.tables.analytics.report import worst_first
+from p2pfl.tables.analytics.report import left_out_sentences, worst_first
 from p2pfl.tables.analytics.sites import KnownSite, SiteReader
 from p2pfl.tables.model.figures.records import Gain
 from p2pfl.tables.model.learner import TableLearner
@@ -69,6 +71,7 @@ class Analyst:
         self._training_alone = Lock()  # the examiner's thread may need that model first
         self._compared: tuple[Examples, Predictions | None] | None = None
         self._warnings: list[str] | None = None
+        self._left_out: list[str] = []
         self._examined: Summary | None = None
         self._reader = SiteReader()
         self._warned: set[tuple[str, str]] = set()
@@ -119,6 +122,10 @@ class Analyst:
     def warnings(self) -> list[str] | None:
         """See `examiner.Analytics`."""
         return self._warnings
+
+    def left_out(self) -> list[str]:
+        """Sentences on the columns that any site of the swarm leaves out."""
+        return self._left_out
 
     async def run(self, node: Node, state_dir: Path) -> None:
         """Work for one node until cancelled."""
@@ -238,9 +245,17 @@ class Analyst:
         for warning in warnings:
             # of two sites that differ, either may be the wrong one
             may_be_ours = len(sites) == 2 and warning.kind in ("units", "coding", "label-coding")
-            is_relevant = warning.site == name or may_be_ours or warning.kind == "label-inverted"
+            concerns_all = warning.kind in ("label-inverted", "left-out")
+            is_relevant = warning.site == name or may_be_ours or concerns_all
             if is_relevant and warning.kind != "apart":  # the agreement on a spec tells that
                 self._warn(warning.kind, f"{warning.site} {warning.column}", str(warning))
+        self._left_out = left_out_sentences(sites)
+        for column in left_out_columns(sites)[:_WARNINGS_MAX]:
+            # the banner has named what this site leaves out itself
+            if name not in column.reasons and not column.doubters:
+                self._news[f"left out {column.name}"] = column.fact
+        if line := differing_classes(site for site in sites if not site.apart):
+            self._news["classes"] = line
         if line := _ranking_line(sites):
             self._news["ranking"] = line
         return time.thread_time() - began

@@ -12,9 +12,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import median
 
 from p2pfl.support.units import list_text
+from p2pfl.tables.analytics.classes import classes_by_site, is_other_coding
 from p2pfl.tables.analytics.figures import figure
 from p2pfl.tables.analytics.findings import Drift
 from p2pfl.tables.analytics.label_profile import opposition
+from p2pfl.tables.analytics.left_out import left_out_columns
 from p2pfl.tables.analytics.sites import KnownSite
 from p2pfl.tables.columns.schema import Record
 from p2pfl.tables.columns.table import level_key
@@ -40,7 +42,8 @@ class DataWarning(Record):
     """Something to look at in one site's table.
 
     Attributes:
-        kind: units, constant, missing-code, coding, label-coding, label-inverted, drift or apart.
+        kind: units, constant, missing-code, coding, left-out, label-coding, label-inverted, drift
+            or apart.
         text: what was seen.
         fix: what to do.
     """
@@ -60,6 +63,7 @@ def find_warnings(sites: Sequence[KnownSite]) -> list[DataWarning]:
     """All warnings, those about labels first."""
     together = [site for site in sites if not site.apart]
     found = [*_apart(sites), *_label_codings(together), *_inverted_labels(together)]
+    found += _doubtful_guesses(together)
     exact = [site for site in together if site.is_exact]
     labels = {next(iter(site.columns)) for site in exact}
     for key, columns in columns_by_key(exact).items():
@@ -93,34 +97,28 @@ def _apart(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
 
 
 def _label_codings(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
-    """Sites whose classes are not those of most sites."""
+    """Sites that seem to write the classes of most sites in another way."""
     labels = {site.name: site.summary.label for site in sites if site.summary}
-    classes = {
-        site: frozenset(map(level_key, label.levels))
-        for site, label in labels.items()
-        if isinstance(label, CategorySummary)
-    }
+    classes = classes_by_site(sites)
     codings = list(classes.values())
     usual = max(codings, key=lambda one: (codings.count(one), len(one)), default=frozenset[str]())
     others = _listed(site for site, own in classes.items() if own == usual)
     for site, own in classes.items():
+        if not is_other_coding(own, usual, codings):
+            continue
         smaller, larger = sorted([own, usual], key=len)
-        if own == usual or (smaller < larger and len(smaller) > 2):
-            continue  # lacking some of many classes is no sign of another coding
         here = f"is coded {_levels(own)}"
         there = _levels(usual)
         fix = "Write the classes alike in all files."
         if own == {"positive"}:
             fix = "If it has negative cases, add its spelling of them to --negative at every site."
-        elif smaller < larger and len(smaller) == 2:
+        elif smaller < larger:
             first, second = sorted(smaller, key=lambda level: (number_of(level), level))
             fix = (
                 f"If {_quoted(second)} stands for all classes but {_quoted(first)}, start every "
                 f"site with --negative {_argument(first)}; if the others just do not occur, all "
                 "is well."
             )
-        elif smaller < larger:
-            fix = "If the other classes just do not occur, all is well; else write them alike."
         elif len(own & usual) > 2 or own.isdisjoint(usual):
             if own & usual:
                 here = f"has the classes {_levels(own - usual)} here"
@@ -161,6 +159,15 @@ def _inverted_labels(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
 
 
 # --- columns ------------------------------------------------------------------------------------
+
+
+def _doubtful_guesses(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
+    """One warning for each column that a guess may have cost, at a site that has guessed."""
+    for column in left_out_columns(sites):
+        for site in column.doubters[:1]:
+            yield DataWarning(
+                kind="left-out", site=site, column=column.name, text=column.fact, fix=column.fix
+            )
 
 
 def _constants(columns: Mapping[str, ColumnSummary]) -> Iterator[DataWarning]:

@@ -16,6 +16,7 @@ from p2pfl.tables.model.site import Site
 from p2pfl.tables.spec.agreement import conflict
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.task.second_look import SecondLook
 
 
 def fit_and_check(sites: Mapping[str, Site]) -> tuple[Spec, list[str]]:
@@ -27,6 +28,9 @@ def fit_and_check(sites: Mapping[str, Site]) -> tuple[Spec, list[str]]:
     Raises:
         ConfigError: one does not go with the first.
     """
+    first_guesses = [site.summary for site in sites.values()]
+    for site in sites.values():
+        SecondLook(site).take(first_guesses)
     summaries = {name: site.summary for name, site in sites.items()}
     warnings = [warning for site in sites.values() for warning in site.table.warnings]
     for first, second in combinations(summaries, 2):

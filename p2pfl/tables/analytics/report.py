@@ -7,9 +7,11 @@ from collections.abc import Collection, Sequence
 from typing import Literal
 
 from p2pfl.tables.analytics.checks import DataWarning, columns_by_key, find_warnings
+from p2pfl.tables.analytics.classes import differing_classes
 from p2pfl.tables.analytics.columns import ColumnReport, column_report
 from p2pfl.tables.analytics.comparison import Verdict, verdict, verdict_text
 from p2pfl.tables.analytics.findings import Scores
+from p2pfl.tables.analytics.left_out import left_out_columns
 from p2pfl.tables.analytics.sites import KnownSite
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.schema import Record
@@ -18,6 +20,7 @@ from p2pfl.tables.spec.published import TASK_LABEL
 FIGURES_MAX = 20_000
 """Columns times sites; further columns are checked, but not listed."""
 WARNINGS_MAX = 200
+_LEFT_OUT_MAX = 20
 
 
 class SiteReport(Record):
@@ -76,7 +79,8 @@ def make_report(
     listed = FIGURES_MAX // max(len(together), 1)
     columns = [column_report(column) for column in summaries[:listed]]
     warnings = find_warnings(sites)
-    notes = _notes(sites)
+    notes = [*left_out_sentences(together), *filter(None, [differing_classes(together)])]
+    notes += _notes(sites)
     if len(summaries) > listed:
         notes.append(f"{len(summaries) - listed:,} more columns are checked, but not listed.")
     if len(warnings) > WARNINGS_MAX:
@@ -91,6 +95,15 @@ def make_report(
         columns=tuple(columns[1:]),
         notes=tuple(notes),
     )
+
+
+def left_out_sentences(sites: Sequence[KnownSite]) -> list[str]:
+    """At most 20 sentences that say which columns are left out, by which sites and why."""
+    sentences = [f"{column.fact}." for column in left_out_columns(sites)]
+    if len(sentences) > _LEFT_OUT_MAX:
+        rest = len(sentences) - _LEFT_OUT_MAX + 1
+        sentences[-rest:] = [f"{rest:,} more columns are left out."]
+    return sentences
 
 
 def worst_first(sites: Sequence[KnownSite]) -> tuple[ScoreReport, ...]:

@@ -55,6 +55,12 @@ def names_identifier(name: str) -> bool:
     return names_subject(name) or _is_id(name_words(name))
 
 
+def is_personal(name: str) -> bool:
+    """Whether a column is called like something that leads to a person: `patient`, `email`."""
+    words = {*_PERSONAL, "phone", "iban", "mrn", "ssn", "pid"}
+    return names_subject(name) or name_words(name)[-1] in words
+
+
 def is_varied(distinct: int, filled: int) -> bool:
     """Whether a column has too many different values to be one like `ward_id`."""
     return distinct > min(filled / 2, 64)

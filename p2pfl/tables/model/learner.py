@@ -42,6 +42,8 @@ READING = "reading"
 """The JSON entry of a saved model that says how its site read the table."""
 MEDIA = "media"
 """The JSON entry of a model of images or texts; without it, they are read as by release 0.4."""
+ADOPTED = "adopted"
+"""The JSON entry of a checkpoint that holds `Site.adopted`."""
 
 RATE = 0.06
 BATCH_ROWS = 64
@@ -148,7 +150,10 @@ class TableLearner(Learner):
     def state(self) -> State:
         """How the table was read, so that new rows are read the same way."""
         entries = {READING: reading_of(self.site.config), **media_entry(self.site, self.spec)}
-        return {MODEL + name: pack_json(entry) for name, entry in entries.items()}
+        state = {MODEL + name: pack_json(entry) for name, entry in entries.items()}
+        if self.site.adopted:
+            state[ADOPTED] = pack_json(self.site.adopted)
+        return state
 
     def reload(self) -> str:
         """Train on the file's present rows, if it has changed.

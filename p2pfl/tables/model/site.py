@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
@@ -24,7 +25,7 @@ from p2pfl.support.text import printable
 from p2pfl.tables.cells.embedders import Embedders
 from p2pfl.tables.cells.options import EDITION, ReadOptions, Trained
 from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.table import Categories, Numbers, Table, level_key, name_key
+from p2pfl.tables.columns.table import Categories, Column, Kind, Numbers, Table, level_key, name_key
 from p2pfl.tables.model import holdout, split
 from p2pfl.tables.model.encoding import Encoder
 from p2pfl.tables.model.history import RowHistory
@@ -33,6 +34,7 @@ from p2pfl.tables.model.network import Targets
 from p2pfl.tables.reading.folder import CLASS, FolderWatch, is_folder
 from p2pfl.tables.reading.reading import read_table
 from p2pfl.tables.spec.outline import check_classes, outlined_summary
+from p2pfl.tables.spec.reasons import revisable
 from p2pfl.tables.spec.spec import ClassLabel, NumberLabel, Spec
 from p2pfl.tables.spec.spec_file import read_spec
 from p2pfl.tables.spec.summary import Summary, summarize
@@ -114,6 +116,7 @@ class Site:
         earlier: how the run held out rows before this start.
         memory: of the rows of earlier starts.
         classes: those of the model that the run has stored.
+        adopted: that of the last start; a column that is ignored now is not taken over.
 
     Attributes:
         table: as it was read last.
@@ -122,6 +125,8 @@ class Site:
         split_warnings: of rows that belong together and lie on both sides all the same.
         summary: follows the table once `CELL_ROWS` rows have changed, so that two summaries do not
             give a single row away.
+        adopted: the kinds of the columns that `table` leaves out and the summary and the examples
+            have, by name; see `adopt`.
 
     Raises:
         TaskError: the table cannot be used.
@@ -138,6 +143,7 @@ class Site:
         earlier: split.Split | None = None,
         memory: RowMemory | None = None,
         classes: tuple[str, ...] = (),
+        adopted: Mapping[str, Kind] | None = None,
     ) -> None:
         self.config = config
         self.pinned = pinned
@@ -165,6 +171,10 @@ class Site:
         self._changes_unread = 0
         self._reading: Future[_Read] | None = None
         table, hashes = self._read()
+        self.adopted = {
+            name: kind for name, kind in (adopted or {}).items() if name in revisable(table)
+        }
+        self._untold_adoption = ""
         if pinned is None:
             table = replace(table, warnings=(*table.warnings, *_unused_models(config, table)))
         self.split = split.choose_split(
@@ -222,6 +232,10 @@ class Site:
         Raises:
             TaskError: it cannot be used; the previous table stays.
         """
+        if news := self._untold_adoption:
+            self._untold_adoption = ""
+            self.summary = self.summary.model_copy()  # the examiner takes new examples with it
+            return news
         if self._reading is None and self._is_due():
             self._reading = Future()
             if self.is_embedded:
@@ -247,6 +261,26 @@ class Site:
             log.warning("%s", warning)
         return f"the data were read again: {counts}"  # this is public, and names no file
 
+    def read_column(self, name: str, kind: Kind) -> Column:
+        """Read a column that was left out, for the rows that have a label.
+
+        Raises:
+            TaskError: it cannot be read as that kind.
+        """
+        return read_table(self._source, self._options, {name: kind}).features[name_key(name)]
+
+    def adopt(self, name: str, kind: Kind) -> None:
+        """Learn from a column that was left out by a guess; no row changes its side by that.
+
+        Raises:
+            TaskError: it cannot be read as that kind.
+        """
+        self.summary = self._summarize(self._with_columns(self.table, {name: kind}))
+        self.adopted = self.adopted | {name: kind}
+        self._summarized = holdout.with_labels(self.table, self._latest[1])
+        self._remember()
+        self._untold_adoption = f"'{name}' is learnt from now"
+
     def examples(self, spec: Spec) -> Examples:
         """The rows under a spec; the file is read again if the spec sees other kinds in it.
 
@@ -254,7 +288,7 @@ class Site:
             TaskError: the table does not fit the spec.
         """
         is_read_again = self.pinned is None and not self._is_read_as(self.table, spec)
-        if is_read_again and not self.is_embedded:
+        if (is_read_again or self.adopted) and not self.is_embedded:
             self._catch_up()
         table, hashes, history = self._latest
         is_held_out, is_scored = history.is_held_out, history.is_scored
@@ -265,6 +299,11 @@ class Site:
                 hashes = holdout.row_hashes(table)
                 is_held_out = np.isin(table.row_numbers, numbers[is_held_out])
                 is_scored = np.isin(table.row_numbers, numbers[is_scored])
+        wanted = {(key, column.kind) for key, column in spec.features.items()}
+        adopted = self.adopted.items()
+        table = self._with_columns(
+            table, {name: kind for name, kind in adopted if (name_key(name), kind) in wanted}
+        )
         targets = _targets(table, spec)
         is_known = targets != _UNKNOWN if spec.classes else np.ones(table.rows, bool)
         if not is_known.all():
@@ -325,6 +364,19 @@ class Site:
     def _remember(self) -> None:
         if self._state_dir is not None:
             save_memory(self._state_dir, RowMemory(self.history, self.summary, self._summarized))
+
+    def _with_columns(self, table: Table, kinds: Mapping[str, Kind]) -> Table:
+        """The table with these of the columns that it has left out, read from the file again."""
+        kinds = {name: kind for name, kind in kinds.items() if name in table.left_out}
+        if not kinds:
+            return table
+        more = read_table(self._source, self._options, kinds)
+        if not np.array_equal(more.row_numbers, table.row_numbers):
+            if not np.isin(table.row_numbers, more.row_numbers).all():
+                raise TaskError(f"{table.source} has changed while it was read")
+            more = more.take(np.flatnonzero(np.isin(more.row_numbers, table.row_numbers)))
+        left_out = {name: why for name, why in table.left_out.items() if name not in kinds}
+        return replace(table, features={**table.features, **more.features}, left_out=left_out)
 
     def _is_due(self) -> bool:
         if self._watch is not None and self._watch.has_changed():
@@ -389,8 +441,10 @@ class Site:
         ):
             skipped.add(group)  # another site has it in the spec, but its values stay here
         if optional := {key for key, column in spec.features.items() if column.optional}:
-            guessed = guessed or read_table(self._source, options)
-            skipped |= optional - {*guessed.features, *map(name_key, guessed.left_out)}
+            found = guessed or read_table(self._source, options)
+            # only this site's own user can overrule its guess that a column names its rows
+            overruled = () if guessed else map(name_key, found.left_out)
+            skipped |= optional - {*found.features, *overruled}
         kinds = {name: kind for name, kind in spec.kinds.items() if name_key(name) not in skipped}
         return read_table(self._source, options, kinds)
 
@@ -406,7 +460,7 @@ class Site:
     def _summarize(self, table: Table) -> Summary:
         negative = self._options.negative or (_negative(self.pinned) if self.pinned else ())
         try:
-            summary = summarize(table, self._name, negative)
+            summary = summarize(self._with_columns(table, self.adopted), self._name, negative)
         except ValidationError as error:
             raise TaskError(explain(error, Summary, f"the summary of {table.source}")) from None
         return summary if self.outline is None else outlined_summary(self.outline, summary)

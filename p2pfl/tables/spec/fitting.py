@@ -1,7 +1,7 @@
 """Fits a spec to the summaries of some sites: a pure function that ignores their order.
 
-Where sites read a column differently, the rows decide: it has the kind that most values have, and
-it is used unless sites with more rows left it out.
+Where sites read a column differently, it has the kind that most values have; `roles.py` decides
+whether it is used at all.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from pydantic import ValidationError
 from p2pfl.errors import TaskError
 from p2pfl.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
 from p2pfl.tables.columns.schema import NUMBER_MAX
-from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySummary, merge_categories, number_of, sorted_levels
 from p2pfl.tables.kinds.number import NumberSummary, merge_numbers
 from p2pfl.tables.kinds.protocol import BUCKETS_MAX, ColumnSpec, ColumnSummary, Fitting
+from p2pfl.tables.spec.roles import used_columns
 from p2pfl.tables.spec.spec import (
     ClassLabel,
     LabelSpec,
@@ -49,13 +49,10 @@ def fit_spec(summaries: Iterable[Summary], previous: LabelSpec | None = None) ->
     sites = sorted(summaries, key=lambda site: (-site.rows, site.model_dump_json()))
     rows = sum(site.rows for site in sites)
     found: dict[str, list[ColumnSummary]] = {}
-    votes = Counter[str]()
     for site in sites:
-        votes.subtract(dict.fromkeys(map(name_key, site.left_out), site.rows))
         for key, column in site.features.items():
             found.setdefault(key, []).append(column)
-            votes[key] += site.rows
-    used = [found[key] for key in sorted(found) if votes[key] >= 0]
+    used = [found[key] for key in sorted(used_columns(sites))]
     if not 0 < len(used) <= COLUMNS_MAX:
         raise TaskError(f"there are {len(used)} columns to learn from, expected 1 to {COLUMNS_MAX}")
     label = _label(sites, previous)

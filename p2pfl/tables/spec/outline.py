@@ -38,7 +38,7 @@ def outlined_summary(outline: Spec, summary: Summary) -> Summary:
         rows = {level_key(name): count for name, count in label.levels.items()}
         levels = {name: rows.get(level_key(name), 0) for name in outline.classes}
         label = label.model_copy(update={"levels": levels})
-    return summary.model_copy(update={"label": label, "left_out": ()})
+    return summary.model_copy(update={"label": label, "left_out": (), "reasons": ()})
 
 
 def outlined_spec(outline: Spec, spec: Spec) -> Spec:

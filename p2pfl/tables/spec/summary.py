@@ -20,9 +20,12 @@ from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySummary
 from p2pfl.tables.kinds.number import NumberSummary
 from p2pfl.tables.kinds.protocol import ColumnSummary, one_of
+from p2pfl.tables.spec import sketch
+from p2pfl.tables.spec.reasons import UNTOLD, reason_for
 
 LabelSummary: TypeAlias = Annotated[NumberSummary | CategorySummary, Field(discriminator="kind")]
 _AnySummary: TypeAlias = Annotated[ColumnSummary, one_of(kind.summary for kind in KINDS.values())]
+_Sketch: TypeAlias = Annotated[str, Field(pattern=f"^[0-9a-f]{{{2 * sketch.BYTES}}}$")]
 
 
 class Summary(Extended):
@@ -34,9 +37,11 @@ class Summary(Extended):
         negative: the values of its label that it counts as the class `negative`.
         is_withheld: the site publishes names only.
         low, high: no value of a label that is a quantity lies beyond them; None if none is told.
+        reasons: a code of `reasons.py` for each of `left_out`; None from a node before 0.5.
+        sketches: by `name_key`, of the categories with many levels; see `sketch.py`.
     """
 
-    added: ClassVar = ("low", "high")
+    added: ClassVar = ("low", "high", "reasons", "sketches")
     version: Literal[1] = 1
     site: Text = ""
     rows: Annotated[Count, Field(ge=1)]
@@ -47,6 +52,14 @@ class Summary(Extended):
     is_withheld: bool = False
     low: Number | None = None
     high: Number | None = None
+    reasons: Annotated[tuple[Text, ...], Field(max_length=COLUMNS_MAX)] | None = None
+    sketches: Annotated[dict[Text, _Sketch], Field(max_length=COLUMNS_MAX)] = Field({})
+
+    @property
+    def left_out_reasons(self) -> dict[str, str]:
+        """The code of the reason for each column that is left out, by its name."""
+        told = dict(zip(self.left_out, self.reasons or (), strict=False))
+        return {name: told.get(name, UNTOLD) for name in self.left_out}
 
     @property
     def features(self) -> dict[str, ColumnSummary]:
@@ -59,9 +72,8 @@ class Summary(Extended):
         if isinstance(self.label, CategorySummary):
             label = CategorySummary(name=label.name, levels=dict.fromkeys(self.label.levels, 0))
         columns = tuple(column.withheld() for column in self.columns)
-        return self.without_added().model_copy(
-            update={"label": label, "columns": columns, "is_withheld": True}
-        )
+        kept = {"label": label, "columns": columns, "reasons": self.reasons}
+        return self.without_added().model_copy(update=kept | {"is_withheld": True})
 
     @model_validator(mode="after")
     def _adds_up(self) -> Summary:
@@ -83,15 +95,23 @@ def summarize(table: Table, site: str = "", negative: Sequence[str] = ()) -> Sum
     """
     assert table.label is not None
     low, high = _bounds(table.label.values) if isinstance(table.label, Numbers) else (None, None)
+    left_out = tuple(table.left_out)[:COLUMNS_MAX]
+    sketches = {
+        key: found
+        for key, column in table.features.items()
+        if isinstance(column, Categories) and (found := sketch.sketch_of(column))
+    }
     return Summary(
         site=site,
         rows=table.rows,
         label=_summarize_label(table.label),
         columns=summarize_columns(table.features.values()),
-        left_out=tuple(table.left_out)[:COLUMNS_MAX],
+        left_out=left_out,
         negative=tuple(negative),
         low=low,
         high=high,
+        reasons=tuple(reason_for(table, name) for name in left_out),
+        sketches=sketches,
     )
 
 

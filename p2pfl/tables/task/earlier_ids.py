@@ -45,4 +45,6 @@ class EarlierIds:
 
 
 def _is_same_table(one: Summary, other: Summary) -> bool:
-    return not one.is_withheld and one.model_copy(update={"site": other.site}) == other
+    # the earlier summary may be of a release that published no reasons and no sketches
+    ignored = {"site": other.site, "reasons": other.reasons, "sketches": other.sketches}
+    return not one.is_withheld and one.model_copy(update=ignored) == other

@@ -192,6 +192,7 @@ class SpecFollower:
             else:
                 fellows.append(site)
         self._participant.on_summaries(fellows)
+        own = summaries[me] = self._shared(self._participant.summary)  # it may have a column more
         others = {at: one for at, one in offers.items() if at != me and not misfit(own, one.spec)}
         version = self._older.version(others)
         self._warn_of_older_nodes(fellows)

@@ -14,13 +14,13 @@ from threadpoolctl import threadpool_limits
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.private.private import Mechanism
-from p2pfl.ports import Checkpoint, Learner, StoredModel
+from p2pfl.ports import Checkpoint, Learner, StoredModel, unpack_json
 from p2pfl.support.units import count_text
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.carry_over import carry_over
 from p2pfl.tables.model.figures.subgroups import check_subgroups
-from p2pfl.tables.model.learner import TableLearner
+from p2pfl.tables.model.learner import ADOPTED, TableLearner
 from p2pfl.tables.model.memory import RowMemory
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Site
@@ -33,6 +33,7 @@ from p2pfl.tables.spec.spec_file import read_spec, spec_of_model
 from p2pfl.tables.spec.summary import Summary
 from p2pfl.tables.task.follower import SpecFollower
 from p2pfl.tables.task.resuming import earlier_spec, stored_classes
+from p2pfl.tables.task.second_look import SecondLook
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +87,9 @@ class TableTask:
             earlier=split,
             memory=memory,
             classes=stored_classes(found),
+            adopted=_adopted(found),
         )
+        self._second_look = SecondLook(self.site)
         check_subgroups(self.site.table, config.table.subgroup)
         if config.table.subgroup and not self._shares:
             log.warning("--subgroup has no effect: this site publishes no scores by subgroup")
@@ -157,8 +160,9 @@ class TableTask:
         return Checkpoint(initial, None, None, 0, 0, 0, learner=learner.state())
 
     def on_summaries(self, summaries: Sequence[Summary]) -> None:
-        """Fit the weight decay to the rows of all sites, unless their claims are not trusted."""
+        """Revise guesses and the weight decay by all sites, unless their claims are not trusted."""
         if self.config.fault_model == "crash":
+            self._second_look.take(summaries)
             rows = sum(site.rows for site in summaries)
             self.latest.swarm_rows = max(self.latest.spec.rows, rows)
 
@@ -201,10 +205,10 @@ class TableTask:
                 more = "the mean embedding, counts of broken files and copies, "
             return (
                 f"with {readers}: the names of columns and classes, the number of rows, {more}"
-                f"counts and means of groups of {CELL_ROWS} rows or more, the label's bounds, each "
-                "column's correlation with the label, drift, scores alone and in the swarm, and "
-                "the figures of `p2pfl report`. That is no privacy guarantee; --no-share-stats "
-                "refuses"
+                f"counts and means of groups of {CELL_ROWS} rows or more, the label's bounds, a "
+                "sketch of each category with many levels, each column's correlation with the "
+                "label, drift, scores alone and in the swarm, and the figures of `p2pfl report`. "
+                "That is no privacy guarantee; --no-share-stats refuses"
             )
         if self.site.pinned is not None:
             return (
@@ -249,6 +253,12 @@ def check_options(config: DeviceConfig, pinned: Spec | None) -> None:
         raise ConfigError(f"--label is '{table.label}', but {table.spec} predicts '{label.name}'")
     if table.negative and not (isinstance(label, ClassLabel) and label.negative):
         raise ConfigError(f"{table.spec} was written without --negative; write it again with that")
+
+
+def _adopted(found: StoredModel | None) -> dict[str, str]:
+    """`Site.adopted` as the checkpoint has it."""
+    state = found.saved.learner if found else {}
+    return dict(unpack_json(state[ADOPTED])) if ADOPTED in state else {}
 
 
 def _purpose(spec: Spec) -> str:

@@ -156,14 +156,50 @@ def test_a_file_whose_labels_alone_are_corrected_gets_a_new_summary(tmp_path):
     assert one.summary.label == site(ROWS[0]).summary.label
 
 
-def test_sites_that_share_most_of_many_classes_are_told_only_the_others():
+def report_on_classes(*classes):
     def graded(rows, grades):
         return [row | {"state": grades[at % len(grades)]} for at, row in enumerate(rows)]
 
-    sites = documents("a", graded(ROWS[0], "abcdefgx")), documents("b", graded(ROWS[1], "abcdefy"))
-    (warning,) = report_on(*sites).warnings
-    assert warning.text == "the label 'state' has the classes y here, but g, x at a"
+    sites = zip("abc", ROWS, classes, strict=False)
+    return report_on(*(documents(name, graded(rows, own.split())) for name, rows, own in sites))
+
+
+def test_sites_that_share_most_of_many_classes_are_told_only_the_others():
+    (warning,) = report_on_classes("cat dog horse sheep", "cat dog horses sheep").warnings
+    assert warning.text == "the label 'state' has the classes horses here, but horse at a"
     assert "all is well" in warning.fix
+
+
+@pytest.mark.parametrize(
+    "classes",
+    [
+        ("0 1 2 3", "4 5 6", "7 8 9"),
+        ("0 1", "2 3", "4 5"),
+        ("4 5 6", "7 8 9"),
+        ("cat dog bird", "ship car plane"),
+        ("cat dog bird", "cat dog"),
+        ("type-a type-b type-c", "type-c type-d type-e"),
+    ],
+)
+def test_sites_with_other_classes_get_a_note_and_no_warning(classes):
+    report = report_on_classes(*classes)
+    assert report.warnings == ()
+    assert any("differ in their classes" in note for note in report.notes)
+
+
+@pytest.mark.parametrize(
+    "classes",
+    [
+        ("0 1 2", "1 2 3"),
+        ("0 1", "2 4"),
+        ("yes no", "ja nein"),
+        ("low mid high", "1 2 3"),
+        ("low mid high", "l m h"),
+        ("low mid high", "low mid high", "bas moyen fort"),
+    ],
+)
+def test_the_same_classes_in_another_coding_get_a_warning(classes):
+    assert [one.kind for one in report_on_classes(*classes).warnings] == ["label-coding"]
 
 
 def test_the_text_begins_with_a_summary_of_one_screen():

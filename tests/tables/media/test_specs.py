@@ -98,7 +98,8 @@ def test_a_site_says_when_larger_ones_leave_its_text_out(tmp_path, caplog):
     task = TableTask(
         config_from_options({"task": table, "kind": "body=text"} | TEAM, where=""), 0, None
     )
-    task.learner(fit_spec([task.summary, site(with_ages(tickets(90)), **TEAM).summary]))
+    larger = site(with_ages(tickets(90)), **TEAM).summary
+    task.learner(fit_spec([task.summary, larger, larger]))
     assert "give the other sites --kind body=text too" in caplog.text
 
 

@@ -60,5 +60,6 @@ def test_stats_tell_another_backbone_from_other_classes():
     )
     fixes = {warning.kind: warning.fix for warning in report.warnings}
     assert fixes["apart"] == "Give both the same --text-model."
-    assert fixes["label-coding"].startswith("If these are different classes, all is well")
+    assert "label-coding" not in fixes
+    assert any("The sites differ in their classes" in note for note in report.notes)
     assert (report.columns[0].backbone, report.columns[0].overall.values) == ("stand-in", 120)
