@@ -183,6 +183,12 @@ class Converter:
                 found.orders |= likely
         return found
 
+    @property
+    def spelling(self) -> dict[str, str]:
+        """The values for `--decimal` and `--dates` that the source proves, by those names."""
+        proven = {"decimal": self.marks, "dates": self.orders}
+        return {option: min(values) for option, values in proven.items() if len(values) == 1}
+
     def parse_numbers(self, column: Field) -> ParsedNumbers:
         """Read a column as numbers, with its strays.
 

@@ -19,13 +19,15 @@ class Trained:
     """What a model knows of its table, for rows to predict that do not speak for themselves.
 
     Attributes:
-        decimal, dates: the options of its site; what a file proves goes before them.
+        decimal, dates: the spelling of its site; what a file proves goes before them.
+        is_decimal_given: the site's user has named that mark, so predictions are written with it.
         sizes: by key, the typical absolute value of a column of numbers.
         has_level: whether the column of a key had a text as a level.
     """
 
     decimal: Literal[".", ","] | None = None
     dates: Literal["dmy", "mdy", "ymd"] | None = None
+    is_decimal_given: bool = True
     sizes: Mapping[str, float] = field(default_factory=dict)
     has_level: Callable[[str, str], bool] = lambda key, text: False
 

@@ -257,6 +257,7 @@ class Table:
         layout: of a folder, what each of its levels was taken for, as `--layout` says it.
         unreadable: why some rows to predict can get no prediction, by their number.
         unlabelled: how many rows of the source were left out for lack of a label.
+        spelling: the values for `--decimal` and `--dates` that the source proves, by those names.
     """
 
     source: str
@@ -271,6 +272,7 @@ class Table:
     unreadable: Mapping[int, str] = field(default_factory=dict)
     unlabelled: int = 0
     layout: str = ""
+    spelling: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def rows(self) -> int:

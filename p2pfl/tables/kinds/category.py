@@ -213,15 +213,19 @@ class CategorySpec(ColumnSpec, Extended):
         return bool(self.places([text])[0] < len(self.levels))
 
     def caution(self, column: Categories, row_numbers: NDArray[np.int64]) -> str:
-        """Of levels that it lacks; with buckets, it cannot tell which ones the model knows."""
+        """Of levels that it lacks; with buckets, only the weights tell which ones are known."""
+        return "" if self.buckets else self.unknown_levels(column, np.ones(len(row_numbers), bool))
+
+    def unknown_levels(self, column: Categories, is_doubtful: NDArray[np.bool_]) -> str:
+        """A sentence on those of the (rows,) doubtful rows whose level it lacks; else empty."""
         column = column.spelled
-        new = np.flatnonzero(self.places(column.levels) == len(self.levels))
-        if self.buckets or not len(new):
+        is_unlisted = np.append(self.places(column.levels) == len(self.levels), False)
+        codes = column.codes[is_doubtful & is_unlisted[column.codes]]
+        if not len(codes):
             return ""
         return (
             f"'{self.name}' has values that were rare or unseen in training, such as "
-            f"'{column.levels[new[0]][:40]}', in {column.counts[new].sum():,} of "
-            f"{len(row_numbers):,} rows"
+            f"'{column.levels[codes.min()][:40]}', in {len(codes):,} of {len(is_doubtful):,} rows"
         )
 
     @property

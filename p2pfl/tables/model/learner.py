@@ -42,6 +42,8 @@ READING = "reading"
 """The JSON entry of a saved model that says how its site read the table."""
 MEDIA = "media"
 """The JSON entry of a model of images or texts; without it, they are read as by release 0.4."""
+SPELLING = "spelling"
+"""The JSON entry that holds `Table.spelling`; it stands apart from what the site's user gave."""
 ADOPTED = "adopted"
 """The JSON entry of a checkpoint that holds `Site.adopted`."""
 
@@ -150,6 +152,7 @@ class TableLearner(Learner):
     def state(self) -> State:
         """How the table was read, so that new rows are read the same way."""
         entries = {READING: reading_of(self.site.config), **media_entry(self.site, self.spec)}
+        entries |= spelling_entry(self.site)
         state = {MODEL + name: pack_json(entry) for name, entry in entries.items()}
         if self.site.adopted:
             state[ADOPTED] = pack_json(self.site.adopted)
@@ -257,6 +260,12 @@ def reading_of(config: TableConfig) -> dict[str, Any]:
 def media_entry(site: Site, spec: Spec) -> dict[str, Any]:
     """`MEDIA` and its value, if the model of this site has that entry."""
     return {MEDIA: {"version": 2}} if spec.backbones and not site.options.keeps_old_media else {}
+
+
+def spelling_entry(site: Site) -> dict[str, Any]:
+    """`SPELLING` and its value, if there is one; none with privacy, as one row could decide it."""
+    spelling = dict(site.table.spelling)
+    return {SPELLING: spelling} if spelling and not site.options.is_private else {}
 
 
 def _warn_of_bounds(spec: Spec, table: Table) -> None:

@@ -23,19 +23,22 @@ from p2pfl.ports import unpack_json
 from p2pfl.support.text import printable
 from p2pfl.tables.cells.embedders import Embedders
 from p2pfl.tables.cells.options import ReadOptions, Trained
-from p2pfl.tables.columns.table import Cells, Table, level_key, name_key
-from p2pfl.tables.model.encoding import Encoder
-from p2pfl.tables.model.learner import MEDIA, READING
-from p2pfl.tables.model.network import Network
+from p2pfl.tables.columns.table import Categories, Cells, Kind, Table, level_key, name_key
+from p2pfl.tables.kinds.category import CategorySpec
+from p2pfl.tables.model.encoding import Encoder, bucket_blocks
+from p2pfl.tables.model.learner import MEDIA, READING, SPELLING
+from p2pfl.tables.model.network import BUCKETS, Network
 from p2pfl.tables.model.site import read_options
 from p2pfl.tables.model.thresholds import chosen_classes, parse_thresholds
-from p2pfl.tables.reading.reading import read_for_prediction
-from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.reading.reading import read_for_prediction, read_table
+from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.spec_file import spec_of_model
 
 log = logging.getLogger(__name__)
 
 _BACKBONE_OPTIONS = ("image_model", "text_model", "backbones")
+_UNTRAINED_SHARE = 1e-3
+"""Of a column's largest bucket weight; a bucket that no row has reached stays near zero."""
 
 
 class Predictor:
@@ -115,13 +118,22 @@ class Predictor:
         options = self._combined(given or ReadOptions())
         if isinstance(rows, Mapping) and not any(np.ndim(value) for value in rows.values()):
             rows = [rows]
-        kinds = self.spec.kinds
-        if optional := {column.name for column in self.spec.columns if column.optional}:
-            required = {name: kind for name, kind in kinds.items() if name not in optional}
-            header = read_for_prediction(rows, required, options)[1].header
-            present = set(map(name_key, header))
-            kinds = required | {name: kinds[name] for name in optional if name_key(name) in present}
-        return read_for_prediction(rows, kinds, options)
+        return read_for_prediction(rows, self._kinds_in(rows, options), options)
+
+    def read_labelled(self, rows: Any, given: ReadOptions) -> Table:
+        """As `read`, with the label; rows without one are left out.
+
+        Raises:
+            TaskError: as `predict`.
+        """
+        label = self.spec.label
+        options = replace(
+            self._combined(given),
+            label=given.label or label.name,
+            task="classification" if self.spec.classes else "regression",
+            negative=label.negative if isinstance(label, ClassLabel) else (),
+        )
+        return read_table(rows, options, self._kinds_in(rows, options))
 
     def outputs(self, table: Table) -> NDArray[np.float64]:
         """For a table from `read`: (n, classes) probabilities, or (n,) numbers.
@@ -149,9 +161,29 @@ class Predictor:
             column = table.features.get(key)
             if column is None:
                 sentences.append(f"there is no column '{spec.name}'; it counts as missing")
-            elif caution := spec.caution(column, table.row_numbers):
-                sentences.append(caution)
-        return sentences
+            elif isinstance(spec, CategorySpec) and spec.buckets:
+                assert isinstance(column, Categories)
+                is_untrained = self._untrained_buckets(key)[spec.bucket_of(column)]
+                sentences.append(spec.unknown_levels(column, is_untrained))
+            else:
+                sentences.append(spec.caution(column, table.row_numbers))
+        return list(filter(None, sentences))
+
+    def _untrained_buckets(self, key: str) -> NDArray[np.bool_]:
+        """(buckets,) of a column, whether training has left each where it began."""
+        weights = self._network.layout.views(self._weights)[BUCKETS][bucket_blocks(self.spec)[key]]
+        sizes = np.abs(weights).max(axis=1)
+        return np.less_equal(sizes, _UNTRAINED_SHARE * sizes.max())
+
+    def _kinds_in(self, rows: Any, options: ReadOptions) -> dict[str, Kind]:
+        """The kinds of the model's columns, without the optional ones that the rows lack."""
+        kinds = self.spec.kinds
+        if optional := {column.name for column in self.spec.columns if column.optional}:
+            required = {name: kind for name, kind in kinds.items() if name not in optional}
+            header = read_for_prediction(rows, required, options)[1].header
+            present = set(map(name_key, header))
+            kinds = required | {name: kinds[name] for name in optional if name_key(name) in present}
+        return kinds
 
     def _outputs_of(self, rows: Any) -> NDArray[np.float64]:
         """An array does not show which rows of a file it lacks, so that is logged."""
@@ -176,7 +208,11 @@ class Predictor:
             classes=self.spec.classes,
             keeps_old_media=saved.keeps_old_media,
             trained=Trained(
-                decimal=saved.decimal, dates=saved.dates, sizes=sizes, has_level=self._has_level
+                decimal=saved.decimal or saved.trained.decimal,
+                dates=saved.dates or saved.trained.dates,
+                is_decimal_given=saved.decimal is not None,
+                sizes=sizes,
+                has_level=self._has_level,
             ),
         )
 
@@ -248,6 +284,9 @@ def predictor_of(saved: SavedModel, path: Path, embedders: Embedders | None = No
         reading = dict(unpack_json(arrays[READING])) if READING in arrays else {}
         options = read_options(from_mapping(reading, TableConfig))
         options = replace(options, keeps_old_media=_has_old_media(saved))
+        spelling = dict(unpack_json(arrays[SPELLING])) if SPELLING in arrays else {}
+        proven = from_mapping(spelling, TableConfig)
+        options = replace(options, trained=Trained(decimal=proven.decimal, dates=proven.dates))
     except (ValueError, TypeError, RecursionError) as error:
         raise StateError(f"{path} is damaged: {error}") from None
     if not is_finite(weights):

@@ -56,6 +56,13 @@ class Header:
             )
         return first
 
+    def require(self, names: Iterable[str], purpose: str) -> None:
+        """Raise one `ConfigError` if several of these columns are absent; `index` tells of one."""
+        absent = [name for name in names if not self._has(name)]
+        if len(absent) > 1:
+            names_text = listed([quoted(name) for name in absent])
+            raise ConfigError(f"it has no columns {names_text} {purpose}; {self._hint('')}")
+
     def ignored(self, given: Iterable[str]) -> set[str]:
         """Return the keys that `--ignore` names, one by one or with commas between them.
 

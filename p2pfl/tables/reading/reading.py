@@ -249,7 +249,8 @@ class _Reading:
         """The decimal mark of the source, for an output in its style."""
         marks = self._converter.marks
         is_comma = not marks and self._grid.separator == ";"
-        usual = self._options.trained.decimal or ("," if is_comma else ".")
+        trained = self._options.trained
+        usual = (trained.is_decimal_given and trained.decimal) or ("," if is_comma else ".")
         return self._options.decimal or (min(marks) if len(marks) == 1 else usual)
 
     def table(self, source: str) -> Table:
@@ -269,6 +270,7 @@ class _Reading:
         numbers = self._grid.row_numbers
         groups = self._groups()
         table = Table(source, numbers, found, label, self._left_out, tuple(notes), warnings, groups)
+        table = replace(table, spelling=self._converter.spelling)
         if label is None:
             return replace(table, unreadable=_without_images(table) | self._converter.unreadable)
         table = replace(table, unlabelled=rows - len(numbers))
@@ -362,6 +364,7 @@ class _Reading:
             raise ConfigError(
                 f"{quoted(str(self._options.label))} is the label; --group names another column"
             )
+        header.require(kinds or (), "for the model")
         wanted = set()
         for name, kind in (kinds or {}).items():
             at = header.index(name, "for the model")

@@ -7,6 +7,7 @@ holds its images, in base64 or as the whole body; it can never name a file.
 from __future__ import annotations
 
 import base64
+import codecs
 import io
 import json
 import re
@@ -31,6 +32,8 @@ IMAGE = "image/*"
 ROWS_MAX = 100_000
 """Of a request; an answer can be hundreds of times as large as short rows."""
 
+_NO_CHARSETS = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "undefined")
+"""Python decodes these too, though they are no character sets; some take very long."""
 _BEGINS_AS_JSON = re.compile(rb'(\xef\xbb\xbf)?\s*(\[\s*[{\]]|\{\s*["}])')
 _JSON_SHAPE = 'expected one row as {"column": value, ...}, or a list of such rows'
 
@@ -42,6 +45,23 @@ def format_of(body: bytes, content_type: str) -> str:
     if content_type.startswith("image/") or media.is_image(body):
         return IMAGE
     return JSON if _BEGINS_AS_JSON.match(body) else CSV
+
+
+def as_utf8(body: bytes, charset: str) -> bytes:
+    """Recode a body from the character set that its request names.
+
+    Raises:
+        LookupError: there is no such character set.
+        TaskError: the body is not written in it.
+    """
+    if not charset.isprintable() or codecs.lookup(charset).name in _NO_CHARSETS:
+        raise LookupError(charset)
+    try:
+        return body.decode(charset).removeprefix("\ufeff").encode()
+    except UnicodeError:
+        raise TaskError(
+            f"the body is not {charset[:40]}, as its Content-Type says; name the right charset"
+        ) from None
 
 
 def read_rows(

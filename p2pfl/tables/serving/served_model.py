@@ -36,7 +36,7 @@ class ServedModel:
     """A predictor with its origin.
 
     Attributes:
-        id: the id that all sites have for a sealed model; else a digest of spec and weights.
+        id: see `model_id`.
     """
 
     predictor: Predictor
@@ -98,14 +98,17 @@ class ModelSource:
 def _served(saved: SavedModel, path: Path, embedders: Embedders) -> ServedModel:
     predictor = predictor_of(saved, path, embedders)
     predictor.load_backbones()
+    return ServedModel(predictor, saved, model_id(saved, predictor))
+
+
+def model_id(saved: SavedModel, predictor: Predictor) -> str:
+    """The id that all sites have for a sealed model; else a digest of spec and weights."""
     layout = Network(predictor.spec).layout
     content = layout.digest.encode() + layout.flatten(saved.arrays).tobytes()
     digest = blake2b(content, digest_size=_ID_BYTES).hexdigest()
     sealed = saved.about.get(MODEL_ID, "")
     # it goes into a header, and the file may be anybody's
-    return ServedModel(
-        predictor, saved, sealed if sealed.isascii() and sealed.isalnum() else digest
-    )
+    return sealed if sealed.isascii() and sealed.isalnum() else digest
 
 
 def _stamps(path: Path) -> set[tuple[Path, int, int, int]]:

@@ -8,6 +8,7 @@ from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.predictor import Predictor
 from p2pfl.tables.spec.spec import Spec
+from tests.tables.made_up import learner, orders, site, trained
 from tests.tables.reading.test_reading import JANUARY_31, values
 
 COLUMNS = {
@@ -120,3 +121,17 @@ def test_what_a_file_proves_goes_before_the_order_of_training(saved, other, day)
 def test_a_level_of_the_model_is_not_missing_for_standing_among_numbers():
     table, _ = model("stage").read({"stage": ["1", "2", "none", "unknown"]})
     assert values(table.features["stage"]) == ["1", "2", "none", None]
+
+
+def test_a_level_that_no_row_had_gets_a_note_though_its_column_has_buckets():
+    one = learner(site(orders(1500)))
+    assert one.spec.features["supplier"].buckets
+    predictor = Predictor(one.spec, trained(one))
+
+    def cautions(*suppliers):
+        rows = [{"weight": 3, "supplier": name} for name in suppliers]
+        return predictor.cautions(predictor.read(rows)[0])
+
+    assert cautions("S1", "S2", None) == []
+    (note,) = cautions("S1", "Newcomer", "Newcomer")
+    assert note.endswith("unseen in training, such as 'Newcomer', in 2 of 3 rows")

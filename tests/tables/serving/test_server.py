@@ -27,6 +27,10 @@ ROW = {"age": 70, "ward": "west", "pulse": None}
 JSON = {"Content-Type": "application/json"}
 
 
+def charset(name, form="text/csv"):
+    return {"Content-Type": f"{form}; charset={name}", "Accept": "application/json"}
+
+
 @pytest.fixture(scope="module")
 def models(tmp_path_factory):
     """The state directories of a model of classes, and of one of a quantity."""
@@ -93,7 +97,11 @@ async def test_json_is_recognised_without_its_content_type(client):
         ({"json": []}, 400, "no data rows"),
         ({"json": [[70, "west"]]}, 400, "row 1 is no object"),
         ({"json": {"rows": [ROW]}}, 400, "'rows' of row 1 is no single value"),
-        ({"json": {"age": 70}}, 400, "pulse"),
+        ({"json": {"age": 70}}, 400, "no columns 'pulse', 'ward' for the model"),
+        ({"data": b"age\n\xff", "headers": charset("utf-8")}, 400, "name the right charset"),
+        ({"data": b"age\n1", "headers": charset("klingon")}, 415, "'klingon' is not known"),
+        ({"data": b"age\n1", "headers": charset("punycode")}, 415, "is not known"),
+        ({"data": b"age\n1", "headers": charset("zlib")}, 415, "is not known"),
         ({"json": ROW | {"age": "old"}}, 400, "'old'"),
         ({"json": [ROW] * 6}, 400, "at most 5 fit"),
         ({"data": gzip.compress(b"age,ward,pulse\n1,a,2\n", mtime=0)}, 400, "text"),
@@ -117,6 +125,90 @@ async def test_a_wrong_route_names_the_right_ones_and_an_allowed_host_passes(cli
         response = await client.get(path, headers={"Host": "models.example:443"})
         assert response.status == status
         assert "POST rows to /v1/predict" in (await response.json())["error"]
+
+
+@pytest.mark.parametrize("name", ["utf-8", "windows-1250", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize(
+    ("form", "text"),
+    [
+        ("text/csv", "age,ward,pulse\n70,Łódź,60\n"),
+        ("application/json", '{"age": 70, "ward": "Łódź", "pulse": 60}'),
+    ],
+)
+async def test_a_body_is_read_in_the_charset_that_it_names(client, name, form, text):
+    response = await client.post("/v1/predict", data=text.encode(name), headers=charset(name, form))
+    assert "such as 'Łódź'" in (await response.json())["notes"][0]
+
+
+async def test_health_names_the_model(client):
+    response = await client.get("/health")
+    assert await response.json() == {"status": "ok", "model": response.headers[MODEL_HEADER]}
+
+
+async def test_a_single_row_is_read_in_the_spelling_of_the_sites_own_table(tmp_path):
+    rows = [
+        {"seen": f"{1 + at % 28:02}/{1 + at % 12:02}/2024", "dose": f"1,{at}", "cost": at % 12 + 20}
+        for at in range(100)
+    ]
+    table = write(tmp_path / "a.csv", rows)
+    await asyncio.to_thread(train, table, label="cost", kind="cost=number")
+    async with client_of(ModelSource(tmp_path / "a")) as client:
+        own, plain = [
+            await (await client.post("/v1/predict", json=row)).json()
+            for row in (
+                {"seen": "02/11/2024", "dose": "1,250"},
+                {"seen": "2024-11-02", "dose": 1.25},
+            )
+        ]
+        answer = await (await client.post("/v1/predict", data="seen,dose\n2024-11-02,1\n")).text()
+    assert own["predictions"] == plain["predictions"]
+    assert "dates in 'seen' have the day first" in own["notes"]
+    assert float(answer.split(",")[-1]) > 15  # a proven decimal comma does not change the output
+
+
+async def begin_request(address, body, sent):
+    """Send only the first bytes of a request's body."""
+    reader, writer = await asyncio.open_connection(*address.split(":"))
+    head = f"POST /v1/predict HTTP/1.1\r\nHost: {address}\r\nContent-Length: {len(body)}\r\n\r\n"
+    writer.write(head.encode() + body[:sent])
+    return reader, writer
+
+
+async def until(condition):
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110 (polling)
+            await asyncio.sleep(0.01)
+
+
+async def test_a_request_whose_body_is_arriving_at_the_stop_is_answered(models):
+    server = PredictionServer(ModelSource(models[0]), 5000)
+    body = b"age,ward,pulse\n70,west,60\n"
+
+    async def finish():
+        await until(lambda: server._is_stopping)
+        writer.write(body[6:])
+        return await reader.read()
+
+    async with asyncio.TaskGroup() as tasks, server.listening("127.0.0.1", 0) as address:
+        reader, writer = await begin_request(address, body, 6)
+        await until(lambda: server._open_requests)
+        answer = tasks.create_task(finish())
+    writer.close()
+    assert answer.result().startswith(b"HTTP/1.1 200")
+    assert b"70,west,60,ill" in answer.result()
+
+
+async def test_nothing_is_computed_for_a_client_that_has_gone_while_it_waited(models, monkeypatch):
+    server = PredictionServer(ModelSource(models[0]), 5000)
+    computed = []
+    monkeypatch.setattr(server, "_answer", lambda *request: computed.append(request))
+    async with server.listening("127.0.0.1", 0) as address, server._computing:
+        reader, writer = await begin_request(address, b"age\n70\n", None)
+        await until(lambda: server._open_requests)
+        writer.write_eof()
+        assert await reader.read() == b""
+        writer.close()
+    assert (server._open_requests, computed) == (0, [])
 
 
 async def test_it_follows_its_source_without_asking_the_node(models, tmp_path, monkeypatch, caplog):
