@@ -62,6 +62,7 @@ _COMMANDS = {
     "stats": ("p2pfl.cli.stats", "Show all sites' data, and whether the swarm beats each alone."),
     "report": ("p2pfl.cli.report", "Write a report on the result, and check its signatures."),
     "predict": ("p2pfl.cli.tables", "Apply the model of a table to new rows."),
+    "score": ("p2pfl.cli.score", "Score and compare models on labelled rows."),
     "serve": ("p2pfl.cli.serve", "Answer requests for predictions over HTTP."),
     "export": ("p2pfl.cli.files", "Save a node's trained model for use elsewhere."),
     "completion": ("p2pfl.cli.completion", "Print the Tab completion script for a shell."),

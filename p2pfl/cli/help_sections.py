@@ -13,7 +13,7 @@ Sections: TypeAlias = Mapping[str, str]
 COMMANDS: Sections = {
     "Get started": "demo samples node finish init spec backbones",
     "Work with other sites": "study invite join",
-    "Use the result": "report predict serve models export restore",
+    "Use the result": "report predict score serve models export restore",
     "Watch and troubleshoot": "status stats page watch peers doctor",
     "Access and privacy": "key id cert evidence peek",
     "Secure sums": "roll-call questions regress train",

@@ -47,7 +47,7 @@ def compare(
     assert scores.alone is not None
     if scores.swarm.main is None or scores.alone.main is None:
         return scores
-    influence = _auc_influence if classes else _r2_influence
+    influence = auc_influence if classes else _r2_influence
     differences = influence(truth, swarm) - influence(truth, alone)
     gain = _rounded(scores.swarm.main - scores.alone.main)
     margin = _Z * math.hypot(*differences)
@@ -151,7 +151,7 @@ def _minority(is_positive: NDArray[np.bool_]) -> int:
     return int(min(is_positive.sum(), (~is_positive).sum()))
 
 
-def _auc_influence(truth: NDArray[Any], probabilities: Predictions) -> NDArray[np.float64]:
+def auc_influence(truth: NDArray[Any], probabilities: Predictions) -> NDArray[np.float64]:
     """(n,) how far each row moves the mean AUC."""
     influence = np.zeros(len(truth))
     classes = rankable(truth)

@@ -21,7 +21,7 @@ from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Table, name_key
 from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.model import holdout
-from p2pfl.tables.model.learner import READING, media_entry, reading_of
+from p2pfl.tables.model.learner import READING, media_entry, reading_of, spelling_entry
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.sums import cautions, newton, statistics, training
@@ -213,6 +213,8 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster, study: str)
             trained = replace(trained, training=trained.training.of_study(study))
         values = trained.training.model_dump(mode="json")
         entries = {READING: reading, **media_entry(site, spec)}
+        if not is_private:
+            entries |= spelling_entry(site)
         values["model"] = {**trained.contents(), "entries": entries}
         lines = *training_lines(trained.training), _HOW_TO_SAVE
         return Result("\n".join(map(wrapped, lines)), values)
