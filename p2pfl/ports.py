@@ -150,7 +150,7 @@ class Examiner(Protocol):
 
 
 @runtime_checkable
-class Scaler(Protocol):
+class Scaler(Examiner, Protocol):
     """An `Examiner` that also fits a factor on the logits of a classifier, from the tallies."""
 
     @property

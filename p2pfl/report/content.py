@@ -10,7 +10,7 @@ from typing import Any, Literal
 from p2pfl import __version__
 from p2pfl.core.parameters.parameters import OPAQUE
 from p2pfl.core.results.provenance import decode_seal
-from p2pfl.core.results.seal import Candidate, Seal
+from p2pfl.core.results.seal import Seal
 from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.lan.storage.model_file import SavedModel
 from p2pfl.lan.storage.provenance_text import SEAL, time_text
@@ -47,6 +47,7 @@ class Subject:
         negative: the values of the label that form the class `negative`, if that was asked for.
         is_made_up: the tables are those of `p2pfl samples`.
         embedded: the columns of images or texts.
+        hidden, weights: the units of the model's hidden layers, and the number of its weights.
     """
 
     kind: Literal["two classes", "classes", "quantity", "task"]
@@ -56,6 +57,8 @@ class Subject:
     negative: tuple[str, ...] = ()
     is_made_up: bool = False
     embedded: tuple[Embedded, ...] = ()
+    hidden: tuple[int, ...] = ()
+    weights: int = 0
 
 
 @dataclass(frozen=True)
@@ -68,6 +71,8 @@ class Run:
         is_chosen_by_score: of several models, the one with the lowest test loss was taken.
         sealed_at: ISO 8601; empty if the clock was far off.
         study: the digest of the study that the sites have approved; empty without one.
+        shortfall: why the end is partial; empty if it is complete, or if there is none yet.
+        is_calibrated: a factor on the logits was fitted to the test rows.
     """
 
     swarm: str
@@ -78,6 +83,8 @@ class Run:
     sealed_at: str
     layout: str
     study: str = ""
+    shortfall: str = ""
+    is_calibrated: bool = False
 
 
 @dataclass(frozen=True)
@@ -123,16 +130,19 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
     sites, missing = read_sites(seal)
     if verification.status == "failed":
         sites = [replace(one, test_rows=0, loss=None, scores={}, figures=None) for one in sites]
+    overall = pool(sites, spec)
+    if len(sites) + len(missing) == 1:
+        overall = replace(overall, comparison=None)  # there is nobody to work together with
     return Report(
         model_id=seal.model_id,
         made_at=time_text(now),
         made_by=f"p2pfl {__version__}",
         verification=verification,
         subject=_table(spec) if spec else _task(saved.about),
-        run=replace(_run(seal.candidate, has_loss=seal.loss is not None), study=digest_of(seal)),
+        run=_run(seal),
         sites=tuple(sites),
         missing=tuple(missing),
-        overall=pool(sites, spec),
+        overall=overall,
     )
 
 
@@ -200,7 +210,8 @@ def _table(spec: Spec) -> Subject:
         for one in spec.columns
         if one.backbone
     )
-    subject = replace(subject, embedded=tuple(embedded))
+    weights = Network(spec).layout.size
+    subject = replace(subject, embedded=tuple(embedded), hidden=spec.hidden, weights=weights)
     if not isinstance(label, ClassLabel):
         return subject
     kind: Literal["two classes", "classes"] = (
@@ -214,7 +225,9 @@ def _task(about: Mapping[str, str]) -> Subject:
     return Subject("task", "", tuple(filter(None, classes)), tuple(filter(None, columns)))
 
 
-def _run(candidate: Candidate, *, has_loss: bool) -> Run:
+def _run(seal: Seal) -> Run:
+    candidate = seal.candidate
+    offers = [receipt.fact("calibration") for receipt in seal.receipts]
     try:
         sealed_at = time_text(candidate.at)
     except (OverflowError, OSError, ValueError):
@@ -224,7 +237,10 @@ def _run(candidate: Candidate, *, has_loss: bool) -> Run:
         number=candidate.run,
         ending=candidate.ending,
         members=candidate.members,
-        is_chosen_by_score=bool(candidate.members) and has_loss,
+        is_chosen_by_score=bool(candidate.members) and seal.loss is not None,
         sealed_at=sealed_at,
         layout=candidate.layout,
+        study=digest_of(seal),
+        shortfall=seal.shortfall if seal.is_final else "",
+        is_calibrated=all(offers) and "test rows" in offers,
     )

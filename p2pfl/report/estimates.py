@@ -14,6 +14,7 @@ from p2pfl.tables.model.figures.records import Cell
 
 Z = 1.96
 _POINTS = 8
+_SLOPE_STEPS = 50
 _EVEN_SPREAD = math.sqrt(3) * ((2 * np.arange(_POINTS) + 1) / _POINTS - 1)
 """Where a cell's rows are taken to lie, in deviations from its mean."""
 
@@ -41,6 +42,53 @@ def weighted_mean(pairs: Iterable[tuple[float, float]]) -> float:
     """Of (value, weight); some weight is positive."""
     pairs = list(pairs)
     return math.fsum(value * weight for value, weight in pairs) / sum(one for _, one in pairs)
+
+
+def chi_square_p(statistic: float, freedom: int) -> float:
+    """The chance of so large a value, with at least one degree of freedom."""
+    half = min(statistic / 2, 1e6)
+    if half <= 0:
+        return 1.0
+    is_odd = freedom % 2 == 1
+    powers = np.arange(0.5 if is_odd else 0, freedom / 2 - 0.5)
+    terms = (math.exp(one * math.log(half) - half - math.lgamma(one + 1)) for one in powers)
+    return min(math.fsum(terms) + (math.erfc(math.sqrt(half)) if is_odd else 0), 1.0)
+
+
+def equal_shares_p(groups: Sequence[tuple[float, float]]) -> float:
+    """Pearson's test of whether two or more (share, rows) differ only by chance."""
+    common = weighted_mean(groups)
+    if not 0 < common < 1:
+        return 1.0
+    squares = sum(rows * (value - common) ** 2 for value, rows in groups)
+    return chi_square_p(squares / (common * (1 - common)), len(groups) - 1)
+
+
+def calibration_slope(cells: Sequence[Cell]) -> Estimate | None:
+    """The slope of a logistic regression of the outcome on the predicted log odds (Cox, 1958).
+
+    It is None if a class is too small, or if the fit does not settle, as when no row is wrong.
+    """
+    if min(_class_rows(cells)) < CELL_ROWS:
+        return None
+    points = np.array([cell.log_odds + cell.spread * _EVEN_SPREAD for cell in cells])
+    rows, hits = np.array([(cell.rows, cell.hits) for cell in cells], float).T
+    line = np.zeros(2)
+    for _ in range(_SLOPE_STEPS):
+        chances = 0.5 + 0.5 * np.tanh((line[0] + line[1] * points) / 2)
+        expected, rises = chances.mean(axis=1), chances * (1 - chances)
+        derivatives = np.array([rises.mean(axis=1), (rises * points).mean(axis=1)])
+        weighted = derivatives / (expected * (1 - expected)).clip(1e-12)
+        information = (weighted * rows) @ derivatives.T
+        if np.linalg.det(information) < 1e-6:
+            return None
+        covariance = np.linalg.inv(information)
+        step = covariance @ weighted @ (hits - rows * expected)
+        line += step
+        if np.abs(step).max() < 1e-6:
+            slope, margin = float(line[1]), Z * math.sqrt(abs(covariance[1, 1]))
+            return Estimate(slope, slope - margin, slope + margin)
+    return None
 
 
 def pooled_auc(sites: Sequence[tuple[Sequence[Cell], float | None]]) -> Estimate | None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias
 from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
+from p2pfl.report.estimates import Estimate
+from p2pfl.report.notation import span
 from p2pfl.support.text import printable
 
 Content: TypeAlias = Element | str | None
@@ -35,6 +37,14 @@ def paragraph(*children: Content) -> Element:
 def note(text: str) -> Element | None:
     """Small print; None if there is no text."""
     return tag("p", text, class_="note") if text else None
+
+
+def with_span(estimate: Estimate | None, style: Callable[[float], str]) -> Element | None:
+    """A figure, with its interval in small print."""
+    if estimate is None:
+        return None
+    interval = span(estimate, style)
+    return tag("span", style(estimate.value), tag("small", f" {interval}") if interval else None)
 
 
 def bullets(texts: Iterable[str]) -> Element:

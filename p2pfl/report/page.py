@@ -7,11 +7,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from importlib.resources import files
 from xml.etree.ElementTree import Element, tostring  # nosec B405 # written, never parsed
 
+from p2pfl.core.results.seal import SINCE
 from p2pfl.lan.credentials.keys import group_digits
-from p2pfl.report import results, summed, wording
+from p2pfl.lan.storage.provenance_text import time_text
+from p2pfl.report import method, results, summed, wording
 from p2pfl.report.content import Report
 from p2pfl.report.markup import Content, bullets, note, paragraph, section, table, tag
 from p2pfl.report.notation import day, names, quoted
+from p2pfl.report.participants import participants
 
 _POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 _NOT_SHOWN = "What this report does not show"
@@ -41,7 +44,11 @@ def document(title: str, parts: Iterable[Content]) -> str:
 
 def alerts(report: Report) -> Iterator[wording.Alert]:
     """What the page says before any figure."""
-    return wording.alerts(report) if report.training is None else summed.alerts(report)
+    if report.training is None:
+        yield from wording.alerts(report)
+    else:
+        yield from summed.alerts(report)
+        yield from wording.calibration_alerts(report)
 
 
 def _parts(report: Report) -> Iterator[Content]:
@@ -49,6 +56,8 @@ def _parts(report: Report) -> Iterator[Content]:
     is_summed = report.training is not None
     about = f"Model {report.model_id} · "
     about += "trained by secure sums" if is_summed else day(report.run.sealed_at)
+    if report.run.shortfall and not has_failed:
+        about += " · partial result"
     if report.run.study:
         about += f" · study {report.run.study[:8]}"
     if report.verification.status == "verified":
@@ -65,6 +74,8 @@ def _parts(report: Report) -> Iterator[Content]:
     elif not has_failed:
         yield from _first_screen(report, wording.summary(report))
         yield from results.sections(report)
+        yield participants(report)
+        yield method.kind_of_model(report)
         yield _warnings(report)
         yield section(_NOT_SHOWN, bullets(wording.limits(report)))
         yield _protection(report)
@@ -116,7 +127,7 @@ def _protection(report: Report) -> Element:
     rows = [[", ".join(sites), left, guard] for (guard, left), sites in alike.items()]
     readers = "Connections were encrypted, and only members of the group could take part."
     if report.verification.status == "unsigned":
-        readers = "Connections were not encrypted: anybody on the network could read all of this."
+        readers = "Without a key nothing is encrypted: anybody on the network can read all of this."
     remarks = []
     if not all(site.is_private for site in report.sites):
         remarks.append(
@@ -160,6 +171,7 @@ def _checks(report: Report) -> Element:
             site.name,
             _digits(site.id),
             _SIGNATURES[site.signature],
+            _joined(site.facts.get(SINCE, "")),
             site.facts.get("version", ""),
             tag("code", site.facts["task"]) if "task" in site.facts else None,
         ]
@@ -169,7 +181,7 @@ def _checks(report: Report) -> Element:
         ["Fingerprint that the sites state", _digits(verification.sealed_digest)],
         ["Fingerprint of this file", _digits(verification.file_digest)],
         ["Group of sites (swarm)", f"{quoted(run.swarm)}, run {run.number}"],
-        ["End of the run", run.ending or "not yet"],
+        ["End of the run", f"{'partial: ' if run.shortfall else ''}{run.ending or 'not yet'}"],
         ["Model fixed", day(run.sealed_at)],
         ["Model's structure", tag("code", run.layout)],
     ]
@@ -178,13 +190,25 @@ def _checks(report: Report) -> Element:
     return section(
         "Is this the model that the sites agreed on?",
         paragraph(finding),
-        table(["Site", "Id", "Signature", "p2pfl", "Task digest"], sites, "prose stacks"),
+        table(
+            ["Site", "Id", "Signature", "First signed", "p2pfl", "Task digest"],
+            sites,
+            "prose stacks",
+        ),
         table(["", ""], facts, "prose facts stacks"),
         note(
             "A page like this can be edited. To check it, run “p2pfl report” on the model's file "
             "yourself. Fingerprints are BLAKE3 hashes, and signatures are Ed25519."
         ),
     )
+
+
+def _joined(seconds: str) -> str:
+    """The time that a site states in Unix seconds; empty if it states none."""
+    try:
+        return day(time_text(float(seconds)))
+    except (OverflowError, OSError, ValueError):
+        return ""
 
 
 def _digits(digits: str) -> Element:

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from p2pfl.report.estimates import Estimate, Z, pooled_auc, share, weighted_mean
+from p2pfl.report.estimates import Estimate, Z, calibration_slope, pooled_auc, share, weighted_mean
 from p2pfl.report.sites import Site
 from p2pfl.support.text import printable
 from p2pfl.tables.analytics.comparison import Verdict, verdict_of
@@ -22,10 +22,14 @@ from p2pfl.tables.model.figures.subgroups import level_order
 from p2pfl.tables.spec.spec import NumberLabel, Spec
 
 Part = TypeVar("Part", Cell, Band)
+_Told = tuple[str, Subgroup]
+"""A subgroup, and the name of its site."""
 
 RARE_SHARE = 0.3
 OTHER_CLASSES = "any other"
 _NEARLY_ALL = 0.97
+_GAINED_SHARE = 0.05
+"""Of all test rows, which the average site could not get right alone for lack of their class."""
 _POINTS = 10
 _POINT_ROWS = 40
 _PERCENTILES = (5, 10, 25, 50, 75, 90, 95)
@@ -33,7 +37,12 @@ _PERCENTILES = (5, 10, 25, 50, 75, 90, 95)
 
 @dataclass(frozen=True)
 class Comparison:
-    """The AUC or R² of the shared model, against that of each site's own at that site."""
+    """The AUC or R² of the shared model, against that of each site's own at that site.
+
+    Attributes:
+        verdict: over all sites, it is also "better" for `Overall.narrow_sites`, unless the shared
+            model is worse on the sites' own rows.
+    """
 
     sites: tuple[str, ...]
     together: float
@@ -75,6 +84,7 @@ class Group:
 
     Attributes:
         recall: the share of the rows of `Overall.focus` that the model recognises.
+        recall_rows, recall_sites: those of which the recall is known.
     """
 
     level: str
@@ -85,6 +95,9 @@ class Group:
     predicted: float | None
     auc: float | None
     recall: Estimate | None
+    site_names: tuple[str, ...] = ()
+    recall_rows: float = 0
+    recall_sites: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -109,6 +122,8 @@ class Overall:
         focus: of two classes, the one to which probabilities and shares refer.
         error_percentiles: of the prediction minus the truth.
         importance: by column, the mean growth of the loss if it is shuffled; descending.
+        calibration_slope: of more than two classes, that of the confidence in the answer.
+        narrow_sites: by name, how many classes those have that lack some which the model knows.
     """
 
     test_rows: int = 0
@@ -123,6 +138,8 @@ class Overall:
     error_percentiles: Mapping[int, float] = field(default_factory=dict)
     subgroups: tuple[Grouping, ...] = ()
     importance: Mapping[str, float] = field(default_factory=dict)
+    calibration_slope: Estimate | None = None
+    narrow_sites: Mapping[str, int] = field(default_factory=dict)
 
 
 def pool(sites: Sequence[Site], spec: Spec | None) -> Overall:
@@ -139,9 +156,14 @@ def pool(sites: Sequence[Site], spec: Spec | None) -> Overall:
     else:
         overall = _with_classes(overall, detailed, spec.classes)
     is_flipped = spec.classes[:1] == (overall.focus,)
+    narrow = _narrow_sites(detailed, overall, spec.classes)
+    compared = comparison([site for site, _ in detailed])
+    if narrow and compared is not None and compared.verdict != "worse":
+        compared = replace(compared, verdict="better")
     return replace(
         overall,
-        comparison=comparison([site for site, _ in detailed]),
+        comparison=compared,
+        narrow_sites=narrow,
         subgroups=_subgroups(detailed, spec, is_flipped=is_flipped),
         importance=_importance(detailed, spec),
     )
@@ -161,6 +183,38 @@ def comparison(sites: Sequence[Site]) -> Comparison | None:
     alone = weighted_mean((gain.alone, rows) for gain, rows in gains.values())
     margin = math.hypot(*(gain.margin * rows / total for gain, rows in gains.values()))
     return Comparison(tuple(gains), together, alone, margin, verdict_of(together - alone, margin))
+
+
+def _narrow_sites(
+    detailed: Sequence[tuple[Site, Figures]], overall: Overall, classes: Sequence[str]
+) -> dict[str, int]:
+    """The sites that lack classes, if the shared model gets many rows of those right.
+
+    A site's own test rows cannot show that gain, since they have the site's classes. It is read
+    from the confusion matrix. Where that is withheld, it is at least the share of those classes
+    less the share of all wrong answers.
+    """
+    known = {site.name: own for site, one in detailed if (own := _class_rows(site, one))}
+    totals = sum(known.values(), Counter[int]())
+    if not totals or "accuracy" not in overall.scores:
+        return {}
+    counts = overall.confusion.counts if overall.confusion else {}
+    narrow, gains = {}, 0.0
+    for site, own in known.items():
+        if lacking := {at: name for at, name in enumerate(classes) if at not in own}:
+            narrow[site] = len(classes) - len(lacking)
+            right = sum(counts.get(name, {}).get(name, 0) for name in lacking.values())
+            least = sum(totals[at] for at in lacking) / totals.total()
+            gains += max(right / overall.test_rows, least - 1 + overall.scores["accuracy"].value)
+    return narrow if gains / len(detailed) > _GAINED_SHARE else {}
+
+
+def _class_rows(site: Site, figures: Figures) -> Counter[int]:
+    """A site's rows by class; of release 0.4 its test rows, or none if it has withheld some."""
+    if figures.description is not None:
+        return Counter(figures.description.classes)
+    rows = Counter({row.true: sum(row.answers.values()) for row in figures.confusion})
+    return rows if rows.total() == site.test_rows else Counter()
 
 
 def _scores(sites: Sequence[Site], spec: Spec | None) -> dict[str, Estimate]:
@@ -200,6 +254,7 @@ def _with_two_classes(
         baseline=max(rate, 1 - rate),
         focus=focus,
         calibration=_calibration(cells),
+        calibration_slope=calibration_slope(cells),
         confusion=_two_by_two(detailed, classes),
         thresholds=_thresholds(cells) if rate < RARE_SHARE else (),
     )
@@ -246,9 +301,11 @@ def _with_classes(
             counts[row.true][names.get(answer, OTHER_CLASSES)] += rows
     sites = tuple(site.name for site, figures in detailed if figures.confusion)
     matrix = Matrix(sites, {names[true]: dict(counts[true]) for true in sorted(counts)})
+    cells = [cell for _, figures in detailed for cell in figures.cells]
     return replace(
         overall,
-        calibration=_calibration([cell for _, figures in detailed for cell in figures.cells]),
+        calibration=_calibration(cells),
+        calibration_slope=calibration_slope(cells),
         confusion=matrix if counts else None,
     )
 
@@ -306,8 +363,17 @@ def _with_quantity(overall: Overall, sites: Sequence[Errors]) -> Overall:
         scores=scores,
         label_mean=centre,
         calibration=calibration,
+        calibration_slope=_slope_of(bands),
         error_percentiles=_error_percentiles(sites),
     )
+
+
+def _slope_of(bands: Sequence[Band]) -> Estimate | None:
+    """That of the true quantity on the predicted one, by least squares."""
+    centre = weighted_mean((band.predicted, band.rows) for band in bands)
+    variance = weighted_mean(((band.predicted - centre) ** 2, band.rows) for band in bands)
+    covariance = weighted_mean(((one.predicted - centre) * one.true, one.rows) for one in bands)
+    return Estimate(covariance / variance) if len(bands) > 2 and variance > 1e-100 else None
 
 
 def _error_percentiles(sites: Sequence[Errors]) -> dict[int, float]:
@@ -327,14 +393,14 @@ def _subgroups(
 ) -> tuple[Grouping, ...]:
     names: dict[str, str] = {}
     sites: dict[str, dict[str, int]] = defaultdict(dict)
-    levels: dict[str, dict[str, list[Subgroup]]] = defaultdict(lambda: defaultdict(list))
+    levels: dict[str, dict[str, list[_Told]]] = defaultdict(lambda: defaultdict(list))
     for site, figures in detailed:
         for column in figures.subgroups:
             key = name_key(column.column)
             names.setdefault(key, printable(column.column))
             sites[key][site.name] = site.test_rows
             for group in column.groups:
-                levels[key][level_key(group.level)].append(group)
+                levels[key][level_key(group.level)].append((site.name, group))
     found = []
     for key, name in names.items():
         groups = [_group(parts, spec, is_flipped=is_flipped) for parts in levels[key].values()]
@@ -344,7 +410,9 @@ def _subgroups(
     return tuple(found)
 
 
-def _group(parts: Sequence[Subgroup], spec: Spec, *, is_flipped: bool) -> Group:
+def _group(told: Sequence[_Told], spec: Spec, *, is_flipped: bool) -> Group:
+    parts = [part for _, part in told]
+
     def mean(name: str, *, flip: bool = False) -> float | None:
         known = [(value, one.rows) for one in parts if (value := getattr(one, name)) is not None]
         if not known:
@@ -353,6 +421,8 @@ def _group(parts: Sequence[Subgroup], spec: Spec, *, is_flipped: bool) -> Group:
 
     rows = sum(one.rows for one in parts)
     score = weighted_mean((one.score, one.rows) for one in parts)
+    recalls = _recalls(told, is_flipped=is_flipped)
+    recall_rows = sum(count for _, count in recalls.values())
     return Group(
         level=printable(parts[0].level),
         sites=len(parts),
@@ -361,17 +431,20 @@ def _group(parts: Sequence[Subgroup], spec: Spec, *, is_flipped: bool) -> Group:
         true=mean("true", flip=is_flipped),
         predicted=mean("predicted", flip=is_flipped),
         auc=mean("auc"),
-        recall=_recall(parts, is_flipped=is_flipped),
+        recall=share(weighted_mean(recalls.values()), recall_rows) if recalls else None,
+        site_names=tuple(name for name, _ in told),
+        recall_rows=recall_rows,
+        recall_sites=tuple(recalls),
     )
 
 
-def _recall(parts: Sequence[Subgroup], *, is_flipped: bool) -> Estimate | None:
-    known = [
-        (one.recalls[not is_flipped], one.rows * (1 - one.true if is_flipped else one.true))
-        for one in parts
+def _recalls(told: Sequence[_Told], *, is_flipped: bool) -> dict[str, tuple[float, float]]:
+    """By site, the recall of the class in focus and the rows that have this class."""
+    return {
+        name: (one.recalls[not is_flipped], one.rows * (1 - one.true if is_flipped else one.true))
+        for name, one in told
         if one.recalls is not None and one.true is not None and 0 < one.true < 1
-    ]
-    return share(weighted_mean(known), sum(rows for _, rows in known)) if known else None
+    }
 
 
 def _importance(detailed: Sequence[tuple[Site, Figures]], spec: Spec) -> dict[str, float]:

@@ -6,13 +6,15 @@ from collections.abc import Callable, Iterator, Mapping
 from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
 from p2pfl.report import wording
-from p2pfl.report.charts import bar, calibration_chart
+from p2pfl.report.calibration import calibration
+from p2pfl.report.charts import bar
 from p2pfl.report.content import Report
-from p2pfl.report.estimates import Estimate, share, weighted_mean
-from p2pfl.report.markup import Content, note, paragraph, section, table, tag
-from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
-from p2pfl.report.pooling import Comparison, Grouping, Matrix, comparison
+from p2pfl.report.estimates import Estimate, share
+from p2pfl.report.markup import Content, note, paragraph, section, table, tag, with_span
+from p2pfl.report.notation import amount, error, names, percent, quoted, score
+from p2pfl.report.pooling import Comparison, Matrix, comparison
 from p2pfl.report.sites import Site
+from p2pfl.report.subgroups import subgroups
 from p2pfl.tables.columns.limits import CELL_ROWS
 
 _SCORES: Mapping[str, tuple[str, Callable[[float], str]]] = {
@@ -40,21 +42,14 @@ def sections(report: Report) -> Iterator[Element | None]:
         yield _without_figures(report)
         return
     yield from of_predictions(report)
-    yield _subgroups(report)
+    yield subgroups(report)
     yield _importance(report)
 
 
 def of_predictions(report: Report) -> Iterator[Element | None]:
     """The sections that need only the predictions for all test records together."""
     yield _errors(report) if report.subject.kind == "quantity" else _mistakes(report)
-    yield _calibration(report)
-
-
-def _with_span(estimate: Estimate | None, style: Callable[[float], str]) -> Content:
-    if estimate is None:
-        return None
-    interval = span(estimate, style)
-    return tag("span", style(estimate.value), tag("small", f" {interval}") if interval else None)
+    yield calibration(report)
 
 
 def _count(rows: int) -> str:
@@ -74,7 +69,7 @@ def _by_site(report: Report) -> Element | None:
 
     def cells(scores: Mapping[str, Estimate]) -> Iterator[Content]:
         for key, (_, style) in zip(keys, styles, strict=True):
-            yield _with_span(scores.get(key) or scores.get(f"mean_{key}"), style)
+            yield with_span(scores.get(key) or scores.get(f"mean_{key}"), style)
 
     rows: list[list[Content]] = [
         [site.name, _count(site.rows), _count(site.test_rows), *cells(scores)]
@@ -128,15 +123,21 @@ def _by_gain(report: Report) -> Element | None:
     if overall is None:
         return None
 
+    narrow = report.overall.narrow_sites
+
     def row(name: str, found: Comparison | None) -> list[Content]:
         if found is None:
             return [name, "", "", "not compared"]
         difference = tag("small", f" {wording.difference(found)}")
         verdict = tag("span", wording.VERDICTS[found.verdict], difference)
+        if name in narrow:
+            verdict = tag(
+                "span", f"{wording.VERDICTS[found.verdict]} on its own classes", difference
+            )
         return [name, score(found.alone), score(found.together), verdict]
 
     rows = [row(site.name, comparison([site])) for site in report.sites]
-    has_totals = len(overall.sites) > 1
+    has_totals = len(overall.sites) > 1 and not narrow
     if has_totals:
         rows.append(row("Mean", overall))
     name = wording.main_score(report)
@@ -160,7 +161,6 @@ def _without_figures(report: Report) -> Element | None:
     return section(
         "Further figures",
         paragraph(f"There are none on kinds of mistakes, on subgroups or on columns. {why}"),
-        note(f"The model reads the columns {names(report.subject.columns, _NAMES_MAX)}."),
     )
 
 
@@ -213,7 +213,7 @@ def _matrix(report: Report, matrix: Matrix) -> Element:
         if is_wide:
             wrong = {answer: count for answer, count in answers.items() if answer != true}
             counts = [f"{total:,}", max(wrong, key=wrong.__getitem__, default="")]
-        rows.append([true, *counts, _with_span(recognised, percent)])
+        rows.append([true, *counts, with_span(recognised, percent)])
     header = [f"Model says {quoted(one)}" if len(columns) < 4 else one for one in columns]
     if is_wide:
         header = ["Test records", "Most often taken for"]
@@ -254,121 +254,7 @@ def _off(by: float) -> str:
     return f"{error(abs(by))} too {'low' if by < 0 else 'high'}"
 
 
-def _calibration(report: Report) -> Element:
-    points = report.overall.calibration
-    predicted = weighted_mean((point.predicted, point.rows) for point in points)
-    observed = weighted_mean((point.observed.value, point.rows) for point in points)
-    dots = "Each dot is a group of test records with similar predictions."
-    if report.subject.kind == "quantity":
-        chart = calibration_chart(points, "Predicted", "True value", lambda at: f"{at:,.10g}")
-        text = (
-            f"{dots} Dots above the dashed line are predicted too low, those below it too high.",
-            f"On average it predicted {amount(predicted)}, and the truth was {amount(observed)}.",
-        )
-        return _beside("Is it right for low and for high values?", chart, *text)
-    what = quoted(report.overall.focus) if report.overall.focus else "answered correctly"
-    off = [
-        point
-        for point in points
-        if not (point.observed.low or 0) - 0.01
-        <= point.predicted
-        <= (point.observed.high or 1) + 0.01
-    ]
-    finding = "No group is further from the line than chance explains."
-    if off:
-        finding = f"The bar misses the line for {len(off)} of {len(points)} groups"
-        finding += ", so do not take the probabilities at face value." if len(off) > 1 else "."
-    chart = calibration_chart(
-        points, "Probability given by the model", "Share in reality", lambda at: f"{100 * at:g}%"
-    )
-    return _beside(
-        "Can its probabilities be trusted?",
-        chart,
-        f"Of the records to which the model gives a probability of 70%, about 70% should be "
-        f"{what}. This is called calibration.",
-        f"{dots} Ideally it lies on the dashed line; its bar shows how far chance can move it. "
-        f"{finding}",
-        f"In all, the model expected {percent(predicted)} of the records to be {what}, and "
-        f"{percent(observed)} were.",
-    )
-
-
-def _beside(title: str, chart: Element, *texts: str) -> Element:
-    return section(title, tag("div", tag("div", *map(paragraph, texts)), chart, class_="beside"))
-
-
 # --- columns ------------------------------------------------------------------------------------
-
-
-def _subgroups(report: Report) -> Element | None:
-    title = "Does it work equally well for all groups?"
-    groupings = report.overall.subgroups
-    if len(report.subject.embedded) == len(report.subject.columns) > 0:
-        return None  # no column could tell the groups
-    if not groupings:
-        text = (
-            "That was not measured. To get scores for each sex or age group, for example, start "
-            "the sites with "
-        )
-        return section(title, paragraph(text, tag("code", "--subgroup COLUMN"), "."))
-    return section(title, *(part for one in groupings for part in _grouping(report, one)))
-
-
-def _grouping(report: Report, grouping: Grouping) -> Iterator[Content]:
-    focus = quoted(report.overall.focus)
-    header = ["Right answers", f"{focus} found", "AUC", f"Share {focus}", "Share expected"]
-    style: Callable[[float | None], str] = percent
-    score_style: Callable[[float], str] = percent
-    if report.subject.kind == "quantity":
-        header = ["Average error", "", "", "True average", "Predicted"]
-        style, score_style = amount, error
-    rows: list[list[Content]] = [
-        [
-            group.level,
-            _count(group.rows),
-            _with_span(group.score, score_style),
-            _with_span(group.recall, percent),
-            score(group.auc),
-            style(group.true),
-            style(group.predicted),
-        ]
-        for group in grouping.groups
-    ]
-    yield tag("h3", f"By {quoted(grouping.column)}")
-    if rows:
-        yield paragraph(finding) if (finding := _gap(grouping, focus)) else None
-        yield table(["Group", "Tested on", *header], rows, "stacks")
-    remarks = []
-    if grouping.withheld_rows:
-        remarks.append(
-            f"{grouping.withheld_rows:,} test records are withheld: a site gives no figures for a "
-            f"group of fewer than {CELL_ROWS}, nor any from which such a group could be worked out."
-        )
-    if others := [site.name for site in report.sites if site.name not in grouping.sites]:
-        remarks.append(f"No figures by this column come from {names(others)}.")
-    if any(group.auc is not None for group in grouping.groups):
-        remarks.append(
-            "The share found and the AUC are means over the sites that have enough of both classes."
-        )
-    yield note(" ".join(remarks))
-
-
-def _gap(grouping: Grouping, focus: str) -> str:
-    """Compares the worst group with the best; by recall, since accuracy follows a class's share."""
-    known = {group.level: group.recall for group in grouping.groups if group.recall is not None}
-    what = f"The share of {focus} records that it finds"
-    if len(known) < 2:
-        known = {one.level: one.score for one in grouping.groups if one.score.low is not None}
-        what = "Its share of right answers"
-    if len(known) < 2:
-        return ""
-    worst, *_, best = sorted(known, key=lambda level: known[level].value)
-    if (known[worst].high or 1) >= (known[best].low or 0):
-        return f"{what} differs no more than chance explains; small groups can hide real gaps."
-    return (
-        f"{what} is lower for {quoted(worst)} ({percent(known[worst].value)}) than for "
-        f"{quoted(best)} ({percent(known[best].value)}), by more than chance explains."
-    )
 
 
 def _importance(report: Report) -> Element | None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from p2pfl.core.results.seal import Receipt, Seal
+from p2pfl.core.results.seal import TRAINED, Receipt, Seal, Why
 from p2pfl.errors import WireError
 from p2pfl.report.verification import Signature, signature_of
 from p2pfl.tables.model.figures.records import Figures
@@ -24,6 +24,7 @@ class Site:
         was_absent: it had signed this model earlier, and was away at the end.
         rows, test_rows: that it trained and scored on; 0 if it does not tell.
         figures: None if it gave none, or if `has_unreadable_figures`.
+        has_trained: its steps are in the model, which it may also just have signed.
     """
 
     id: str
@@ -37,6 +38,7 @@ class Site:
     facts: Mapping[str, str]
     figures: Figures | None
     has_unreadable_figures: bool
+    has_trained: bool = True
 
     @property
     def is_private(self) -> bool:
@@ -56,11 +58,19 @@ class Site:
 
 @dataclass(frozen=True)
 class Missing:
-    """A site that trained, and has no receipt; `why` is a `seal.Why`."""
+    """A site that the seal names, and that has no receipt.
+
+    Attributes:
+        why: a `seal.Why`.
+        has_trained: its steps are in the model.
+        is_former: it is no longer one of the run's sites, so its signature is not needed.
+    """
 
     id: str
     name: str
     why: str
+    has_trained: bool = True
+    is_former: bool = False
 
 
 def read_sites(seal: Seal) -> tuple[list[Site], list[Missing]]:
@@ -75,9 +85,18 @@ def read_sites(seal: Seal) -> tuple[list[Site], list[Missing]]:
         for node, name in given.items()
     }
     sites = [_site(one, names[one.node], was_absent=one.node not in asked) for one in seal.receipts]
+    # Release 0.4 did not record who had trained, and named only sites that had taken part.
+    trainers = seal.trainers if any(one.fact(TRAINED) for one in seal.receipts) else given
+    sites = [replace(site, has_trained=site.id in trainers) for site in sites]
     signed = {site.id for site in sites}
     missing = [
-        Missing(one.node, names[one.node], one.why.value)
+        Missing(
+            one.node,
+            names[one.node],
+            one.why.value,
+            has_trained=one.node in trainers,
+            is_former=one.why is not Why.UNABLE and one.node not in seal.sites,
+        )
         for one in candidate.unsigned
         if one.node not in signed
     ]

@@ -14,7 +14,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.lan.storage import sealed_arrays
 from p2pfl.lan.storage.model_file import SavedModel
-from p2pfl.lan.storage.provenance_text import MODEL_ID
+from p2pfl.lan.storage.provenance_text import MODEL_ID, SIGNED
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.sums.trained import KEY, Training, covering_id
@@ -58,6 +58,9 @@ def verify(saved: SavedModel, seal: Seal, spec: Spec | None) -> Verification:
     if saved.about.get(MODEL_ID, seal.model_id) != seal.model_id:
         problems.append("the file names another model than its seal does")
     is_signed = any(receipt.proof for receipt in seal.receipts)
+    was_signed = any(receipt.fact("signed") for receipt in seal.receipts)
+    if (was_signed or saved.about.get(SIGNED) == "yes") and not is_signed:
+        problems.append("the sites signed this model, and their signatures were removed")
     problems += _defects(seal, is_signed=is_signed)
     status: Literal["verified", "unsigned"] = "verified" if is_signed else "unsigned"
     sealed = seal.candidate.model.hex()

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from p2pfl.media import HASHED
-from p2pfl.report import study
+from p2pfl.report import calibration, method, study
 from p2pfl.report.content import Embedded, Report, Subject
 from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
 from p2pfl.report.pooling import Comparison, comparison
@@ -71,15 +71,29 @@ def alerts(report: Report) -> Iterator[Alert]:
             "one of the sites.",
         )
         return
+    if shortfall := report.run.shortfall:
+        yield Alert(
+            "Partial result",
+            f"This is not the result of the whole run, since {shortfall}. Other sites may hold "
+            "another model.",
+        )
     for heading, text in study.departures(report.run.study, report.sites):
         yield Alert(heading, text)
+    if doubtful := method.doubtful_sites(report):
+        yield Alert(
+            "The scores may be too good",
+            f"At {names(doubtful)}, the file changed so much during training that it is not known "
+            "whether the test records were trained on.",
+        )
+    yield from calibration_alerts(report)
     if report.subject.is_made_up:
         yield MADE_UP
     if verification.status == "unsigned":
         yield Alert(
             "Nothing is signed",
-            "The sites trained without a key, so anybody on their network could have ended or "
-            "forged this run, and anybody could have changed this file.",
+            "If the sites had no key, anybody on their network could have ended or forged this "
+            "run, and anybody could have changed this file. If they had one, their signatures "
+            "were removed, and the file is a forgery.",
         )
     if not report.run.ending:
         yield Alert("Interim result", "The run had not ended, so a later model may replace this.")
@@ -87,11 +101,18 @@ def alerts(report: Report) -> Iterator[Alert]:
         count = count_text(len(found), "warning")
         yield Alert("The data may have flaws", f"The report lists {count} about them.")
     absent = [site.name for site in report.sites if site.was_absent]
-    if report.missing or len(report.sites) < report.run.members:
+    is_missed = any(not site.is_former for site in report.missing)
+    if is_missed or len(report.sites) < report.run.members:
         yield Alert("Not all sites have scored this model", " ".join(_who_is_missing(report)))
     elif absent:
         text = f"Away at the end, after scoring this very model: {names(absent)}."
         yield Alert("Not all sites stayed to the end", text)
+
+
+def calibration_alerts(report: Report) -> Iterator[Alert]:
+    """One if the model's probabilities are poor."""
+    if fault := calibration.fault(report):
+        yield Alert("Do not take its probabilities at face value", fault)
 
 
 def warnings(report: Report) -> list[str]:
@@ -108,7 +129,10 @@ def _who_is_missing(report: Report) -> Iterator[str]:
         planned = count_text(report.run.members, "site")
         yield f"The run was planned for {planned}, and has the scores of {len(report.sites)}."
     for site in report.missing:
-        yield f"{quoted(site.name)} took part in training, but {_WHY_MISSING[site.why]}."
+        if site.is_former:
+            continue
+        role = "took part in training" if site.has_trained else "is one of the sites"
+        yield f"{quoted(site.name)} {role}, but {_WHY_MISSING[site.why]}."
 
 
 # --- the summary --------------------------------------------------------------------------------
@@ -166,14 +190,24 @@ def _pretrained(subject: Subject) -> list[str]:
 
 
 def _origin(report: Report) -> str:
-    sites = report.sites
-    where = f"At {count_text(len(sites), 'site')} ({names([site.name for site in sites])})"
-    silent = [site.name for site in sites if not site.rows]
-    if len(silent) == len(sites):
-        return f"{where}, which do not state their numbers of records here."
-    rows = count_text(sum(site.rows for site in sites), "record")
-    more = f" and those of {names(silent)}, whose number is not stated" if silent else ""
-    return f"{where}, from {rows}{more}. The records stayed where they were."
+    """Who has trained the model, which may be others than those who have signed it."""
+    rows = {site.name: site.rows for site in report.sites if site.has_trained}
+    rows |= {site.name: 0 for site in report.missing if site.has_trained}
+    text = f"At {count_text(len(rows), 'site')} ({names(sorted(rows, key=str.casefold))})"
+    silent = [name for name, count in rows.items() if not count]
+    if not rows:
+        text = "That is not recorded."
+    elif len(silent) == len(rows):
+        text += ", which do not state their numbers of records here."
+    else:
+        more = f" and those of {names(silent)}, whose number is not stated" if silent else ""
+        total = count_text(sum(rows.values()), "record")
+        text += f", from {total}{more}. The records stayed where they were."
+    if former := [site.name for site in report.missing if site.is_former and site.has_trained]:
+        text += f" No longer among the sites: {names(former)}."
+    if idle := [site.name for site in report.sites if not site.has_trained]:
+        text += f" It was signed, but not trained, by {names(idle)}."
+    return text
 
 
 def _quality(report: Report) -> Iterator[str]:
@@ -186,7 +220,8 @@ def _quality(report: Report) -> Iterator[str]:
         yield "Each site scored it on the test data that its program names."
     else:
         rows = count_text(overall.test_rows, "record")
-        yield f"It was tested on {rows} that the sites had set aside and never trained on."
+        apart = "" if method.doubtful_sites(report) else " and never trained on"
+        yield f"It was tested on {rows} that the sites had set aside{apart}."
     if accuracy := scores.get("accuracy"):
         baseline = "."
         if overall.baseline is not None:
@@ -243,7 +278,15 @@ def recognition(report: Report) -> str:
         who = "It" if is_whole else f"At {names(matrix.sites)}, it"
         return f"{who} recognised {names(parts)}."
     worst = min(right, key=right.__getitem__)
-    return f"It did worst on {quoted(worst)}, of which it recognised {percent(right[worst])}."
+    among = "class"
+    if len(right) < len(report.subject.classes):
+        among = f"of the {len(right)} classes that have enough test records to be counted"
+    if percent(right[worst]) == percent(max(right.values())):
+        return f"It recognised {percent(right[worst])} of the records of each {among}."
+    return (
+        f"It recognised at least {percent(right[worst])} of the records of each {among}; the "
+        f"hardest was {quoted(worst)}."
+    )
 
 
 def _why_unscored(report: Report) -> str:
@@ -263,37 +306,39 @@ def why_unscored(site: Site) -> str:
 
 
 def _gain(report: Report) -> str:
-    found = report.overall.comparison
+    found, narrow = report.overall.comparison, report.overall.narrow_sites
+    if found is None and not narrow:
+        is_asked = report.overall.scores and len(report.sites) + len(report.missing) > 1
+        return "That was not measured." if is_asked and report.subject.label else ""
+    own_classes = names([f"{name} has {count}" for name, count in narrow.items()])
+    more_classes = (
+        f"The shared model knows {len(report.subject.classes)} classes, and a site alone can learn "
+        f"only those that it has: {own_classes}."
+    )
     if found is None:
-        return "That was not measured." if report.overall.scores and report.subject.label else ""
+        return f"Yes. {more_classes}"
     answer = {
         "better": "Yes.",
         "worse": "No: the sites do better alone.",
         "no better": "It made no difference that matters.",
         "unclear": "There are too few test records to tell.",
     }[found.verdict]
+    if narrow:
+        answer = f"{'In part.' if found.verdict == 'worse' else answer} {more_classes}"
     text = (
-        f"{answer} Each site also trained a model on its own records alone. Averaged over "
-        f"the sites, those models have an {main_score(report)} of {score(found.alone)}, and the "
-        f"shared one {score(found.together)} (difference {difference(found)})."
+        f"{answer} Each site also trained a model on its own records alone. On each site's own "
+        f"test records, those models have an {main_score(report)} of {score(found.alone)}, and the "
+        f"shared one {score(found.together)} on average (difference {difference(found)})."
     )
     if left_out := [site.name for site in report.sites if site.name not in found.sites]:
         text += f" No comparison comes from {names(left_out)}."
-    own = (comparison([site]) for site in report.sites)
-    if worse := [one.sites[0] for one in own if one and one.verdict == "worse"]:
+    own = [one for site in report.sites if (one := comparison([site]))]
+    better = [one.sites[0] for one in own if one.verdict == "better"]
+    if better and len(better) < len(own):
+        text += f" The gain is clear at {names(better)}."
+    if worse := [one.sites[0] for one in own if one.verdict == "worse"]:
         text += f" At {names(worse)}, the site's own model is the better one."
-    if narrow := [site.name for site in report.sites if _lacks_classes(site, report.subject)]:
-        text += (
-            f" The test records of {names(narrow)} have only some of the classes. That the shared "
-            "model also knows the others does not show in this comparison."
-        )
     return text
-
-
-def _lacks_classes(site: Site, subject: Subject) -> bool:
-    confusion = site.figures.confusion if site.figures else ()
-    is_whole = sum(sum(one.answers.values()) for one in confusion) == site.test_rows
-    return is_whole and 0 < len(confusion) < len(subject.classes)
 
 
 def main_score(report: Report) -> str:
@@ -321,7 +366,13 @@ def headline(report: Report) -> list[tuple[str, str, str]]:
             interval = span(scores[key], style)
             remark = f"likely {interval}" if interval else "1 is perfect" * (style is score)
             found.append((name, style(scores[key].value), remark))
-    if gain := report.overall.comparison:
+    gain = report.overall.comparison
+    if narrow := report.overall.narrow_sites:
+        verdict = "Mixed" if gain and gain.verdict == "worse" else VERDICTS["better"].capitalize()
+        fewest, most = min(narrow.values()), len(report.subject.classes)
+        remark = f"knows {most} classes; a site alone as few as {fewest}"
+        found.append(("Together or alone", verdict, remark))
+    elif gain:
         both = f"{main_score(report)} {gain.together - gain.alone:+z.2f} by working together"
         found.append(("Together or alone", VERDICTS[gain.verdict].capitalize(), both))
     return found
@@ -338,7 +389,13 @@ def limits(report: Report) -> Iterator[str]:
             "Of the models that arose in training, the one with the best result on these test "
             "records was kept. Its scores are therefore somewhat too good."
         )
+    if report.run.is_calibrated:
+        yield (
+            "The test records were also used to fit one number, which says how bold the "
+            "probabilities are. The calibration is therefore somewhat too good."
+        )
     yield NOT_TESTED_ELSEWHERE
+    yield from method.hold_out_limits(report)
     if ungrouped := [site.name for site in sites if site.figures and not site.figures.is_grouped]:
         where = "Test" if len(ungrouped) == len(sites) else f"At {names(ungrouped)}, test"
         yield (
@@ -360,8 +417,9 @@ def limits(report: Report) -> Iterator[str]:
         )
     if len({site.facts.get("task") for site in sites}) > 1:
         yield (
-            "The sites' task files are not identical. They may differ only in where they find "
-            "their data; compare them by the digests below."
+            "Whether all sites ran the same program. Their task files differ (see the digests "
+            "below), as they do when each names its own data. This report cannot tell whether "
+            "they also differ in anything else."
         )
     if report.verification.unsealed_arrays:
         arrays = count_text(report.verification.unsealed_arrays, "array")

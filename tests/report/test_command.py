@@ -11,6 +11,7 @@ import pytest
 
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.parameters.parameters import OPAQUE
+from p2pfl.core.results.provenance import Sealed, decode_seal
 from p2pfl.core.results.seal import Measure, Unsigned, Why
 from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.lan.storage.checkpoint_file import write
@@ -101,7 +102,7 @@ def test_an_exported_file_alone_gives_a_page_that_needs_nothing_else(tmp_path, c
     assert f"At 2 sites (north and south), from {rows} records" in page.text
     assert f"Model {found['model_id']} · 2027-01-15 08:00 UTC · all signatures valid" in page.text
     assert f"right for {found['overall']['scores']['accuracy']['value']:.0%}" in page.text
-    assert "--subgroup COLUMN" in page.text
+    assert "--subgroup COLUMN --run-number 2" in page.text
     assert "somewhat too good" in page.text
     assert "Made-up" not in page.text
     assert not page.tags & {"script", "link", "img"}
@@ -170,6 +171,10 @@ def with_stranger(seal):
     return replace(seal, receipts=(*seal.receipts, added))
 
 
+def stripped(seal):
+    return replace(seal, receipts=tuple(replace(one, proof=b"") for one in seal.receipts))
+
+
 def partly_unsigned(seal):
     return replace(seal, receipts=(replace(seal.receipts[0], proof=b""), *seal.receipts[1:]))
 
@@ -190,6 +195,20 @@ def test_a_changed_seal_fails(tmp_path, clinics, forge, problem):
     assert problem in failed(exported(tmp_path, clinics.layout, clinics.weights, seal))
 
 
+def test_removed_signatures_fail_if_the_file_or_a_receipt_says_that_there_were_some(
+    tmp_path, clinics
+):
+    stated = {name: one | {"facts": {"signed": "yes"}} for name, one in clinics.stated.items()}
+    seal = stripped(seal_of(clinics.layout, clinics.weights, stated))
+    file = exported(tmp_path, clinics.layout, clinics.weights, seal, "by receipt.safetensors")
+    assert "signatures were removed" in failed(file)
+    file = model_of(tmp_path, clinics)
+    about = read_model(file).about
+    assert about["signed"] == "yes"
+    rewritten(file, seal=Sealed.of(stripped(decode_seal(about["seal"]))).record)
+    assert "signatures were removed" in failed(file)
+
+
 def test_a_seal_that_cannot_be_read_is_refused(tmp_path, clinics):
     file = model_of(tmp_path, clinics)
     rewritten(file, seal=read_model(file).about["seal"][:-40])
@@ -199,6 +218,7 @@ def test_a_seal_that_cannot_be_read_is_refused(tmp_path, clinics):
 def test_an_open_swarm_is_said_to_be_unsigned(tmp_path, clinics):
     text = page_of(model_of(tmp_path, clinics, is_signed=False)).text
     assert "anybody on their network could have ended or forged this run" in text
+    assert "If they had one, their signatures were removed" in text
     assert "signatures valid" not in text
 
 
@@ -257,7 +277,11 @@ def test_a_site_that_loses_by_the_swarm_is_named_beside_the_mean_gain(tmp_path, 
 
 @pytest.mark.parametrize(
     ("recall", "expected"),
-    [(0.5, "lower for “f” (50%) than for “m” (90%)"), (0.88, "no more than chance explains")],
+    [
+        (0.5, "lower for “f” (50%) than for “m” (90%)"),
+        (0.77, "by more than chance explains (p = 0.013)"),  # their intervals overlap
+        (0.88, "no more than chance explains"),
+    ],
 )
 def test_it_says_whether_a_subgroup_is_served_worse(tmp_path, clinics, recall, expected):
     groups = [
@@ -338,7 +362,7 @@ def test_a_task_files_model_has_its_scores_and_each_sites_digest(task):
     text = page_of(task).text
     for expected in ("signatures valid", "“cat” and “dog”", "0.777", "0a1b2c3d", "4e5f6a7b"):
         assert expected in text
-    assert "task files are not identical" in text
+    assert "Their task files differ" in text
     assert "also has 1 array of values" in text
     assert "likely 83% to 94%" in text  # of 100 rows, since both may have the same
 

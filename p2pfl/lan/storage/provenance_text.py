@@ -10,13 +10,16 @@ from datetime import UTC, datetime
 
 from pydantic import TypeAdapter
 
-from p2pfl.core.results.provenance import Provenance
+from p2pfl.core.results.provenance import Provenance, decode_seal
+from p2pfl.errors import WireError
 
 KEY = "provenance"
 """JSON with the fields of `Provenance`; unknown ones are ignored. p2pfl 0.2 did not write it."""
 MODEL_ID = "model_id"
 SEAL = "seal"
 """In the metadata of a sealed model that was chosen or exported; see `provenance.Sealed`."""
+SIGNED = "signed"
+"""Beside `SEAL`: "yes" if the sites have signed it with their keys, and "no" in an open swarm."""
 
 _ADAPTER = TypeAdapter(Provenance)
 
@@ -50,7 +53,13 @@ def public(provenance: Provenance) -> Provenance:
 def seal_entries(provenance: Provenance) -> dict[str, str]:
     """Return the entries that name a sealed model, and prove it."""
     sealed = provenance.sealed
-    return {} if sealed is None else {MODEL_ID: sealed.model_id, SEAL: sealed.record}
+    if sealed is None:
+        return {}
+    entries = {MODEL_ID: sealed.model_id, SEAL: sealed.record}
+    with suppress(WireError):
+        receipts = decode_seal(sealed.record).receipts
+        entries[SIGNED] = "yes" if any(receipt.proof for receipt in receipts) else "no"
+    return entries
 
 
 def for_export(provenance: Provenance) -> dict[str, str]:
@@ -62,7 +71,8 @@ def for_export(provenance: Provenance) -> dict[str, str]:
     }
     if (score := public(provenance).score) is not None:
         figures = ("accuracy", "loss", "samples", "is_exact")
-        about["score"] = json.dumps({name: getattr(score, name) for name in figures})
+        values = {name: getattr(score, name) for name in figures}
+        about["score"] = json.dumps({**values, "of": "the test data of the exporting node"})
     return about
 
 

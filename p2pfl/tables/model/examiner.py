@@ -10,7 +10,8 @@ Like a summary, all figures follow a changing file only once `CELL_ROWS` rows di
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from statistics import fmean
@@ -25,8 +26,9 @@ from p2pfl.errors import WireError
 from p2pfl.ports import Evaluation, Examination
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.schema import Count, Number, Record
-from p2pfl.tables.model import scores
+from p2pfl.tables.model import scores, split
 from p2pfl.tables.model.calibration import ScaleSums, next_scaling, scale_sums
+from p2pfl.tables.model.figures.description import describe_rows
 from p2pfl.tables.model.figures.measuring import measure
 from p2pfl.tables.model.figures.records import WARNINGS_MAX, Figures, Gain
 from p2pfl.tables.model.network import Network
@@ -39,6 +41,8 @@ _SCALED_ROWS = 2000
 _SHIFT_MAX = 4.0
 _SHARE_MIN = 1e-6
 _WARNING_MAX = 300
+_UNSURE_STEP = 0.05
+"""The share of unsure rows is rounded up to a multiple of this, so that it counts no few rows."""
 
 
 class Tally(Record):
@@ -175,21 +179,35 @@ class TableExaminer:
             figures = measure(self._network, weights, examples, predicted, subgroups)
             gain = self.analytics.gain(examples, predicted) if self.analytics else None
         reviewed = self.analytics.warnings() if self.analytics else None
-        warnings = [
-            *(
-                f"'{column[:40]}' gives the answer away, wholly or in part; if it is not known "
-                "before the answer is, the scores are too good"
-                for column in leaking(examples.table)
-            ),
-            *(reviewed or ()),
-        ]
-        told = tuple(warning[:_WARNING_MAX] for warning in warnings[:WARNINGS_MAX])
-        more = {"gain": gain, "warnings": told, "is_reviewed": reviewed is not None}
-        more["is_grouped"] = bool(self._site.split.group)
+        warnings = [*self._own_warnings(examples), *(reviewed or ())]
+        history = self._site.history
+        more = {
+            "gain": gain,
+            "warnings": tuple(text[:_WARNING_MAX] for text in warnings[:WARNINGS_MAX]),
+            "is_reviewed": reviewed is not None,
+            "is_grouped": bool(self._site.split.group),
+            "description": describe_rows(self._summary, self._network.spec),
+            "unsure_share": min(math.ceil(history.unsure_share / _UNSURE_STEP) * _UNSURE_STEP, 1.0),
+            "is_history_partial": history.is_partial,
+        }
         figures = figures.model_copy(update=more)
+        if len(figures.pack()) > FIGURES_BYTES_MAX:
+            figures = figures.model_copy(update={"description": None})
         while len(figures.pack()) > FIGURES_BYTES_MAX and figures.subgroups:
             figures = figures.model_copy(update={"subgroups": figures.subgroups[:-1]})
         return figures.pack()
+
+    def _own_warnings(self, examples: Examples) -> Iterator[str]:
+        """Those that need no other site; what follows a semicolon is advice for the terminal."""
+        if self._site.history.is_doubtful:
+            yield split.DOUBT.rpartition("; ")[0]
+        for warning in self._site.split_warnings:
+            yield warning.partition("; ")[0]
+        for column in leaking(examples.table):
+            yield (
+                f"'{column[:40]}' gives the answer away, wholly or in part; if it is not known "
+                "before the answer is, the scores are too good"
+            )
 
     def _published(self) -> Examples:
         """The rows as they were at the last summary, unless held-out ones are trained on since."""

@@ -73,17 +73,17 @@ class RowHistory:
     @property
     def is_held_out(self) -> Mask:
         """For each present row, whether it is kept out of training."""
-        return np.logical_not(self._present["is_trained"])
+        return np.asarray(~self._present["is_trained"])
 
     @property
     def unsure_share(self) -> float:
         """The share of the scored rows that may be edited versions of trained ones."""
-        unsure = np.count_nonzero(self._present["is_unsure"] & self.is_scored)
+        unsure = int(np.count_nonzero(self._present["is_unsure"] & self.is_scored))
         if not unsure:
             return 0.0
         lost = self._lost(self._present, self.entries[len(self.is_scored) :])
-        scored = np.count_nonzero(self.is_scored)
-        return float(min(unsure, math.ceil(lost * scored / len(self.is_scored))) / scored)
+        scored = int(np.count_nonzero(self.is_scored))
+        return min(unsure, math.ceil(lost * scored / len(self.is_scored))) / scored
 
     @property
     def is_doubtful(self) -> bool:

@@ -35,7 +35,7 @@ _COPIES_SHARE = 0.05
 
 DOUBT = (
     "rows that were trained on have gone and unknown ones have come; if these are the same cases "
-    "in another form, the held-out score is too high, and only a new --state-dir at every site "
+    "in another form, the held-out score is too high; only a new --state-dir at every site "
     "gives a true one"
 )
 

@@ -133,7 +133,8 @@ def test_a_class_of_a_few_rows_has_no_auc_and_no_row_in_the_confusion_matrix():
 def test_a_site_with_few_held_out_rows_has_no_figures_of_them():
     one = learner(site(patients(100), holdout=0.05))
     assert 0 < len(one.examples.held_out) < CELL_ROWS
-    assert figures_of(one, one.initial()) == Figures()
+    found = figures_of(one, one.initial())
+    assert found == Figures(description=found.description, unsure_share=0)
 
 
 def test_only_an_examination_in_detail_has_figures():

@@ -16,6 +16,11 @@ SUBGROUP_COLUMNS_MAX = 8
 LEVELS_MAX = 12
 """Of one column of subgroups."""
 WARNINGS_MAX = 10
+LEFT_OUT_MAX = 20
+DESCRIBED_MAX = 100
+"""The first columns of a spec, whose values a site describes."""
+FEW = 5
+"""In a `Description`: any count from 1 to 9."""
 LOG_ODDS_MAX = 20.0
 OTHER = -1
 """In `Confusion.answers`: any class that has no row of its own in the matrix."""
@@ -126,8 +131,38 @@ class Gain(Record):
     margin: Size
 
 
+class Values(Record):
+    """One column, over all rows of a site.
+
+    Attributes:
+        mean, deviation: of numbers.
+        days: of dates, since 1970; nine tenths lie between them.
+        levels: the rows of the commonest values of a category.
+    """
+
+    missing: Count = 0
+    mean: Number | None = None
+    deviation: Size | None = None
+    days: tuple[Number, Number] | None = None
+    levels: Annotated[dict[Text, Count], Field(max_length=LEVELS_MAX)] = Field({})
+
+
+class Description(Record):
+    """All rows of a site, be they trained on or held out.
+
+    Attributes:
+        classes, columns: by their places in the spec.
+        label: if that is a quantity.
+    """
+
+    rows: Rows
+    classes: dict[Index, Count] = Field({})
+    label: Values | None = None
+    columns: Annotated[dict[Index, Values], Field(max_length=DESCRIBED_MAX)] = Field({})
+
+
 class Figures(Record):
-    """One site's figures, of its held-out rows.
+    """One site's figures, of its held-out rows but for the `description`.
 
     Attributes:
         cells: ascending; none for a quantity.
@@ -138,6 +173,8 @@ class Figures(Record):
         warnings: about the site's data.
         is_reviewed: its statistics have been checked, and compared with those of the others.
         is_grouped: the rows of one person, or other `--group`, are held out together.
+        left_out: sentences on the columns that the swarm or some of its sites leave out.
+        unsure_share, is_history_partial: see `RowHistory`; release 0.4 gives no such share.
     """
 
     version: Literal[1] = 1
@@ -151,3 +188,7 @@ class Figures(Record):
     warnings: Annotated[tuple[Text, ...], Field(max_length=WARNINGS_MAX)] = ()
     is_reviewed: bool = False
     is_grouped: bool = False
+    description: Description | None = None
+    left_out: Annotated[tuple[Text, ...], Field(max_length=LEFT_OUT_MAX)] = ()
+    unsure_share: Share | None = None
+    is_history_partial: bool = False

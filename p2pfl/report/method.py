@@ -1,0 +1,83 @@
+"""What the report says of the kind of model, and of how far its test records were kept apart."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
+
+from p2pfl.report.content import Report
+from p2pfl.report.markup import paragraph, section
+from p2pfl.report.notation import names
+from p2pfl.tables.model.history import UNSURE_SHARE_MAX
+
+_NAMES_MAX = 40
+
+
+def kind_of_model(report: Report) -> Element | None:
+    """Return the section; None for a task file, whose model is not known here."""
+    subject = report.subject
+    if not subject.label:
+        return None
+    regression = "logistic regression" if subject.classes else "linear regression"
+    kind = f"A {regression}, in which each column adds its own points."
+    if subject.hidden:
+        layers = names([str(units) for units in subject.hidden])
+        kind = (
+            f"A {regression} together with a small neural network (hidden layers of {layers} "
+            "units), so that it can also learn how columns act together."
+        )
+    if len(subject.embedded) < len(subject.columns):
+        kind += " The effect of a number need not be a straight line."
+    how = "with a penalty on large weights"
+    if any(site.is_private for site in report.sites):
+        how = "with noise for privacy"
+    training = (
+        f"The sites trained its {subject.weights:,} weights by stochastic gradient descent, {how}."
+    )
+    if report.run.is_calibrated:
+        training += (
+            " Its probabilities were then calibrated: their mean on the training records, and how "
+            "bold they are on the test records."
+        )
+    if len(subject.classes) > 1:
+        training += " It answers with the class that it finds most likely."
+    reads = f"It reads {names(subject.columns, _NAMES_MAX)}."
+    return section("What kind of model is it?", paragraph(f"{kind} {reads}"), paragraph(training))
+
+
+def doubtful_sites(report: Report) -> list[str]:
+    """Name the sites at which enough test records may have been trained on to move a score."""
+    return [name for name, share in _unsure_shares(report).items() if share > UNSURE_SHARE_MAX]
+
+
+def hold_out_limits(report: Report) -> Iterator[str]:
+    """Say what is not known of whether a test record was ever trained on."""
+    if not (report.subject.label and report.overall.test_rows):
+        return
+    shares = _unsure_shares(report)
+    if few := [name for name, share in shares.items() if 0 < share <= UNSURE_SHARE_MAX]:
+        yield (
+            f"At {names(few)}, the file was edited during training, and a few test records "
+            f"({UNSURE_SHARE_MAX:.0%} at most) may be changed versions of training records."
+        )
+    untracked = [
+        site.name
+        for site in report.sites
+        if site.figures and site.test_rows
+        if site.figures.unsure_share is None or site.figures.is_history_partial
+    ]
+    if untracked:
+        yield (
+            f"At {names(untracked)}, it was not always recorded which records were trained on, as "
+            "p2pfl 0.4 did not. If the file or the share of test records was changed in that "
+            "time, the scores may be too good."
+        )
+    yield (
+        "A site knows only what its own node has trained on. If a test record also reached the "
+        "model through another site, or through an earlier node of that site, the scores are too "
+        "good."
+    )
+
+
+def _unsure_shares(report: Report) -> dict[str, float]:
+    return {site.name: site.figures.unsure_share or 0.0 for site in report.sites if site.figures}

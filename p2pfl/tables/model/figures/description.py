@@ -1,0 +1,77 @@
+"""Describes a site's rows for the report, from the summary that it publishes anyway.
+
+The summary stays among the members, but these figures go into every export. So a count below
+`CELL_ROWS` is given as `FEW`, and the largest count beside it takes up the difference.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.tables.columns.schema import NUMBER_MAX
+from p2pfl.tables.columns.table import level_key
+from p2pfl.tables.kinds.category import CategorySummary
+from p2pfl.tables.kinds.date import DateSummary
+from p2pfl.tables.kinds.number import NumberSummary
+from p2pfl.tables.kinds.protocol import ColumnSummary
+from p2pfl.tables.model.figures.records import (
+    DESCRIBED_MAX,
+    FEW,
+    LEVELS_MAX,
+    Description,
+    Values,
+)
+from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.spec.summary import Summary
+
+_LEVEL_MAX = 60
+
+
+def describe_rows(summary: Summary, spec: Spec) -> Description | None:
+    """Of the columns that the model reads; None if the site has too few rows."""
+    if summary.rows < CELL_ROWS:
+        return None
+    own = summary.features
+    columns = {
+        place: _values(own[key], summary.rows) if key in own else Values(missing=summary.rows)
+        for place, key in enumerate(list(spec.features)[:DESCRIBED_MAX])
+    }
+    label = summary.label
+    return Description(
+        rows=summary.rows,
+        classes=_classes(label, spec) if isinstance(label, CategorySummary) else {},
+        label=_values(label, summary.rows) if isinstance(label, NumberSummary) else None,
+        columns=columns,
+    )
+
+
+def _classes(label: CategorySummary, spec: Spec) -> dict[int, int]:
+    numbers = {level_key(name): at for at, name in enumerate(spec.classes)}
+    counts = {level_key(name): rows or FEW for name, rows in label.levels.items()}
+    largest = max(counts, key=counts.__getitem__)
+    counts[largest] = max(counts[largest] + label.rows - sum(counts.values()), FEW)
+    return {numbers[key]: rows for key, rows in counts.items() if key in numbers}
+
+
+def _values(column: ColumnSummary, rows: int) -> Values:
+    missing = column.missing
+    if 0 < missing < CELL_ROWS:
+        missing = FEW
+    elif 0 < rows - missing < CELL_ROWS:
+        missing = rows - FEW
+    if isinstance(column, CategorySummary):
+        levels = Counter(column.levels).most_common(LEVELS_MAX)
+        if 0 < rows - sum(count for _, count in levels) < CELL_ROWS or missing == FEW:
+            levels = levels[:-1]  # or the few other rows could be counted
+        return Values(missing=missing, levels={name[:_LEVEL_MAX]: n for name, n in levels})
+    if not (isinstance(column, NumberSummary) and column.groups):
+        return Values(missing=missing)
+    if isinstance(column, DateSummary):
+        first, last = column.quantiles([0.05, 0.95]).round()
+        return Values(missing=missing, days=(first, last))
+    return Values(missing=missing, mean=_short(column.mean), deviation=_short(column.deviation))
+
+
+def _short(value: float) -> float:
+    return max(min(float(f"{value:.4g}"), NUMBER_MAX), -NUMBER_MAX)
