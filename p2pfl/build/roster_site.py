@@ -208,6 +208,7 @@ class RosterSite(Role):
         if budget is not None and self.rows is not None:
             self.rows.recognise(budget)
         has_exact_answers = budget is not None and accounts.has_exact_answers()
+        respondent.end_outdated(time.time())
         self._sums.begin(respondent)
         self._save_first_status(me, has_exact_answers=has_exact_answers)
         return protected

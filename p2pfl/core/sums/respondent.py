@@ -191,6 +191,12 @@ class Respondent:
         self._open_record(number)
         self._end(number, "left", "it was declined at this site", now)
 
+    def end_outdated(self, now: float) -> None:
+        """End the questions that an earlier start has left open under another roster or study."""
+        for record in list(self._open()):
+            if record.request.roster != self._roster_digest:
+                self._end(record.number, "left", "it was for another roster or study", now)
+
     def on_rows_changed(self) -> None:
         """Plan all questions anew; an approved one ends if its rows are others."""
         requests = {number: self.records[number].request for number in self._work}
