@@ -110,7 +110,9 @@ class StudySite(RosterSite):
         if (names := self._roll_call.names) is not None:
             self.roster = Roster(names, self._terms.colluding)
             return super()._open(me)
-        start = RosterStart(None, None)
+        # A change that is asked for is recorded once, when the ids are known.
+        awaited = () if self.config.change_protection else self._terms.sites
+        start = RosterStart(None, None, awaited=awaited)
         protected = protect(self._state_dir, self.config, self._access, self._budget, start)
         self._folder.open()
         ledger = LedgerFiles(self._folder, me).own()

@@ -158,6 +158,7 @@ async def run_node(
                 if ready.role.sums is not None:
                     await ready.role.sums.hand_over()
         except BaseExceptionGroup as group:
-            if len(group.exceptions) > 1:
-                raise
-            raise group.exceptions[0] from None
+            error: BaseException = group  # that of a service lies in two groups
+            while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+                error = error.exceptions[0]
+            raise error from None

@@ -104,6 +104,7 @@ def _amendment(earlier: Study, study: Study) -> Iterator[str]:
     yield f'This replaces the study "{earlier.name}", {earlier.digest[:8]}, at this site. {what}'
     if earlier.method == "sums":
         yield "The earlier results stay in the state directory, and count for later warnings."
+        yield "Digits that were typed here for the earlier study need not be read again."
     else:
         yield "Training starts anew. Earlier results are kept in a folder of the state directory."
 

@@ -113,12 +113,14 @@ class RosterStart:
         file: None if it is from a roll call.
         others: the sites of each other roster that has summed some of its rows.
         lacks_ledger: it has answered questions, and its ledger of them is gone.
+        awaited: the names of the sites that the roll call is to find, if they are to be compared.
     """
 
     roster: Roster | None
     file: Path | None
     others: Sequence[Mapping[str, str]] = ()
     lacks_ledger: bool = False
+    awaited: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,7 +352,7 @@ def _roster_losses(before: PinnedRoster | None, start: RosterStart | None) -> li
             return [_Loss(_GOSSIPING, remedy="start it with `p2pfl join` and its study")]
         return [_Loss(_GOSSIPING, ("--roster", before.file))]
     if start.roster is None:
-        return []  # it is compared when the roll call has ended
+        return _awaited_losses(before, start.awaited)
     losses = [_FORGETFUL] if start.lacks_ledger else []
     names = start.roster.names
     is_changed = before is not None and before.sites and before.sites.keys() != names.keys()
@@ -371,6 +373,18 @@ def _roster_losses(before: PinnedRoster | None, start: RosterStart | None) -> li
         )
         losses.append(_Loss(text, remedy=f"write colluding = {before.colluding} in the roster"))
     return losses
+
+
+def _awaited_losses(before: PinnedRoster | None, awaited: Sequence[str]) -> list[_Loss]:
+    """Another number of sites is another roster; all else shows when the roll call has ended."""
+    if before is None or not (before.sites and awaited) or len(before.sites) == len(awaited):
+        return []
+    text = (
+        f"had a roster of {', '.join(before.sites.values())}, and this study has "
+        f"{', '.join(awaited)}: the difference between the totals of both would show the data of "
+        "those that are in only one"
+    )
+    return [_Loss(text, remedy="have the study list the earlier sites")]
 
 
 def _is_other_budget(before: Protection, now: Protection, config: DeviceConfig) -> bool:
