@@ -9,7 +9,7 @@ from p2pfl.report.charts import calibration_chart
 from p2pfl.report.content import Report
 from p2pfl.report.estimates import chi_square_p, weighted_mean
 from p2pfl.report.markup import paragraph, section, tag
-from p2pfl.report.notation import amount, percent, quoted, score, span
+from p2pfl.report.notation import amount, percent, quoted, span
 from p2pfl.report.pooling import Point
 
 _GOOD_SLOPES = 0.8, 1.25
@@ -27,7 +27,7 @@ def fault(report: Report) -> str:
         return ""
     kind = ""
     if slope is not None and slope.low is not None and slope.high is not None:
-        stated = f"(calibration slope {score(slope.value)}, where 1 is ideal)"
+        stated = f"(calibration slope {slope.value:.2f}, where 1 is ideal)"
         if slope.low > 1 and slope.value > _GOOD_SLOPES[1]:
             kind = f"They are too cautious {stated}. "
         elif slope.high < 1 and slope.value < _GOOD_SLOPES[0]:
@@ -75,9 +75,9 @@ def calibration(report: Report) -> Element:
 
 def _slope(report: Report) -> Iterator[str]:
     if (slope := report.overall.calibration_slope) is not None:
-        interval = f" (likely {text})" if (text := span(slope, score)) else ""
+        interval = f" (likely {text})" if (text := span(slope, "{:.2f}".format)) else ""
         yield (
-            f"The calibration slope is {score(slope.value)}{interval}. It is 1 in the ideal case, "
+            f"The calibration slope is {slope.value:.2f}{interval}. It is 1 in the ideal case, "
             "higher if the model is too cautious, and lower if it is too confident."
         )
     if report.run.is_calibrated:

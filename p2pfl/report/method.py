@@ -36,8 +36,8 @@ def kind_of_model(report: Report) -> Element | None:
     )
     if report.run.is_calibrated:
         training += (
-            " Its probabilities were then calibrated: their mean on the training records, and how "
-            "bold they are on the test records."
+            " Its probabilities were then calibrated. Their mean was fitted to the training "
+            "records, and their spread to the test records."
         )
     if len(subject.classes) > 1:
         training += " It answers with the class that it finds most likely."

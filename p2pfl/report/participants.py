@@ -64,7 +64,6 @@ def participants(report: Report) -> Element | None:
         note(" ".join(remarks)),
         paragraph(events) if (events := _events(report, list(described.values()))) else None,
         paragraph(_missing(report, list(described.values()))),
-        paragraph("These columns were left out:") if left_out else None,
         bullets(dict.fromkeys(left_out)) if left_out else None,
     )
 
@@ -111,7 +110,9 @@ def _column_rows(name: str, place: int, sides: list[list[Description]]) -> list[
     ]
     if any(values.days for values, _ in parts[0]):
         return [[f"{name} (middle 90%)", *map(_period_text, parts)]]
-    if any(values.mean is not None for values, _ in parts[0]):
+    if numbers := [values for values, _ in parts[0] if values.mean is not None]:
+        if all(map(_is_flag, numbers)):
+            return [[f"{name}: 1", *(_mean_text(one, as_share=True) for one in parts)]]
         return [[name, *map(_mean_text, parts)]]
     spellings = {level_key(level): level for values, _ in parts[0] for level in values.levels}
     commonest = _level_rows(parts[0]).most_common(1 if len(spellings) == 2 else _LEVELS_SHOWN)
@@ -121,6 +122,12 @@ def _column_rows(name: str, place: int, sides: list[list[Description]]) -> list[
     return [
         [f"{name}: {spellings[key]}", *(_level_text(key, one) for one in parts)] for key in keys
     ]
+
+
+def _is_flag(values: Values) -> bool:
+    """Whether the mean and the deviation are those of a column that has only 0 and 1."""
+    mean, deviation = values.mean or 0.0, values.deviation or 0.0
+    return 0 <= mean <= 1 and math.isclose(deviation**2, mean * (1 - mean), rel_tol=0.01)
 
 
 def _level_rows(parts: Sequence[_Part]) -> Counter[str]:
@@ -139,7 +146,7 @@ def _level_text(key: str, parts: Sequence[_Part]) -> str:
     return share if all(key in _level_rows([one]) for one in parts) else f"at least {share}"
 
 
-def _mean_text(parts: Sequence[_Part]) -> str:
+def _mean_text(parts: Sequence[_Part], *, as_share: bool = False) -> str:
     known = [
         (values.mean, values.deviation or 0.0, rows - values.missing)
         for values, rows in parts
@@ -149,7 +156,13 @@ def _mean_text(parts: Sequence[_Part]) -> str:
         return ""
     mean = weighted_mean((own, rows) for own, _, rows in known)
     variance = weighted_mean((spread**2 + (own - mean) ** 2, rows) for own, spread, rows in known)
-    return f"{amount(mean)} ± {amount(math.sqrt(variance))}"
+    if as_share:
+        return percent(mean)
+    deviation = math.sqrt(variance)
+    if not 1e-3 < deviation < 1e9 or abs(mean) > 1e12:
+        return f"{amount(mean)} ± {amount(deviation)}"
+    decimals = max(1 - math.floor(math.log10(deviation / 3)), 0)
+    return f"{mean:,.{decimals}f} ± {deviation:,.{decimals}f}"
 
 
 def _period_text(parts: Sequence[_Part]) -> str:

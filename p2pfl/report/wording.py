@@ -391,8 +391,8 @@ def limits(report: Report) -> Iterator[str]:
         )
     if report.run.is_calibrated:
         yield (
-            "The test records were also used to fit one number, which says how bold the "
-            "probabilities are. The calibration is therefore somewhat too good."
+            "The test records were also used to fit one number, which spreads or narrows the "
+            "probabilities. The calibration is therefore somewhat too good."
         )
     yield NOT_TESTED_ELSEWHERE
     yield from method.hold_out_limits(report)

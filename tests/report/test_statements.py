@@ -74,6 +74,15 @@ def test_the_records_are_described_as_the_rows_have_it(tmp_path, clinics):
     assert "hidden layers of 64 and 64 units" in text
 
 
+def test_a_column_of_zeros_and_ones_is_a_share_and_left_out_columns_are_named(tmp_path):
+    rows = [row | {"smokes": int(at % 4 == 0)} for at, row in enumerate(patients(200))]
+    swarm = swarm_of({"north": site(rows), "south": site(rows[:100])})
+    stated = with_all(swarm, left_out=("'id' is left out at all sites.",))
+    text = page_of(model_of(tmp_path, swarm, stated)).text
+    assert "smokes: 125%25%25%" in text
+    assert text.count("'id' is left out at all sites.") == 1
+
+
 def test_a_description_does_not_tell_how_few_rows_have_a_class_or_lack_a_value():
     told = set()
     for few in (1, 8):

@@ -30,7 +30,7 @@ from p2pfl.tables.model import scores, split
 from p2pfl.tables.model.calibration import ScaleSums, next_scaling, scale_sums
 from p2pfl.tables.model.figures.description import describe_rows
 from p2pfl.tables.model.figures.measuring import measure
-from p2pfl.tables.model.figures.records import WARNINGS_MAX, Figures, Gain
+from p2pfl.tables.model.figures.records import LEFT_OUT_MAX, WARNINGS_MAX, Figures, Gain
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Examples, Site
 from p2pfl.tables.reading.leaks import leaking
@@ -70,6 +70,10 @@ class Analytics(Protocol):
 
     def warnings(self) -> Sequence[str] | None:
         """What the published statistics show to be wrong here; None until they are reviewed."""
+        ...
+
+    def left_out(self) -> Sequence[str]:
+        """Sentences on the columns that the swarm, or some of its sites, leave out."""
         ...
 
 
@@ -179,6 +183,7 @@ class TableExaminer:
             figures = measure(self._network, weights, examples, predicted, subgroups)
             gain = self.analytics.gain(examples, predicted) if self.analytics else None
         reviewed = self.analytics.warnings() if self.analytics else None
+        left_out = self.analytics.left_out() if self.analytics else ()
         warnings = [*self._own_warnings(examples), *(reviewed or ())]
         history = self._site.history
         more = {
@@ -187,6 +192,7 @@ class TableExaminer:
             "is_reviewed": reviewed is not None,
             "is_grouped": bool(self._site.split.group),
             "description": describe_rows(self._summary, self._network.spec),
+            "left_out": tuple(text[:_WARNING_MAX] for text in left_out[:LEFT_OUT_MAX]),
             "unsure_share": min(math.ceil(history.unsure_share / _UNSURE_STEP) * _UNSURE_STEP, 1.0),
             "is_history_partial": history.is_partial,
         }
