@@ -12,8 +12,10 @@
 
 DIR has heart-{cleveland,hungarian,switzerland,va}.csv.gz and adult.csv.gz of the UCI repository,
 with header rows, and housing.csv.gz, the California housing data. Scores are AUC or R2 on rows set
-aside from all sites, as means over the seeds and the nodes. The swarm also holds out its usual
-share; the references train on all rows. Needs pandas and scikit-learn 1.9.
+aside from all sites, as means over the seeds and the nodes; classes also have a log loss, which is
+that of calibrated probabilities only for a sealed result (`calibration.py`).
+The swarm also holds out its usual share;
+ the references train on all rows. Needs pandas and scikit-learn 1.9.
 
 DIR/hard has these tables of Rdatasets as NAME.csv.gz, each with the label `y`:
 
@@ -41,7 +43,7 @@ import pandas as pd
 from _nodes import Running, free_port, nodes
 from _report import finish, progress, table
 from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
-from sklearn.metrics import r2_score, roc_auc_score
+from sklearn.metrics import log_loss, r2_score, roc_auc_score
 from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.preprocessing import TargetEncoder
 
@@ -134,8 +136,14 @@ def score(case: cases.Case, model: Any, rows: pd.DataFrame | None = None) -> flo
     return roc_auc_score(case.test.y, chances, multi_class="ovr")
 
 
-def boosting(case: cases.Case) -> float:
-    """The score of default boosting on the pooled rows.
+def loss(case: cases.Case, model: Any, rows: pd.DataFrame | None = None) -> float:
+    """The log loss of the same; NaN for a quantity."""
+    rows = case.test.drop(columns="y") if rows is None else rows
+    return np.nan if case.is_regression else log_loss(case.test.y, model.predict_proba(rows))
+
+
+def boosting(case: cases.Case) -> tuple[float, float]:
+    """The score and the loss of default boosting on the pooled rows.
 
     It gets the parts of dates as columns, and a category with too many levels target-encoded.
     """
@@ -154,7 +162,8 @@ def boosting(case: cases.Case) -> float:
             pooled[name] = np.r_[known, encoder.transform(pooled[[name]][end:])][:, 0]
     pooled = pooled.astype(dict.fromkeys(pooled.select_dtypes(exclude="number"), "category"))
     kind = HistGradientBoostingRegressor if case.is_regression else HistGradientBoostingClassifier
-    return score(case, kind(random_state=0).fit(pooled[:end], y[:end]), pooled[end:])
+    model = kind(random_state=0).fit(pooled[:end], y[:end])
+    return score(case, model, pooled[end:]), loss(case, model, pooled[end:])
 
 
 def compared(name: str, make: Callable[..., cases.Case], arguments: argparse.Namespace) -> Rows:
@@ -163,11 +172,14 @@ def compared(name: str, make: Callable[..., cases.Case], arguments: argparse.Nam
     found = []
     for seed in arguments.seeds:
         case = make(np.random.default_rng(seed))
-        swarm = [score(case, model) for model in train(case.sites, seed, arguments.seconds)]
+        models = train(case.sites, seed, arguments.seconds)
+        swarm = np.mean([(score(case, one), loss(case, one)) for one in models], axis=0)
         (pooled,) = train([pd.concat(case.sites)], seed, arguments.seconds, holdout=0)
-        found.append((np.mean(swarm), score(case, pooled), boosting(case)))
+        boosted = boosting(case)
+        found.append((swarm[0], score(case, pooled), boosted[0], swarm[1], boosted[1]))
     means = np.mean(found, axis=0).tolist()
-    figures = dict(zip(("swarm", "pooled", "pooled boosting"), means, strict=True))
+    names = "swarm", "pooled", "pooled boosting", "log loss", "boosting's log loss"
+    figures = dict(zip(names, (None if np.isnan(one) else one for one in means), strict=True))
     return [{"table": name, "score": "R2" if case.is_regression else "AUC", **figures}]
 
 
@@ -187,8 +199,8 @@ def hard(arguments: argparse.Namespace) -> Rows:
         for seed in arguments.seeds:
             case = make(arguments.data, np.random.default_rng(seed))
             (sealed,) = train(case.sites, seed, None)
-            found.append((score(case, sealed), boosting(case)))
-        swarm, boosted = np.transpose(found)
+            found.append((score(case, sealed), loss(case, sealed), *boosting(case)))
+        swarm, losses, boosted, boosted_losses = np.transpose(found)
         rows.append(
             {
                 "table": make.__name__,
@@ -196,6 +208,8 @@ def hard(arguments: argparse.Namespace) -> Rows:
                 "swarm": float(swarm.mean()),
                 "pooled boosting": float(boosted.mean()),
                 "worst seed's lead": float((swarm - boosted).min()),
+                "log loss": None if case.is_regression else float(losses.mean()),
+                "boosting's log loss": None if case.is_regression else float(boosted_losses.mean()),
             }
         )
     return rows
