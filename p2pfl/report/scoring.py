@@ -100,7 +100,7 @@ def _class_scores(
     for at, name in enumerate(classes if len(classes) == 2 else ()):
         if (is_member := truth == at).any():
             scores[f"recall:{name}"] = _mean("share", is_right[is_member], units[is_member])
-    if predicted.any(axis=0)[truth].all():  # the loss on a class that it lacks is infinite
+    if np.all(predicted.max(axis=0)[truth] > 0):  # the loss on a class that it lacks is infinite
         right = predicted[np.arange(len(truth)), truth].clip(_PROBABILITY_MIN)
         scores["log_loss"] = _mean("error", -np.log(right), units)
     return scores

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import filterfalse
@@ -186,7 +186,7 @@ class Converter:
     @property
     def spelling(self) -> dict[str, str]:
         """The values for `--decimal` and `--dates` that the source proves, by those names."""
-        proven = {"decimal": self.marks, "dates": self.orders}
+        proven: dict[str, Collection[str]] = {"decimal": self.marks, "dates": self.orders}
         return {option: min(values) for option, values in proven.items() if len(values) == 1}
 
     def parse_numbers(self, column: Field) -> ParsedNumbers:

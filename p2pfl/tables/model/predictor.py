@@ -173,7 +173,7 @@ class Predictor:
         """(buckets,) of a column, whether training has left each where it began."""
         weights = self._network.layout.views(self._weights)[BUCKETS][bucket_blocks(self.spec)[key]]
         sizes = np.abs(weights).max(axis=1)
-        return np.less_equal(sizes, _UNTRAINED_SHARE * sizes.max())
+        return np.asarray(sizes <= _UNTRAINED_SHARE * sizes.max())
 
     def _kinds_in(self, rows: Any, options: ReadOptions) -> dict[str, Kind]:
         """The kinds of the model's columns, without the optional ones that the rows lack."""

@@ -122,8 +122,6 @@ class PredictionServer:
         self._is_idle.clear()
         try:
             answer = await handler(request)
-            if self._is_stopping:
-                answer.force_close()
             with suppress(ConnectionError):
                 await answer.prepare(request)
                 await answer.write_eof()
