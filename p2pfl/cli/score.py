@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from pathlib import Path
@@ -54,6 +55,7 @@ def score(models: tuple[str, ...], file: Path, as_json: bool, quiet: bool, **opt
     NODE:NAME takes one of those that `p2pfl models NODE` lists. FILE is a table with the label,
     or a folder with a folder of images for each class.
     """
+    from p2pfl.lan.storage.identity import IDENTITY
     from p2pfl.lan.storage.model_file import read_model
     from p2pfl.report.scoring import scores_of
     from p2pfl.tables.model.labelled_rows import apply_models
@@ -63,6 +65,8 @@ def score(models: tuple[str, ...], file: Path, as_json: bool, quiet: bool, **opt
 
     if len(set(models)) < len(models):
         raise ConfigError("a model is named twice; NODE:NAME takes another one of the same node")
+    if (file / IDENTITY).is_file() or file.suffix.lower() in (".safetensors", ".npz"):
+        raise ConfigError(f"{file} is a model; after the models, give a table with the label")
     given = {name: value for name, value in options.items() if value not in (None, ())}
     config = from_mapping(given, TableConfig, where="options")
     paths, predictors, ids = {}, {}, {}
@@ -194,9 +198,10 @@ def _title(key: str) -> str:
 
 
 def _text(estimate: Estimate, sign: str = "") -> str:
-    """Three decimals, but four digits of a quantity that is large or tiny."""
+    """Three decimals; fewer of a large figure, and more of a tiny one."""
     figures = [one for one in asdict(estimate).values() if one is not None]
     size = max(map(abs, figures))
-    form = ",.0f" if size >= 1000 else ".1f" if size >= 100 else ".3f" if size >= 0.005 else ".2g"
-    value, *ends = (format(one, sign + form) for one in figures)
+    digits = math.floor(math.log10(size)) if size else 0
+    decimals = max(3 - digits, 0) if digits >= 0 else min(max(1 - digits, 3), 12)
+    value, *ends = (f"{one:{sign},.{decimals}f}" for one in figures)
     return f"{value} ({' to '.join(ends)})"

@@ -80,6 +80,10 @@ def test_rows_that_the_node_has_trained_on_get_a_warning_and_an_export_a_note(tm
     assert {one["verdict"] for one in exported["differences"].values()} == {"unclear"}
 
 
+def test_the_nodes_own_file_gets_the_warning_also_where_many_rows_match_by_chance():
+    assert "blind has trained on" in json_output("score", "blind", "blind.csv")["warnings"][0]
+
+
 def test_a_class_that_the_model_lacks_counts_as_wrong(tmp_path):
     rows = patients(200, seed=7, severe=True)
     severe = sum(row["state"] == "severe" for row in rows)
@@ -112,3 +116,7 @@ def test_copies_of_a_patients_row_do_not_narrow_the_interval(tmp_path):
 )
 def test_what_cannot_be_scored_gets_one_sentence(tmp_path, models, rows, said):
     assert said in refusal("score", *models, write(tmp_path / "a.csv", rows))
+
+
+def test_a_forgotten_file_is_asked_for():
+    assert "blind is a model; after the models, give a table" in refusal("score", "good", "blind")

@@ -72,6 +72,7 @@ class Analyst:
         self._compared: tuple[Examples, Predictions | None] | None = None
         self._warnings: list[str] | None = None
         self._left_out: list[str] = []
+        self._doubted: set[str] = set()
         self._examined: Summary | None = None
         self._reader = SiteReader()
         self._warned: set[tuple[str, str]] = set()
@@ -250,15 +251,23 @@ class Analyst:
             if is_relevant and warning.kind != "apart":  # the agreement on a spec tells that
                 self._warn(warning.kind, f"{warning.site} {warning.column}", str(warning))
         self._left_out = left_out_sentences(sites)
-        for column in left_out_columns(sites)[:_WARNINGS_MAX]:
-            # the banner has named what this site leaves out itself
-            if name not in column.reasons and not column.doubters:
-                self._news[f"left out {column.name}"] = column.fact
+        self._tell_left_out(sites, name)
         if line := differing_classes(site for site in sites if not site.apart):
             self._news["classes"] = line
         if line := _ranking_line(sites):
             self._news["ranking"] = line
         return time.thread_time() - began
+
+    def _tell_left_out(self, sites: list[KnownSite], own_name: str) -> None:
+        """Tell what other sites leave out, and when a column of a warning is used after all."""
+        columns = left_out_columns(sites)
+        for column in columns[:_WARNINGS_MAX]:
+            if column.doubters:
+                self._doubted.add(column.name)
+            elif own_name not in column.reasons:  # else the banner has named it
+                self._news[f"left out {column.name}"] = column.fact
+        for name in self._doubted - {column.name for column in columns}:
+            self._news[f"left out {name}"] = f"no site leaves '{name[:40]}' out any more"
 
     def _warn(self, kind: str, subject: str, text: str) -> None:
         if (kind, subject) in self._warned:

@@ -53,7 +53,7 @@ class LeftOut:
         """Who leaves it out and why, and what follows; a sentence without its full stop."""
         sites: dict[str, list[str]] = {}
         for site, reason in self.reasons.items():
-            sites.setdefault(_PHRASES.get(reason, "no reason is told"), []).append(site)
+            sites.setdefault(_PHRASES.get(reason, "its release tells no reason"), []).append(site)
         where = " and ".join(f"at {list_text(names)} ({why})" for why, names in sites.items())
         text = f"'{self.name[:40]}' is left out {where}"
         if self.is_in_model:

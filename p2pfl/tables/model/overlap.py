@@ -43,8 +43,8 @@ def overlap(history: RowHistory, table: Table) -> Overlap:
     rng = np.random.default_rng(0)
     counts = []
     for _ in range(min(math.ceil(_SHUFFLED_ROWS / table.rows), _SHUFFLES_MAX)):
-        shuffled = {
-            key: one.take(rng.permutation(table.rows)) for key, one in table.features.items()
-        }
-        counts.append(history.was_trained(replace(table, features=shuffled)).sum())
+        shuffled = table.take(rng.permutation(table.rows))  # the label's order is recognised too
+        columns = table.features.items()
+        features = {key: column.take(rng.permutation(table.rows)) for key, column in columns}
+        counts.append(history.was_trained(replace(shuffled, features=features)).sum())
     return Overlap(table.rows, matches, float(np.mean(counts)))
