@@ -13,6 +13,7 @@ import click
 
 from p2pfl.cli.config_options import config_options
 from p2pfl.cli.help_sections import JoinCommand
+from p2pfl.cli.join_page import open_page
 from p2pfl.cli.new_files import check_new
 from p2pfl.cli.node import OPTIONS, exit_now, run_here
 from p2pfl.cli.options import gc_paused, json_option, quiet_option, read_config
@@ -38,9 +39,10 @@ Examples:
   p2pfl join lesions.study patients.csv --name south
   p2pfl join lesions.study patients.csv --name south --check
   p2pfl join lesions.study scans/ --name south --approve DIGEST    in a script
+  p2pfl join                                                       in a browser
 """,
 )
-@click.argument("invitation", type=click.Path(path_type=Path))
+@click.argument("invitation", required=False, type=click.Path(path_type=Path))
 @click.argument("data", required=False, type=click.Path(path_type=Path))
 @click.option("--check", "only_check", is_flag=True, help="Only show what joining would mean.")
 @click.option("--approve", metavar="DIGEST", help="Approve the study with this digest, unasked.")
@@ -59,7 +61,7 @@ Examples:
 @quiet_option
 @click.option("--verbose", is_flag=True, help="Print the protocol's figures while it trains.")
 def join(
-    invitation: Path,
+    invitation: Path | None,
     data: Path | None,
     only_check: bool,
     approve: str | None,
@@ -78,7 +80,14 @@ def join(
     study's task reads. The data are checked, and one screen says what is used and what leaves this
     site. Nothing is sent before you approve, and a restart does not ask again. The run ends with a
     report.
+
+    Without arguments, it opens a page on which all this is done in a browser.
     """
+    if invitation is None:
+        if only_check or approve or out or as_json:
+            raise ConfigError("--check, --approve, --out and --json need an INVITATION; give one")
+        open_page(_own_settings(config_file, settings, options))
+        return
     with gc_paused():
         from p2pfl.study import check, read_invitation
 

@@ -15,12 +15,11 @@ import click
 from p2pfl.cli.models import state_dir_argument
 from p2pfl.cli.options import json_option
 from p2pfl.cli.output import echo
-from p2pfl.errors import StateError, SumError
+from p2pfl.errors import SumError
 from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
-    from p2pfl.core.sums.archive import Record
-    from p2pfl.lan.storage.questions_folder import QuestionsFolder, Status
+    from p2pfl.lan.storage.questions_folder import QuestionsFolder
 
 _ENDED_SHOWN = 20
 _WIDTH_MAX = 100
@@ -87,8 +86,10 @@ def questions(
 
 
 def _tell(folder: QuestionsFolder, number: int, verb: str, *, as_json: bool) -> None:
+    from p2pfl.lan.storage import question_list
+
     record = folder.archive.record(number)
-    entry = _entry(record, folder.status())
+    entry = question_list.entry(record, folder.status())
     if as_json:
         echo(json_text(entry))
         return
@@ -99,48 +100,10 @@ def _tell(folder: QuestionsFolder, number: int, verb: str, *, as_json: bool) -> 
         echo("the answers that have left this site cannot be taken back, and stay counted")
 
 
-def _records(folder: QuestionsFolder) -> Iterator[Record]:
-    for number in folder.archive.numbers():
-        try:
-            yield folder.archive.record(number)
-        except StateError as error:
-            echo(f"p2pfl: question {number} is left out: {error}", err=True)
-
-
-def _entry(record: Record, status: Status) -> dict[str, Any]:
-    from p2pfl.core.sums import wording
-
-    waiting = None if record.end else status.waiting.get(record.number)
-    state = "approved" if record.is_approved else "unapproved"
-    if record.end:
-        state = "result" if record.has_result else "ended"
-    return {
-        "number": record.number,
-        "program": record.request.program,
-        "title": record.words[0],
-        "description": record.words[1:],
-        "asker": record.asker,
-        "asked_at": record.asked_at,
-        "state": state,
-        "standing": wording.standing(record, waiting),
-        "missing": waiting.sites if waiting else (),
-        "sums": record.sums,
-        "warnings": record.warnings,
-    }
-
-
 def _listing(folder: QuestionsFolder) -> dict[str, Any]:
-    status = folder.status()
-    is_running = folder.is_served()
-    if not is_running:
-        status = status.model_copy(update={"waiting": {}, "notes": [], "unheard": []})
-    return {
-        "is_running": is_running,
-        "limits": status.limits,
-        "notes": status.notes,
-        "unheard": status.unheard,
-        "questions": [_entry(record, status) for record in _records(folder)],
-    }
+    from p2pfl.lan.storage.question_list import listing
+
+    return listing(folder, lambda sentence: echo(f"p2pfl: {sentence}", err=True))
 
 
 def _lines(folder: QuestionsFolder, command: str) -> Iterator[str]:

@@ -18,7 +18,7 @@ def test_the_page_keeps_the_result_and_its_report_when_the_node_has_gone(browser
     options = {"viewport": {"width": width, "height": 800}, "color_scheme": theme}
     with Node(seen) as node, visit(browser, node.url, ignore=REFUSED, **options) as page:
         assert "worst tenth" not in page.inner_text("main").lower()
-        node.publish(progress=ended())
+        node.publish(progress=ended(trained_by=["n1", EVIL]))
         node.publish("report", {"model": RESULT["id"], "html": "<p>the report</p>"})
         page.wait_for_selector("#ending-report")
         node.stop()
@@ -26,7 +26,7 @@ def test_the_page_keeps_the_result_and_its_report_when_the_node_has_gone(browser
         page.clock.fast_forward(3_600_000)
         assert page.text_content("#state") == "the run has ended"
         assert page.title().startswith("ended: n1")
-        words = f"a model that predicts diagnosis, signed by n1, n2 and {EVIL}."
+        words = f"a model that predicts diagnosis, trained by n1 and {EVIL}."
         assert words in page.text_content("#ending")
         assert texts(page, "#members-body [data-key=state]") == ["finished"] * 3
         assert "0.937" in page.text_content("#headline")
@@ -55,12 +55,11 @@ def test_a_report_from_a_lying_member_runs_nothing_when_it_is_opened(browser, tm
 
 
 def test_a_partial_end_says_who_is_missing(browser):
-    partial = ended(sites=["n1", "n2"], is_partial=True, missing=["n3"])
+    partial = ended(sites=["n1", "n2"], is_partial=True, shortfall="n3 did not sign it")
     with Node(view(3, progress=partial)) as node, visit(browser, node.url) as page:
         wait(page, "state", "the run has ended without all sites")
-        assert "partial" in page.text_content("#ending-title")
-        assert "n3" in page.inner_text("#ending-missing")
-        assert texts(page, "#members-body [data-key=state]") == ["finished", "finished", "missing"]
+        assert page.inner_text("#ending-missing") == "It is partial, since n3 did not sign it."
+        assert texts(page, "#members-body [data-key=state]") == ["finished", "finished", "training"]
         assert page.evaluate(CONTRASTS)[1] == []
 
 

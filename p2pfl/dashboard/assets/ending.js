@@ -43,20 +43,24 @@ export class Ending {
     if (!result) return;
     if (!card.firstChild) card.append(...endingParts());
     card.dataset.kind = isPartial(view) ? "partial" : "complete";
-    setText(byId("ending-title"), isPartial(view) ? "The run has ended, but its result is partial" : "The run has ended");
+    setText(byId("ending-title"), isPartial(view) ? "The run has ended without all sites" : "The run has ended");
     const model = view.label ? `a model that predicts ${view.label}` : "one model";
-    setText(byId("ending-result").firstChild, `The result is ${model}, signed by ${listed(result.sites)}.`);
-    const missing = result.missing?.length ? `${listed(result.missing)} did not sign it` : "Not all sites have signed it";
+    setText(byId("ending-result").firstChild, `The result is ${model}, ${makers(result)}.`);
     byId("ending-missing").hidden = !isPartial(view);
-    setText(byId("ending-missing").firstChild, `Missing: ${missing}, so it may not serve their cases.`);
+    setText(byId("ending-missing").firstChild, `It is partial, since ${result.shortfall}.`);
     setText(byId("ending-score"), result.score ? `${result.score}.` : "");
     const has_report = this.report?.model === result.id;
     byId("ending-report").hidden = !has_report;
     if (has_report) byId("ending-report").href = this.report.url;
     const where = result.sites.includes(view.name) ? "On this node's device" : "At the sites";
     const commands = view.label ? "p2pfl report, predict and export take" : "p2pfl report and export take";
-    setText(byId("ending-use"), `Its id is ${result.id}. ${where}, ${commands} this model.`);
+    setText(byId("ending-use"), `It is model ${result.id}${result.name ? `, kept as ${result.name}` : ""}. ${where}, ${commands} this model.`);
   }
+}
+
+// Who has signed a model need not have trained it, and earlier releases tell only the former.
+function makers({ sites, trained_by }) {
+  return trained_by?.length ? `trained by ${listed(trained_by)}` : `signed by ${listed(sites)}`;
 }
 
 function endingParts() {

@@ -110,7 +110,9 @@ export class Overview {
     const { members, result } = view.progress ?? {};
     const [scores, title] = this.scores();
     const compared = scores.filter(({ alone }) => isKnown(alone));
-    const facts = [[hasEnded(view) ? "took part" : "taking part", counted(there.length, "node"), members ? `the run is for ${counted(members, "site")}` : ""]];
+    const is_told = result && hasEnded(view); // by `Ending`
+    const company = is_told ? ["signed by", counted(result.sites.length, "site")] : ["taking part", counted(there.length, "node")];
+    const facts = [[...company, members ? `the run is for ${counted(members, "site")}` : ""]];
     if (scores.length) {
       const over = compared.length ? compared : scores;
       const [together, alone] = ["together", "alone"].map((key) => write.ratio(meanOf(over.map((one) => one[key]))));
@@ -123,7 +125,6 @@ export class Overview {
       if (isKnown(mean)) facts.push(["accuracy", write.ratio(mean), "mean of the nodes, each on its test data"]);
       else facts.push(["score", own?.test || write.ratio(own?.accuracy), view.privacy ? "a private node shows it in its terminal" : "of this node"]);
     }
-    const is_told = result && hasEnded(view); // by `Ending`
     if (result && !is_told) {
       const note = [result.score, `model ${result.id}`, write.ago(result.ago_s)];
       facts.push(["result so far", `signed by ${counted(result.sites.length, "site")}`, note.filter(Boolean).join(" · ")]);

@@ -22,7 +22,7 @@ export class Panels {
   connection(link, reason) {
     const [state, title, why] = farewell(this.swarm.view, link === "live") ?? [link, CONNECTION[link], reason];
     const { dataset } = document.documentElement;
-    if (dataset.state !== state) setText(byId("since"), `since ${write.clock(Date.now() / 1000)}`);
+    if (dataset.state !== state) setText(byId("since"), state === link ? `since ${write.clock(Date.now() / 1000)}` : "");
     dataset.state = state;
     setText(byId("state"), title);
     setText(byId("why"), why);

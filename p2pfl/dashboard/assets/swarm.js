@@ -29,7 +29,6 @@ export const STATES = {
   "no data": ["has no data; mixes and keeps the model", circle(1) + circle(0.7)],
   "on the roster": ["answers questions with secure sums, and sends no model", circle(1)],
   finished: ["has signed the result of the run", circle(1)],
-  missing: ["has not signed the result of the run", "M0-1.2L1.2 1H-1.2Z"],
   downloading: ["pulls the swarm's model", square],
   leaving: ["is shutting down", "M0 1.2L1.2-1H-1.2Z"],
   suspect: ["does not reply; other nodes are probing it", "M0-1.2L1.2 1H-1.2Z"],
@@ -53,8 +52,7 @@ export const isMet = (node) => stateOf(node) !== HEARD_OF;
 function roleOf({ node, name, state }, view) {
   if (state === "no data" && view.roster && [view.node, ...view.roster.sites].includes(node)) return "on the roster";
   const result = hasEnded(view) && state !== HEARD_OF ? view.progress.result : null;
-  if (result?.sites.includes(name)) return "finished";
-  return result?.missing?.includes(name) ? "missing" : state;
+  return result?.sites.includes(name) ? "finished" : state;
 }
 
 // Append `fresh` to `old`; where they overlap in time, `fresh` wins.

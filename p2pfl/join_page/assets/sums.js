@@ -1,0 +1,88 @@
+// What a study with secure sums asks of a person: the digits of the roll call, and the questions.
+
+import { byId, el, named, setItems, setText } from "./dom.js";
+import { attempt, setLines } from "./requests.js";
+
+const problem = () => el("p", { class: "problem", role: "alert" });
+
+export class Sums {
+  // `act` sends an action to the program, and shows the new state.
+  constructor(act) {
+    Object.assign(this, { act, is_waited_for: false });
+    byId("call-again").addEventListener("click", ({ target }) => {
+      if (confirm("All sites will have to read out their digits anew. Start again?")) attempt(target, () => act("call-again"));
+    });
+  }
+
+  show({ roll_call, questions, notes, is_running }) {
+    this.rollCall(is_running ? roll_call : null);
+    byId("questions").hidden = !questions || (Boolean(roll_call) && roll_call.stage !== "complete");
+    setLines(byId("questions-notes"), notes);
+    const isAsked = ({ state }) => is_running && state === "unapproved";
+    // a changed warning makes a new entry, so that no tick counts for one that was not read
+    const keyOf = (one) => JSON.stringify([one.number, one.title, one.warnings, isAsked(one)]);
+    const ordered = (questions ?? []).toSorted((a, b) => isAsked(b) - isAsked(a) || b.number - a.number);
+    setItems(byId("questions-list"), ordered, keyOf, (one) => this.question(one, isAsked(one)), updateQuestion);
+    this.is_waited_for = is_running && (roll_call?.stage === "reading" || ordered.some(isAsked));
+  }
+
+  rollCall(call) {
+    byId("roll-call").hidden = !call;
+    if (!call) return;
+    const { stage, text, digits, confirmed, unconfirmed } = call;
+    byId("roll-call").dataset.stage = stage;
+    setText(byId("roll-call-text"), text);
+    setText(byId("digits"), digits);
+    byId("own-digits").hidden = !digits;
+    byId("call-again").hidden = !["reading", "stopped"].includes(stage);
+    const sites = stage === "reading" ? [...confirmed, ...unconfirmed].sort() : [];
+    const keyOf = (site) => JSON.stringify([site, digits, confirmed.includes(site)]);
+    setItems(byId("heard"), sites, keyOf, (site) => (confirmed.includes(site) ? confirmedSite(site) : this.digitsOf(site)));
+  }
+
+  digitsOf(site) {
+    const input = el("input", { id: `digits-${encodeURIComponent(site)}`, inputmode: "numeric", autocomplete: "off", required: "" });
+    const button = el("button", {}, "Check");
+    const form = el("form", {}, el("label", { for: input.id }, "What does ", named(site), " say?"), input, button, problem());
+    form.addEventListener("submit", (event) => {
+      event.preventDefault();
+      attempt(button, async () => {
+        await this.act("confirm", { site, digits: input.value });
+        (byId("heard").querySelector("input") ?? byId("run-title")).focus();
+      });
+    });
+    return form;
+  }
+
+  question({ number, title, warnings }, is_asked) {
+    const item = el("li", { class: "question" }, el("h3", { tabindex: -1 }, named(title)), el("p", { class: "hint" }, named("")));
+    item.append(el("ul", { class: "notes" }), el("ul", { class: "alerts" }), el("pre", { tabindex: 0, hidden: "" }));
+    if (!is_asked) return item;
+    const tick = el("input", { type: "checkbox" });
+    if (warnings.length) item.append(el("label", {}, tick, " I have read the warning, and will answer all the same."));
+    const answer = (verb, attributes, words) => {
+      const button = el("button", { type: "button", ...attributes }, words);
+      button.addEventListener("click", () => attempt(button, async () => {
+        if (verb === "approve" && warnings.length && !tick.checked) throw new Error("Please read the warning, and tick its box.");
+        await this.act("answer", { verb, number, accepts: warnings });
+      }));
+      return button;
+    };
+    const buttons = [answer("approve", { class: "button" }, "Approve"), answer("decline", {}, "Decline for all sites")];
+    item.append(el("p", { class: "actions" }, ...buttons), problem());
+    return item;
+  }
+}
+
+function confirmedSite(site) {
+  return el("form", {}, el("p", {}, el("b", {}, "✓ "), named(site), " has said the right digits."));
+}
+
+function updateQuestion(item, { number, asker, standing, state, description, warnings, result }) {
+  const is_open = ["approved", "unapproved"].includes(state);
+  setText(item.querySelector(".hint bdi"), `Question ${number}, asked by ${asker}. It ${standing}.`);
+  setLines(item.querySelector(".notes"), is_open ? description : []);
+  setLines(item.querySelector(".alerts"), is_open ? warnings : []);
+  item.querySelector("pre").hidden = !result;
+  setText(item.querySelector("pre"), result ?? "");
+}
