@@ -34,10 +34,9 @@ _ENDS = {
 def roster_view(sums: Sums | None) -> dict[str, Any]:
     """Return the entry `roster` of the view: the ids of its sites, and the newest questions.
 
-    Args:
-        sums: None while the sites are still agreeing on their roster.
+    Both are empty while the sites are still agreeing on their roster.
     """
-    if sums is None:
+    if sums is None or sums.roster is None:
         return {"sites": [], "questions": []}
     overview = sums.overview
     newest = sorted(overview.records, reverse=True)[:_SHOWN]
@@ -51,7 +50,7 @@ def _entry(record: Record, waiting: Waiting | None) -> Mapping[str, Any]:
     return {
         "number": record.number,
         "title": _title(record.request),
-        "asker": record.source,
+        "asker": record.request.asker or None,  # a study's own questions have none
         "is_open": not record.end,
         "standing": _standing(record, waiting),
     }

@@ -17,6 +17,7 @@ from p2pfl.join_page.kept import Joined, Kept
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.study import Checked, Study, check, invited
+from p2pfl.support.decoding import decode_text
 from p2pfl.support.text import json_text
 
 
@@ -59,7 +60,7 @@ class Choices:
         self._invited, self._invitation_name, self._site = None, "", ""
         self._check()
         try:
-            study, _ = self._invited = invited(data.decode("utf-8-sig", errors="replace"))
+            study, _ = self._invited = invited(decode_text(data))
         except ConfigError as error:
             raise ConfigError(f"{name} cannot be used: {error}") from None
         self._invitation_name = name

@@ -136,7 +136,8 @@ class Participation:
         await self._update_result(is_running, sums["questions"])
         log = end_of_log(self.kept.log)
         phase = self._phase(is_running)
-        run = {"title": _IDLE_TITLES.get(phase), "text": "", "sites": [], "warnings": []}
+        run: dict[str, Any] = {"text": "", "sites": [], "warnings": []}
+        run["title"] = _IDLE_TITLES.get(phase)
         if phase == "running":
             shown = progress.describe(self.study, self._status, self._invitation.addresses)
             run = shown | {"warnings": [*shown["warnings"], *remarks_in(log)[-_REMARKS_SHOWN:]]}
@@ -180,7 +181,8 @@ class Participation:
         if not self._status:
             with suppress(P2pflError):
                 journal = self.kept.state_dir / JOURNAL
-                self._address = await asyncio.to_thread(last_address, journal) or ""
+                address = await asyncio.to_thread(last_address, journal)
+                self._address = address or ""
         if self._address:
             (reply,) = await request_statuses([self._address], self._credentials)
             if reply.outcome == "node":

@@ -103,7 +103,7 @@ def saved_file(state_dir: Path, study: Study, file: str) -> Download:
         from p2pfl.report.answers_page import answers_page
 
         return Download(name, answers_page(QuestionsFolder(state_dir)).encode())
-    command = ["report", state_dir, "--out", name]
+    command: list[str | Path] = ["report", state_dir, "--out", name]
     if file != REPORT:
         command = ["export", state_dir, name]
     with TemporaryDirectory() as folder:

@@ -27,6 +27,7 @@ PARSED: Mapping[str, str] = {
     r"p2pfl (regress|train|questions|stats north --out) ": "needs a roster; tests/cli/test_sums.py",
     r"p2pfl (report|predict) summed\.safetensors": "of such a training",
     r"p2pfl export north model\.onnx": "needs a trained node; tests/cli/test_export_onnx.py",
+    r"p2pfl join$": "opens a browser; tests/page/test_join.py",
     r"p2pfl serve ": "takes a fixed port; tests/cli/test_serve.py runs it",
     r"p2pfl run churn-30": "tests/scenario/test_shipped.py runs it",
     r".* --engine processes": "takes a minute; tests/integration/test_processes.py",

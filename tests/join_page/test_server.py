@@ -1,6 +1,7 @@
 """The join page's guards and its steps up to the approval, without a browser."""
 
-import asyncio
+import io
+import os
 import socket
 import tempfile
 from contextlib import asynccontextmanager
@@ -13,6 +14,7 @@ from yarl import URL
 from p2pfl.join_page import participation
 from p2pfl.join_page.one_instance import Instance
 from p2pfl.join_page.server import JoinPage
+from p2pfl.lan.credentials.invitation import STUDY_FILE_BYTES_MAX
 from p2pfl.lan.worker import background
 from p2pfl.study.approval import read_approval
 from tests.join_page.studies import TABLES, invitation
@@ -104,8 +106,7 @@ async def test_nothing_is_sent_or_kept_before_the_approval():
             assert "Leaves" in dict(state["terms"])
         with pytest.raises(BlockingIOError):
             host.accept()
-    assert not STATE.exists()
-    assert await asyncio.to_thread(lambda: list(Path("temporary").iterdir())) == []
+    assert [name for _, _, names in os.walk(".") for name in names] == ["patients.csv"]
 
 
 async def test_an_approval_counts_only_for_the_screen_that_was_shown(started):
@@ -142,7 +143,9 @@ async def test_bad_files_get_one_sentence_and_withdraw_the_screen():
         assert "'ward'" in state["misfit"]
         for data in (b"\xff\x00", b"", invitation().replace("ill?", "ill!").encode()):
             assert "x.study cannot be used" in await visitor.send("invitation", data, "x.study")
-        assert "too large" in await visitor.send("invitation", bytes(1 << 20), "x.study")
+        assert "too large" in await visitor.send(
+            "invitation", io.BytesIO(bytes(STUDY_FILE_BYTES_MAX + 1)), "x.study"
+        )
         assert "no study is open" in await visitor.send("start")
 
 
@@ -154,12 +157,12 @@ async def test_an_ambiguous_table_fits_once_its_option_is_chosen():
         assert (await visitor.send("reading", decimal="."))["terms"]
 
 
-async def test_a_later_page_goes_on_unasked_and_can_delete_the_copy(started):
+async def test_a_later_page_goes_on_unasked_and_can_delete_the_copy(started, tmp_path):
     async with visiting(table={"share_stats": False}) as visitor:
         state = await visitor.choose(name="../../-my table.csv")
         await visitor.send("approve", shown=state["shown"])
     copy = Path(started[0][1])
-    assert copy.parent == STATE.absolute() / "join-page" / "table"
+    assert copy.parent == tmp_path / STATE / "join-page" / "table"
     async with visiting() as visitor:
         (earlier,) = (await visitor.send("leave"))["earlier"]
         assert (earlier["name"], earlier["site"]) == ("wards", "south")

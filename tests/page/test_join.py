@@ -52,7 +52,7 @@ class Sites:
 
     def in_browser(self, browser, *options):
         process = self.join(*options, stdout=subprocess.PIPE, text=True)
-        window = self._stack.enter_context(browser.new_context())
+        window = self._stack.enter_context(browser.new_context(reduced_motion="reduce"))
         errors = []
         window.on("weberror", lambda error: errors.append(str(error.error)))
         window.on("console", lambda one: REFUSED in one.text or errors.append(one.text))
@@ -172,6 +172,10 @@ def test_a_site_reads_out_its_digits_and_answers_questions(browser, tmp_path, st
     page.set_input_files("#table", tmp_path / "south.csv")
     page.click("#approve")
     page.wait_for_selector("#digits-north")
+    with page.context.expect_page() as opening:
+        page.click("#dashboard")
+    wait(opening.value, "progress", "making sure who is there")
+    opening.value.close()
     assert page.title().startswith("Your turn")
     while not all(one.status().roll_call.digits for one in others.values()):
         page.wait_for_timeout(200)
@@ -203,6 +207,7 @@ def test_a_site_reads_out_its_digits_and_answers_questions(browser, tmp_path, st
         page.click("#dashboard")
     wait(opening.value, "questions-list", "a regression of ward")
     look_at(opening.value)
+    opening.value.close()
     page.click("#stop")
     wait(page, "run-title", "Paused")
     look_at(page)

@@ -58,13 +58,13 @@ export class Overview {
     setText(byId("purpose-more"), "This site sends no model, statistic or score; the sites learn only totals.");
     setText(byId("progress"), sites.length ? "" : "the sites are making sure who is there");
     setFacts(byId("headline"), !sites.length ? [] : [
-      ["sites here", `${write.count(here.length)} of ${write.count(sites.length)}`, "a question needs them all"],
+      ["sites here", `${write.count(here.length)} of ${write.count(sites.length)}`, "a question needs all"],
       ["open questions", write.count(questions.filter(({ is_open }) => is_open).length)],
     ]);
     setText(byId("use"), "Every member can read this page, so it shows no result. To approve a question or see its result, use p2pfl questions or the page of p2pfl join on this node's device.");
     const make = ({ number, title }) => el("li", {}, el("strong", {}, `${number}. `, named(title)), el("p", { class: "soft" }, named("")));
     setItems(byId("questions-list"), questions, ({ number, title }) => `${number} ${title}`, make, (item, { asker, standing }) => {
-      setText(item.lastChild.firstChild, `asked by ${swarm.nameOf(asker)} · ${standing}`);
+      setText(item.lastChild.firstChild, asker ? `asked by ${swarm.nameOf(asker)} · ${standing}` : standing);
     });
   }
 

@@ -15,13 +15,17 @@ export class Sums {
   }
 
   show({ roll_call, questions, notes, is_running }) {
-    this.rollCall(is_running ? roll_call : null);
+    // slower sites need this site's digits until a result shows that all have the roster
+    const is_needed = { gathering: false, complete: !questions?.some(({ state }) => state === "result") }[roll_call?.stage] ?? true;
+    this.rollCall(is_running && is_needed ? roll_call : null);
     byId("questions").hidden = !questions || (Boolean(roll_call) && roll_call.stage !== "complete");
     setLines(byId("questions-notes"), notes);
     const isAsked = ({ state }) => is_running && state === "unapproved";
     // a changed warning makes a new entry, so that no tick counts for one that was not read
     const keyOf = (one) => JSON.stringify([one.number, one.title, one.warnings, isAsked(one)]);
-    const ordered = (questions ?? []).toSorted((a, b) => isAsked(b) - isAsked(a) || b.number - a.number);
+    // a new question goes below those that wait, so that it cannot slip under the pointer
+    const all = questions ?? [];
+    const ordered = [...all.filter(isAsked), ...all.filter((one) => !isAsked(one)).reverse()];
     setItems(byId("questions-list"), ordered, keyOf, (one) => this.question(one, isAsked(one)), updateQuestion);
     this.is_waited_for = is_running && (roll_call?.stage === "reading" || ordered.some(isAsked));
   }
@@ -48,7 +52,7 @@ export class Sums {
       event.preventDefault();
       attempt(button, async () => {
         await this.act("confirm", { site, digits: input.value });
-        (byId("heard").querySelector("input") ?? byId("run-title")).focus();
+        (byId("heard").querySelector("input") ?? byId("questions-title")).focus();
       });
     });
     return form;
@@ -56,7 +60,7 @@ export class Sums {
 
   question({ number, title, warnings }, is_asked) {
     const item = el("li", { class: "question" }, el("h3", { tabindex: -1 }, named(title)), el("p", { class: "hint" }, named("")));
-    item.append(el("ul", { class: "notes" }), el("ul", { class: "alerts" }), el("pre", { tabindex: 0, hidden: "" }));
+    item.append(el("ul", { class: "notes" }), el("ul", { class: "alerts" }), el("div", { class: "answer" }));
     if (!is_asked) return item;
     const tick = el("input", { type: "checkbox" });
     if (warnings.length) item.append(el("label", {}, tick, " I have read the warning, and will answer all the same."));
@@ -64,6 +68,7 @@ export class Sums {
       const button = el("button", { type: "button", ...attributes }, words);
       button.addEventListener("click", () => attempt(button, async () => {
         if (verb === "approve" && warnings.length && !tick.checked) throw new Error("Please read the warning, and tick its box.");
+        if (verb === "decline" && !confirm("This ends the question at all sites. Decline it?")) return;
         await this.act("answer", { verb, number, accepts: warnings });
       }));
       return button;
@@ -83,6 +88,7 @@ function updateQuestion(item, { number, asker, standing, state, description, war
   setText(item.querySelector(".hint bdi"), `Question ${number}, asked by ${asker}. It ${standing}.`);
   setLines(item.querySelector(".notes"), is_open ? description : []);
   setLines(item.querySelector(".alerts"), is_open ? warnings : []);
-  item.querySelector("pre").hidden = !result;
-  setText(item.querySelector("pre"), result ?? "");
+  // a result is laid out for a terminal: its tables keep their columns, and its sentences wrap
+  const make = (block) => (/\S {2}/.test(block) ? el("pre", { tabindex: 0 }, block) : el("p", { class: "hint" }, named(block)));
+  setItems(item.querySelector(".answer"), [...new Set(result?.split("\n\n").filter(Boolean))], (block) => block, make);
 }

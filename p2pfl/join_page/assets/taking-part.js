@@ -46,9 +46,10 @@ export class TakingPart {
     if (is_news || !focused.checkVisibility()) heading.focus();
   }
 
-  run({ phase, title, text, sites, warnings, dashboard, is_running, can_start, can_stop }) {
+  run({ phase, questions, title, text, sites, warnings, dashboard, is_running, can_start, can_stop }) {
     byId("run").hidden = phase === "ended";
     byId("run").dataset.phase = phase;
+    byId("run").dataset.busy = is_running && (phase !== "running" || !questions);
     setText(byId("run-title"), title);
     setText(byId("run-text"), text);
     setText(byId("run-hint"), HINTS[is_running ? "running" : phase] ?? "");
