@@ -15,6 +15,7 @@ nav:
   - First steps:
       - Installation: install.md
       - Tutorial: tutorial.md
+      - A study with several sites: study.md
       - Upgrading: upgrading.md
   - Training:
       - Tables: tables.md

@@ -29,7 +29,7 @@ MakeLearner: TypeAlias = Callable[[Mechanism | None], Learner]
 
 
 class Role:
-    """A device that trains a task or a loop's model. Other roles override what they do otherwise.
+    """The role of a device that trains a task or a loop's model, and the base of all other roles.
 
     Attributes:
         config: of the device, with whatever the role has added or dropped.

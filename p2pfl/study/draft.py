@@ -10,7 +10,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,6 @@ from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import STUDY_BYTES_MAX
 from p2pfl.study.study import NAME_MAX
 from p2pfl.support.files import read_user_text
-from p2pfl.support.units import count_text
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.reading.description import outline
 from p2pfl.tables.reading.folder import is_folder
@@ -95,9 +94,8 @@ def draft_for_data(source: Path, config: TableConfig) -> Draft:
         "# Only these columns are used, and each site needs them all. Delete what is not needed.\n"
     )
     body += "columns = [\n" + "".join(f"    {_literal(one)},\n" for one in columns) + "]\n"
-    sources = columns[0]["name"] if len(columns) == 1 else count_text(len(columns), "column")
-    draft = Draft(_as_name(label.name), f"Predict {label.name} from {sources}.", body)
-    return replace(draft, notes=(*outline(site.table), *site.table.warnings))
+    notes = (*outline(site.table), *site.table.warnings)
+    return Draft(_as_name(label.name), f"Predict {label.name}.", body, notes)
 
 
 def draft_for_task(task: Path, out: Path) -> Draft:
