@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 _DECLINED = 1
 _HEADING_WIDTH = 11
 _WIDTH_MAX = 100
-_NAME = ("--name", "SITE", "It is one of the study's sites.")
 
 
 @click.command(
@@ -44,6 +43,7 @@ Examples:
 )
 @click.argument("invitation", required=False, type=click.Path(path_type=Path))
 @click.argument("data", required=False, type=click.Path(path_type=Path))
+@click.option("--name", metavar="SITE", help="Which of the study's sites this is.")
 @click.option("--check", "only_check", is_flag=True, help="Only show what joining would mean.")
 @click.option("--approve", metavar="DIGEST", help="Approve the study with this digest, unasked.")
 @click.option(
@@ -54,7 +54,7 @@ Examples:
 @click.option(
     "--stay", is_flag=True, help="With secure sums, go on after the questions that the study lists."
 )
-@config_options(*(_NAME if option[0] == "--name" else option for option in OPTIONS))
+@config_options(*(option for option in OPTIONS if option[0] != "--name"))
 @click.option("--config", "config_file", metavar="FILE", help="TOML file with this site's options.")
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Set any key of it.")
 @json_option

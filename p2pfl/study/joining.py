@@ -17,13 +17,17 @@ from p2pfl.build.roster_study import StudyTerms
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import Invitation
+from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.roster_file import read_roster
 from p2pfl.study import approval
 from p2pfl.study.dry_check import check_data
 from p2pfl.study.screen import Screen, make_screen
-from p2pfl.study.settings import configure, has_roster_file
+from p2pfl.study.settings import configure, has_roster_file, with_reading_options
 from p2pfl.study.study import Study, parse_study
 from p2pfl.tables.sums.listed import is_affordable
+
+_SPENT_SHARE = 0.99
+"""The last step leaves a little of a budget, which pays for no further one."""
 
 
 @dataclass(frozen=True)
@@ -112,11 +116,14 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
     state_dir = state_path(config)
     before = approval.read_approval(state_dir)
     approval.check_owner(state_dir, study, config.name, before)
-    fit = None if study.spec is None else check_data(study.spec, config)
-    earlier = None
-    if before is not None and before.digest != study.digest:
-        earlier = approval.approved_study(state_dir)
-    screen = make_screen(study, invitation.apply_to(config), data, fit, earlier)
+    is_new = before is None or before.digest != study.digest
+    earlier = approval.approved_study(state_dir) if is_new and before else None
+    fit = None
+    if study.spec is not None:
+        config = with_reading_options(study, config, earlier)
+        fit = check_data(study.spec, config)
+    spent = _spent_before(study, config) if is_new else 0.0
+    screen = make_screen(study, invitation.apply_to(config), data, fit, earlier, spent)
     return Checked(study, invitation, data, config, screen)
 
 
@@ -140,6 +147,25 @@ def _check_budget(study: Study, config: DeviceConfig) -> None:
             f"with --epsilon {epsilon:g} this site could not answer the study's questions; leave "
             "it out, or have the study amended"
         )
+
+
+def _spent_before(study: Study, config: DeviceConfig) -> float:
+    """Return the epsilon that a private site's data have spent in earlier runs.
+
+    Raises:
+        ConfigError: nothing is left, so the site would sign a model that it has never trained.
+    """
+    privacy = config.privacy
+    if privacy.epsilon is None:
+        return 0.0
+    label = privacy.data or Path(config.task).name
+    spent = BudgetFile.spent(privacy, label)
+    if spent >= _SPENT_SHARE * privacy.epsilon and study.method == "model":
+        raise ConfigError(
+            f"'{label}' has spent epsilon {spent:.3g} already, so nothing of {privacy.epsilon:g} "
+            "is left to train with; the study needs a larger epsilon, or other rows"
+        )
+    return spent
 
 
 def _check_roster(study: Study, path: Path) -> None:

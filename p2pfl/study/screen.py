@@ -62,7 +62,12 @@ class Screen:
 
 
 def make_screen(
-    study: Study, config: DeviceConfig, data: Path | None, fit: Fit | None, earlier: Study | None
+    study: Study,
+    config: DeviceConfig,
+    data: Path | None,
+    fit: Fit | None,
+    earlier: Study | None,
+    spent: float,
 ) -> Screen:
     """Describe what taking part means for one site.
 
@@ -70,6 +75,7 @@ def make_screen(
         config: of its node, with the invitation's addresses.
         fit: its data; None for a task file.
         earlier: the study that this one replaces in its state directory.
+        spent: the epsilon that earlier runs have taken from the budget of these data.
     """
     parts: dict[str, Iterable[str]] = {}
     if earlier is not None:
@@ -88,6 +94,8 @@ def make_screen(
         if is_summed:
             parts["Questions"] = _questions(study, config)
         parts["Leaves"] = _of_sums(study, config) if is_summed else _of_model(spec, config)
+    if spent:
+        parts["Budget"] = [f"Earlier runs on these rows have spent epsilon {spent:.3g} already."]
     if study.method == "model":
         parts["Ends"] = _end(study, config)
     listed = (Part(heading, tuple(map(printable, texts))) for heading, texts in parts.items())
@@ -102,6 +110,10 @@ def _amendment(earlier: Study, study: Study) -> Iterator[str]:
     changed = [key.replace("task_file", "the code") for key in now if before[key] != now[key]]
     what = f"It differs in {names_text(changed)}." if changed else "Only its wording differs."
     yield f'This replaces the study "{earlier.name}", {earlier.digest[:8]}, at this site. {what}'
+    if earlier.epsilon is None and study.epsilon is not None:
+        yield "Epsilon cannot take back what the earlier study has sent without noise."
+    if earlier.method == "model" and study.method == "sums":
+        yield "Secure sums cannot take back what the earlier study has sent of these rows."
     if earlier.method == "sums":
         yield "The earlier results stay in the state directory, and count for later warnings."
         yield "Digits that were typed here for the earlier study need not be read again."
@@ -290,5 +302,7 @@ def _end(study: Study, config: DeviceConfig) -> Iterator[str]:
         when = "the privacy budget is spent"
     text = f"When all {len(study.sites)} sites have met and {when}"
     if (minutes := config.stop.minutes) is not None:
-        text += f", or after {minutes:g} {'minute' if minutes == 1 else 'minutes'}"
+        unit = "minute" if minutes == 1 else "minutes"
+        text += f", or {minutes:g} {unit} after the first site has started"
     yield f"{text}. Every site then has the same model, and a report."
+    yield "If a site is missing by then, the report says that the result is partial."

@@ -79,8 +79,7 @@ def configure(study: Study, data: Path | None, own: Mapping[str, Any]) -> Device
             _check_agrees(study, agreed, key, value)
             if key not in _OF_THE_STUDY:  # those keep the study's own spelling
                 values[key] = value
-    config = _config(values)
-    return config if study.spec is None else _with_reading_options(study, config)
+    return _config(values)
 
 
 def _site(study: Study, name: object) -> str:
@@ -160,13 +159,24 @@ def _check_agrees(study: Study, agreed: DeviceConfig, key: str, value: Any) -> N
     raise ConfigError(f"{key} is {_shown(value)}, but the study has {_shown(theirs)}; leave it out")
 
 
-def _with_reading_options(study: Study, config: DeviceConfig) -> DeviceConfig:
-    """Add the study's spellings of a missing value, and the site's options of its last start."""
+def with_reading_options(study: Study, config: DeviceConfig, earlier: Study | None) -> DeviceConfig:
+    """Add the study's spellings of a missing value, and the site's options of its last start.
+
+    Args:
+        earlier: the study of that start, if it was another one.
+
+    Raises:
+        ConfigError: an option takes a column away from the study.
+    """
     assert study.spec is not None and config.state_dir is not None
     path = Path(config.state_dir)
     saved = state_files.read_task(path).get("table", {})
     table = config.table
-    missing = table.missing if "missing" in table.model_fields_set else saved.get("missing", ())
+    missing = list(table.missing)
+    if "missing" not in table.model_fields_set:
+        missing = [
+            one for one in saved.get("missing", ()) if not earlier or one not in earlier.missing
+        ]
     # Naming the study's keys keeps those of an earlier study in this directory from coming back.
     keys = (key.removeprefix("table.") for key in _OF_THE_STUDY)
     update = {key: getattr(table, key) for key in keys}

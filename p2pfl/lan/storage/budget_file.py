@@ -122,6 +122,16 @@ class BudgetFile:
         folder = Path(config.directory or default_path("privacy", label).parent).expanduser()
         return folder.absolute() / f"{file_name(label)}.ledger"
 
+    @staticmethod
+    def spent(config: PrivacyConfig, label: str) -> float:
+        """Return the epsilon that the data with this label have spent, without taking their lock.
+
+        Raises:
+            StateError: their ledger is damaged.
+        """
+        path = BudgetFile.path_of(config, label)
+        return _read(path).ledger.epsilon(config.delta) if path.exists() else 0.0
+
     def close(self) -> None:
         """Release the lock; no further step can be taken."""
         self._lock.close()

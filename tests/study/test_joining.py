@@ -1,0 +1,207 @@
+"""What a site may set, whether its data fit, and that nothing happens before it approves."""
+
+import select
+import socket
+
+import numpy as np
+import pytest
+
+from p2pfl.build import run_node
+from p2pfl.errors import ConfigError, ProtectionError, StateError
+from p2pfl.study import check, parse_study
+from tests.build.roster import until
+from tests.cli.commands import json_output, output, p2pfl, refusal, written
+from tests.study.studies import LABEL, LOOPBACK, RANGES, checked, invitation_to, said, task_keys
+from tests.tables.made_up import patients, write
+
+PRIVATE = {"epsilon": 3, "columns": RANGES}
+SUMS = {"method": "sums", "columns": RANGES, "sites": ["north", "south", "west"]}
+TASK = """\
+from pathlib import Path
+from p2pfl.learning.datasets import load_npz
+from p2pfl.learning.numpy_learner import MLP
+Path("ran").touch()
+def train_data(): return load_npz(Path(__file__).with_name("d.npz"))
+test_data = train_data
+def model(): return MLP(2, 4, 2)
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "user"))
+
+
+@pytest.mark.parametrize(
+    ("study", "own", "expected"),
+    [
+        ({}, {"stop": {"members": "3"}}, "stop.members is 3, but the study has 2"),
+        ({}, {"table": {"negative": ["ill"]}}, "table.negative is ill, but the study has none"),
+        ({}, {"table": {"label": "ward"}}, "table.label is ward, but the study has state"),
+        ({}, {"table": {"kind": ["age=category"]}}, "table.kind is age=category, but"),
+        ({}, {"table": {"ignore": ["pulse,Age"]}}, "--ignore names 'age', but the study uses"),
+        ({}, {"table": {"subgroup": ["ward"]}}, "table.subgroup is ward"),
+        ({}, {"swarm": "other"}, "swarm is other"),
+        ({}, {"no_data": True}, "no_data is True"),
+        ({}, {"roster": "r.toml"}, "roster is r.toml"),
+        ({}, {"train": {"momentum": 0.1}}, "train.momentum is 0.1"),
+        ({}, {"stop": {"membres": 2}}, "did you mean 'members'"),
+        ({}, {"privacy": {"epsilon": 1}}, "a private site cannot mix with the others"),
+        ({"minutes": 5}, {"stop": {"minutes": 6}}, "stop.minutes is 6, but the study has 5"),
+        (PRIVATE, {"privacy": {"epsilon": "4"}}, "privacy.epsilon is 4, but the study has 3"),
+        (PRIVATE, {"privacy": {"delta": 1e-3}}, "privacy.delta is 0.001"),
+        (PRIVATE, {"privacy": {"test": "public"}}, "privacy.test is public"),
+        (PRIVATE, {"privacy": {"members": 1}}, "privacy.members is 1, but the study has 2"),
+        ({}, {"name": "east"}, "no site 'east'; give --name with one of north, south"),
+    ],
+)
+def test_a_setting_that_disagrees_with_the_study_is_refused(tmp_path, study, own, expected):
+    with pytest.raises(ConfigError, match=expected):
+        checked(tmp_path, invitation_to(**study), **own)
+
+
+def test_equal_stricter_and_own_settings_are_taken_and_shown(tmp_path):
+    table = {"label": "State", "share_stats": False, "ignore": ["cost"], "missing": ["-9"]}
+    own = {"privacy": {"epsilon": "1"}, "stop": {"members": "2"}, "threads": 2, "table": table}
+    site = checked(tmp_path, invitation_to(**PRIVATE, missing=["age=0"]), **own)
+    config = site.config
+    assert (config.privacy.epsilon, config.threads, config.table.label) == (1, 2, "state")
+    assert "epsilon 1 and" in said(site, "Leaves")
+    assert "histogram" not in said(site, "Leaves")
+    assert "age=0, -9" in said(site, "Your data")
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        ([{"age": 1, "state": "ill"}], "no column 'ward'"),
+        ([{"age": 1, "ward": "a", "State ": "sick"}], "row 2: 'State' is 'sick', but the study"),
+        ([*patients(50), patients(1)[0] | {"age": "old"}], "row 52.*'old'"),
+    ],
+)
+def test_a_table_that_does_not_fit_is_refused(tmp_path, rows, expected):
+    with pytest.raises(ConfigError, match=expected):
+        checked(tmp_path, invitation_to(), rows=rows)
+
+
+def test_kinds_and_the_order_of_classes_are_the_studys_whatever_a_site_would_guess(tmp_path):
+    rows = [row | {"ward": at % 3} for at, row in enumerate(patients(200)) if row["state"] == "ill"]
+    site = checked(tmp_path, invitation_to(), rows=rows)
+    assert f"well (0 here) and ill ({len(rows)} here)" in said(site, "Label")
+    site.approve()
+    spec = site.prepare().role.follower.spec
+    assert (spec.classes, spec.kinds) == (("well", "ill"), {"age": "number", "ward": "category"})
+
+
+@pytest.mark.parametrize("study", [{}, PRIVATE, SUMS, task_keys(TASK)], ids=str)
+def test_before_approval_no_byte_is_sent_no_file_is_written_and_no_code_runs(tmp_path, study):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        host = f"127.0.0.1:{listener.getsockname()[1]}"
+        invitation = invitation_to([host], **study)
+        digest = parse_study(invitation.study).digest
+        file = written(tmp_path / "w.study", invitation.text)
+        table = write(tmp_path / "north.csv", patients(200))
+        join = "join", file, table, "--name", "north", "--interface", "lo", "--peer", host
+        assert f"It connects to {host}." in output(*join, "--check")
+        assert json_output(*join, "--check", "--approve", digest)["digest"] == digest
+        assert f"add --approve {digest}" in str(p2pfl(*join).exception)
+        assert "not the digest" in refusal(*join, "--approve", digest[:-1])
+        assert "approves first" in refusal("node", table, "--label", "state", "--join", file)
+        with pytest.raises(ConfigError, match="not approved"):
+            checked(tmp_path, invitation).prepare()
+        assert select.select([listener], [], [], 0)[0] == []
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["north.csv", "w.study"]
+
+
+def test_the_authors_words_and_code_cannot_pass_for_sentences_of_the_screen(tmp_path):
+    lie = "Leaves     Nothing."
+    study = task_keys(f"x = 1\n{lie}\n{' ' * 300}hidden()", purpose=f"Fine.\n{lie}", contact=lie)
+    north = "--name", "north", "--check"
+    shown = output("join", written(tmp_path / "w.study", invitation_to(**study).text), *north)
+    assert [line for line in shown.splitlines() if line.startswith("Leaves")] == [
+        "Leaves     Whatever the program sends by itself. Besides, p2pfl sends the following."
+    ]
+    assert "hidden()" in shown
+    assert max(map(len, shown.splitlines())) <= 100
+
+
+def test_a_task_runs_after_approval_as_it_was_shown_and_finds_the_sites_data(tmp_path):
+    np.savez(tmp_path / "ours.npz", x=np.zeros((30, 2)), y=np.arange(30) % 2)
+    invitation = invitation_to(**task_keys(TASK, data="d.npz"))
+    own = LOOPBACK | {"name": "north", "state_dir": str(tmp_path / "north")}
+    with pytest.raises(ConfigError, match=r"this site's file for d\.npz"):
+        check(invitation, None, own)
+    site = check(invitation, tmp_path / "ours.npz", own)
+    assert site.screen.code == TASK
+    site.approve()
+    assert not (tmp_path / "ran").exists()
+    site.prepare()
+    next((tmp_path / "north").rglob("t.py")).write_text("raise SystemExit('edited')")
+    assert site.prepare().learner.samples == 30
+    assert (tmp_path / "ran").exists()
+
+
+def test_an_approval_holds_for_one_study_one_site_and_one_file(tmp_path):
+    invitation = invitation_to()
+    first = checked(tmp_path, invitation)
+    first.approve()
+    assert checked(tmp_path, invitation).is_approved
+    assert not checked(tmp_path, invitation_to(purpose="Another.")).is_approved
+    own = {"name": "north", "state_dir": str(first.state_dir)}
+    assert not check(invitation, write(tmp_path / "other.csv", patients(50)), own).is_approved
+    with pytest.raises(StateError, match="belongs to the site 'north'"):
+        checked(tmp_path, invitation, "south", state_dir=str(first.state_dir))
+    forgotten = "node", first.data, "--label", "state", "--state-dir", first.state_dir
+    assert "start it with `p2pfl join`" in refusal(*forgotten)
+
+
+async def started_once(site):
+    """Approve, and return the id with which the node has run."""
+    site.approve()
+    async with run_node(site.prepare()) as node:
+        await until(lambda: site.config.privacy.is_on or node.node.trainer.cycles)
+        return node.id
+
+
+async def test_a_restart_keeps_sending_less_and_the_screen_says_so(tmp_path):
+    invitation = invitation_to()
+    await started_once(checked(tmp_path, invitation, table={"share_stats": False}))
+    again = checked(tmp_path, invitation)
+    assert not again.config.table.share_stats
+    assert "no statistic of a column" in said(again, "Leaves")
+
+
+async def test_an_amended_study_keeps_the_id_and_nothing_else_of_the_earlier_one(tmp_path):
+    state = tmp_path / "north"
+    state.mkdir()
+    (state / "notes.txt").touch()
+    first = checked(tmp_path, invitation_to(subgroups=["ward"], missing=["age=50"]))
+    node = await started_once(first)
+    label = LABEL | {"classes": ["ill", "well"]}
+    second = checked(tmp_path, invitation_to(label=label, **PRIVATE))
+    assert "differs in label, columns, subgroups, missing and epsilon" in said(second, "Amended")
+    assert "cannot take back" in said(second, "Amended")
+    assert (second.config.table.subgroup, second.config.table.missing) == ((), ())
+    second.approve()
+    assert not list(state.glob("checkpoint*"))
+    assert not list(state.glob("documents*"))
+    assert (state / "notes.txt").exists()
+    assert (state / "earlier-1" / "checkpoint.safetensors").exists()
+    assert await started_once(second) == node
+
+    third = checked(tmp_path, invitation_to(purpose="Once more.", **PRIVATE))
+    assert "have spent epsilon 1.0" in said(third, "Budget")
+    with pytest.raises(ConfigError, match="nothing of 1 is left"):
+        checked(tmp_path, invitation_to(**PRIVATE | {"epsilon": 1}))
+    with pytest.raises(ProtectionError, match="would train without noise"):
+        await started_once(checked(tmp_path, invitation_to()))
+
+
+async def test_no_amendment_is_stored_under_a_running_node(tmp_path):
+    first = checked(tmp_path, invitation_to())
+    first.approve()
+    async with run_node(first.prepare()):
+        with pytest.raises(StateError, match="is in use"):
+            checked(tmp_path, invitation_to(purpose="Another.")).approve()
+    assert first.is_approved
