@@ -94,16 +94,22 @@ class GossipLoop:
             self.put_back()
             self._advance(1, loss)
 
-    def take_arrays(self, arrays: Any, steps: int, loss: Any) -> None:
-        """Take the place of `step` for a program that passes arrays; see `Swarm.mix`."""
+    def take_arrays(self, arrays: Any, steps: int, loss: Any) -> bool:
+        """Take the place of `step` for a program that passes arrays; see `Swarm.mix`.
+
+        Returns:
+            Whether they count as training. After a restart, the first give way to the checkpoint.
+        """
         assert isinstance(self._weights, ArrayWeights)
         self._shown = self._synced = None
+        is_unseen, self._has_unseen_weights = self._has_unseen_weights, False
         if self._is_closed or not self._thread.is_running:
             self._weights.take(arrays)
-        elif not self._has_unseen_weights:
+            return False
+        if not is_unseen:
             self._weights.take(arrays)
             self._advance(steps, loss)
-        self._has_unseen_weights = False
+        return not is_unseen
 
     def sync(self) -> Any:
         """See `Loop`."""
@@ -137,6 +143,8 @@ class GossipLoop:
         if not self._learner.has_steps and (model or self._keeper.has(choice)):
             kept = self._thread.call(partial(self._keeper.result, choice), _LOAD_S)
         if kept is None:
+            if choice is None:
+                self._tell_of_outdated()
             return latest
         if choice is None:
             self._tell_of(kept)
@@ -229,6 +237,21 @@ class GossipLoop:
             await asyncio.sleep(_LULL_S)
             if node.clock() > deadline + limit_s:
                 return
+
+    def _tell_of_outdated(self) -> None:
+        shared = self._keeper.shared
+        if (
+            shared.model is None
+            and (given_up := shared.outdated)
+            and given_up.age != self._told_of_age
+        ):
+            self._told_of_age = given_up.age
+            log.warning(
+                "%s last trained together over a day ago, so the result is now what this program "
+                "has learnt since; `p2pfl export --model shared` gives their model, age %d",
+                one_line(contributors_text(given_up)),
+                given_up.age,
+            )
 
     def _tell_of(self, kept: Checkpoint) -> None:
         latest = self._keeper.latest()

@@ -245,6 +245,7 @@ class Swarm:
         self._thread: NodeThread | None = None
         self._loop: Loop
         self._is_closed = False
+        self._harmless_errors: tuple[object, ...]
         self._note_harmless_errors()
         if model is not None:
             self._start(model)
@@ -345,8 +346,8 @@ class Swarm:
         if not isinstance(self._weights, ArrayWeights):
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
         self._note_harmless_errors()
-        cast(GossipLoop, self._loop).take_arrays(weights, int(steps), loss)
-        self._close_if_finished()
+        if cast(GossipLoop, self._loop).take_arrays(weights, int(steps), loss):
+            self._close_if_finished()
         return self._weights.tree()
 
     def sync(self) -> Any:
@@ -443,7 +444,7 @@ class Swarm:
 
         It may train in an `except` branch, or in a notebook where an earlier cell has failed.
         """
-        self._harmless_errors: tuple[object, ...] = sys.exception(), _uncaught_error()
+        self._harmless_errors = sys.exception(), _uncaught_error()
 
     def _new_error(self, *, is_at_exit: bool = False) -> BaseException | None:
         """Return the exception that has been raised since the latest step, and still stands."""

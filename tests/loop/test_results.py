@@ -10,6 +10,8 @@ from torch import nn
 
 from p2pfl.build import config_from_options
 from p2pfl.lan.storage.kept_models import choose_model, list_models
+from p2pfl.node.training import shared_model
+from p2pfl.sim.threads import sleep
 from tests.loop.programs import meet, polling, virtually
 from tests.loop.test_swarm import LOCAL, Loop
 from tests.loop.test_swarm import join as join
@@ -170,6 +172,35 @@ PLAIN = {
     "train": {"momentum": 0, "cycle_min_s": 0},
     "gossip": {"catch_up_ratio": 0, "codec": "float32"},
 }
+
+
+@pytest.mark.parametrize("trains_later", [False, True])
+@virtually
+def test_the_shared_model_gives_way_only_to_training_a_day_after_the_peer_has_left(
+    loops, caplog, monkeypatch, trains_later
+):
+    monkeypatch.setattr(shared_model, "DAY_S", 20.0)
+    peer, model = Peer(loops), Counter()
+    swarm = loops.join("a", model, **PLAIN)
+
+    def train(steps):
+        for _ in range(steps):
+            model.w.data += 1
+            swarm.step()
+
+    for _ in range(6):
+        train(1)
+        peer.step(swarm)
+    peer.swarm.close()
+    train(20)
+    sleep(30)
+    train(10 if trains_later else 0)
+    swarm.close()
+    assert model.w[0].item() == pytest.approx(33 if trains_later else 3, abs=1)
+    assert ("over a day ago" in caplog.text) == trains_later
+    listing = loops.host("a").disk.listing()
+    assert listing.default == ("latest" if trains_later else "shared")
+    assert len(listing.shared.provenance.contributors) == 2
 
 
 @virtually

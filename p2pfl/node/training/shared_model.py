@@ -65,6 +65,7 @@ class SharedModel:
 
     Attributes:
         model: None until the swarm has trained together. It has no weights if no models are kept.
+        outdated: describes the shared model that this process has given up, if any.
         contributors: follows which members train.
         score: the newest score of the node's present model.
         run_number: goes into the provenance of the node's models.
@@ -99,6 +100,7 @@ class SharedModel:
         if not store.is_enabled and saved.provenance.contributors:
             model = _without_weights(saved.provenance)
         self.model = model
+        self.outdated: Provenance | None = None
         self.contributors = Contributors(me, model.provenance.contributors if model else {})
         self.score = saved.provenance.score
         self.run_number = saved.provenance.run
@@ -107,8 +109,9 @@ class SharedModel:
         self._is_together = model is not None and saved.provenance.is_shared
         self._is_copy_put_off = False
         self._has_ended = False
+        self._late_updates = 0
         self._usual_gap = 0.0
-        self._age_in_company = -1
+        self._age_with_all_present = -1
         self._changes_at_update = self._changes_at_copy = self._changes()
         self._observed_age = state.age
         self._updated_at = clock()
@@ -146,11 +149,33 @@ class SharedModel:
         self._is_copy_put_off = self._follows_peer() and not self._is_copy_put_off
         self._has_ended = False
         self._updated_at = now = self._clock()
+        await self._give_up_if_outdated()
         is_due = self._learner.is_loop or (now >= self._scan_due and not is_second_half)
         if is_due and not self._is_copy_put_off:
             self._scan_due = now + min(_SCAN_GAP_S * self.contributors.known, TICK_S)
             await self.copy_if_shared()
         self._changes_at_update = self._changes()
+
+    async def _give_up_if_outdated(self) -> None:
+        """Make the latest model the result if the node trains on a day after the others left.
+
+        Time alone changes no result. It takes two updates, since the first may hold only steps
+        that a loop took before it paused.
+        Where there is a seal, the run's rules say what the result is.
+        """
+        shared = self.model
+        is_alone = self._clock() - self.contributors.peer_updated_at > DAY_S
+        if shared is None or not (is_alone and self._is_overdue(shared)):
+            self._late_updates = 0
+            return
+        self._late_updates += 1
+        if self._late_updates > 1 and (self._learner.is_loop or self._results.sealed is None):
+            await self.write()
+            self.outdated, self.model = shared.provenance, None
+            self.contributors.regroup()
+
+    def _is_overdue(self, shared: Checkpoint) -> bool:
+        return self._store.now() - shared.provenance.at > DAY_S
 
     def after_last_update(self) -> None:
         """Call when a loop with a large model has ended; a further update undoes this."""
@@ -158,12 +183,18 @@ class SharedModel:
         self.observe()  # peers that have waited for this update may leave before the next tick
 
     def _ends_apart(self) -> bool:
-        """Whether the model has over half a long cycle more of one side than of the other."""
+        """Whether this loop has ended, and its last update lies far in time from the peers' last.
+
+        The latest model then has one side's update without the other's, and is not a shared one.
+        """
         apart_s = abs(self.contributors.peer_updated_at - self._updated_at)
         return self._has_ended and 2 * apart_s > max(self._state.cycle_s, _LONG_CYCLE_S)
 
     def _follows_peer(self) -> bool:
-        """Whether a peer's latest update is nearer to this loop's next one than to its last."""
+        """Whether the update that this loop is about to add comes shortly after one of a peer.
+
+        The two then belong together, and a copy between them would lean to the peer's data.
+        """
         now = self._clock()
         if not self._learner.is_loop or now - self._updated_at < _LONG_CYCLE_S:
             return False
@@ -184,9 +215,11 @@ class SharedModel:
         shared = self.model.provenance
         gap = abs(age - shared.age)
         # members that leave after they have mixed the last update have missed nothing
-        was_mixed = age == self._age_in_company and self._changes() > self._changes_at_update
-        is_in_company = self.contributors.are_present or was_mixed
-        is_usual = is_in_company and gap <= _USUAL_GAPS * self._usual_gap and not self._ends_apart()
+        was_mixed = age == self._age_with_all_present and self._changes() > self._changes_at_update
+        has_missed_nobody = self.contributors.are_present or was_mixed
+        is_usual = (
+            has_missed_nobody and gap <= _USUAL_GAPS * self._usual_gap and not self._ends_apart()
+        )
         apart = 0 if self._is_together and (gap == 0 or is_usual) else max(gap, 1)
         return Provenance(self._store.now(), age, shared.contributors, apart, score)
 
@@ -205,13 +238,13 @@ class SharedModel:
         own = Peer(self._me, self._config.name, self._state.own_steps, is_member=True)
         has_joined = self.contributors.observe([own, *self._peers.peers()], now)
         if self.contributors.are_present:
-            self._age_in_company = age
+            self._age_with_all_present = age
         shared = self.model
         if shared is not None and has_joined and self._is_unwritten():
             self.add_to_history()  # the newcomer may spoil the model
         if shared is not None and self.contributors.last:
             is_replaced = is_behind(self._observed_age, age, _CATCH_UP_SHARE)
-            is_overdue = self._store.now() - shared.provenance.at > DAY_S
+            is_overdue = self._is_overdue(shared)
             if is_replaced or is_overdue or is_negligible(shared.provenance, self.latest()):
                 self.contributors.regroup()
         self._observed_age = age
@@ -242,7 +275,7 @@ class SharedModel:
             self.model = _without_weights(provenance)
         self._is_lent = False
         self._is_together = True
-        if before is None or self._is_written:  # the disk does not know of this company
+        if before is None or self._is_written:  # no model of these contributors is on the disk
             self._on_new_company()
         self._is_written = False
 
