@@ -116,7 +116,7 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 
 bench: install  ## the figures of docs/benchmarks.md that need no data of yours
 	@for script in exchange hostile footprint straggler simulator learning models privacy traffic \
-			table_files optimizer ablation staleness small_model pretrained result sealing sums embedding; do \
+			table_files optimizer ablation staleness small_model pretrained absence result sealing sums embedding; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 
 docs: install  ## the documentation as a site: site/index.html; asks nobody on the network

@@ -121,7 +121,9 @@ def lockstep_config(config: DeviceConfig, share: Share, result: str | None) -> D
 
 
 class LockstepLoop:
-    """The `Loop` of a member; a wait ends with Ctrl-C, and says after a while for whom it is.
+    """The `Loop` of a lockstep's member.
+
+    When it has waited for a few seconds, it tells the user for whom. Ctrl-C ends every wait.
 
     Args:
         model, on_steps: as for `GossipLoop`.
@@ -330,7 +332,8 @@ class LockstepLoop:
         if self.steps_left and not self.is_over:
             dropped = f", and its {self._steps} of this round are dropped" if self._steps else ""
             log.warning(
-                "this loop ends %d steps early%s; if others go on, its last update stands in",
+                "this loop ends %d steps early%s; what the others train without it "
+                "may then not enter the result",
                 self.steps_left,
                 dropped,
             )
@@ -339,12 +342,8 @@ class LockstepLoop:
         self._thread.call(self._member.finish)
         self._wait()
         text = self._member.describe()["text"]
-        if self._own.position.steps_apart:
-            log.warning(
-                "%s. After a long absence the last model of all members may be better: "
-                "`p2pfl export --model shared`",
-                text,
-            )
+        if self._member.seal is not None and self._member.seal.is_partial:
+            log.warning("%s", text)
         else:
             self._say(text)
 

@@ -38,7 +38,7 @@ async def kill_after_round(loops, name, number):
     loops.world.kill(loops.host(name))
 
 
-def test_a_killed_member_is_waited_for_by_name_and_then_its_last_update_stands_in(loops, caplog):
+def test_a_killed_member_is_waited_for_by_name_and_the_result_is_partial(loops, caplog):
     async def script():
         a, b = run(loops, "a", EAST, wait_minutes=0.5), run(loops, "b", NORTH)
         await kill_after_round(loops, "b", 4)
@@ -46,10 +46,11 @@ def test_a_killed_member_is_waited_for_by_name_and_then_its_last_update_stands_i
         return await a
 
     outcome = loops.play(script)
-    assert outcome.model.w.tolist() == pytest.approx(SUM)
+    assert outcome.model.w.tolist() == pytest.approx([20 * RATE] * 2)
     assert "waiting for b (away) in round 5 of 6, 0.5 min at most" in caplog.text
     assert "round 5 of 6 goes on without b" in caplog.text
-    assert "export --model shared" in caplog.text
+    assert f"partial result: model {outcome.seal.model_id} of a" in caplog.text
+    assert outcome.swarm.status()["progress"]["is_partial"]
     assert loops.world.loop.now_s < 40  # it is waited for once
     assert outcome.signers == ["a"]
     assert [one.name for one in outcome.seal.candidate.unsigned] == ["b"]
@@ -96,7 +97,8 @@ def test_a_member_that_stops_early_is_not_waited_for_and_gets_the_final_model(lo
         a=loop(EAST, 30, model=Slope), b=loop(NORTH, 30, model=Slope, stops=12)
     )
     assert_one_model(outcomes)
-    assert outcomes[1].model.w.tolist() == pytest.approx(SUM)
+    assert outcomes[1].model.w.tolist() == pytest.approx([10 * RATE] * 2)
+    assert outcomes[0].seal.is_complete
     assert "ends 18 steps early, and its 2 of this round are dropped" in caplog.text
     assert outcomes[0].signers == ["a", "b"]
     assert loops.world.loop.now_s < 5

@@ -69,6 +69,18 @@ class Ending:
         # if all have signed and there is no seal, a receipt is false
         return [seat for seat, note in asked.items() if note.candidate != newest] or list(asked)
 
+    def trainers(self) -> set[str]:
+        """Return the ids of those whose steps are in the model, also those they came back with."""
+        own = self.rounds.own
+        plan, position = own.plan, own.position
+        assert plan is not None
+        seats = {term.seat for term in position.terms}
+        if position.base or own.fallback_round:  # else `round` counts rounds that never were
+            seats |= {seat for seat, count in enumerate(position.missed) if count < position.round}
+        holders = self.rounds.holders()
+        heirs = {note.node for seat in seats if (note := holders[seat]) is not None}
+        return heirs | {plan.seats[seat].node for seat in seats}
+
     def _seated(self) -> dict[int, Note | None]:
         """The seats that are not excused."""
         rounds = self.rounds
@@ -121,6 +133,10 @@ class Ending:
             if count
         ]
         ending = f"the lockstep of {count_text(plan.rounds, 'round')} is over"
+        if own.fallback_round:
+            ending += (
+                f"; this is the model of round {own.fallback_round}, the last that all trained"
+            )
         ending += f"; {list_text(missed)}" if missed else ""
         return Candidate(
             swarm=self.swarm,

@@ -19,7 +19,7 @@ from p2pfl.core.results.seal import (
     pack,
     unpacker,
 )
-from p2pfl.core.wire.fields import count_to, flag, many, optional, packed, parsed, raw
+from p2pfl.core.wire.fields import ADDED, count_to, flag, many, optional, packed, parsed, raw
 from p2pfl.core.wire.messages import NOTES_MAX, Age, Count, NodeId, NoteVersion, Real, SignedNote
 from p2pfl.errors import WireError
 from p2pfl.support.frozen import frozen
@@ -112,6 +112,8 @@ class Note:
         is_sealed: it has stored a seal.
         has_left: it has no more to give, and has not stayed for the seal.
         adds: updates are added, not averaged; that must agree too.
+        can_fall_back: it follows the others to an earlier model at the end; release 0.4 does not.
+        fallback_round: the run is over, and `position` has the model of this round again; else 0.
     """
 
     node: NodeId
@@ -135,6 +137,8 @@ class Note:
     is_sealed: Annotated[bool, flag] = False
     has_left: Annotated[bool, flag] = False
     adds: Annotated[bool, flag] = True
+    can_fall_back: Annotated[bool, flag, ADDED] = False
+    fallback_round: Annotated[int, count_to(53), ADDED] = 0
 
     @property
     def version(self) -> int:
@@ -160,6 +164,8 @@ def unpack_note(data: bytes) -> Note:
     plan, position = note.plan, note.position
     if not (note.steps and note.members):
         raise WireError("note has no steps or no members")
+    if note.fallback_round and not note.is_final:
+        raise WireError("note has fallen back before the end of its run")
     if plan is None:
         return note
     seats = len(plan.seats)

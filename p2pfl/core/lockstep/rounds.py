@@ -5,6 +5,8 @@
     add      whoever has all updates adds them, and states the terms and the digest of the result
     follow   a member that is one round behind another adds the terms which that one states
     repair   one that is further behind, or has another digest, fetches the leading model
+    fall back  after the last round, all return to the last model that all have trained, if one
+               of them has been missing for too long (`absences.py`)
 
 A member is waited for, alive or not, until nothing has moved for `wait_s`. Then it is *excused*,
 and its last update stands in for it, until its note changes. Nobody is elected, and no vote is
@@ -18,6 +20,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
+from p2pfl.core.lockstep.absences import Absences
 from p2pfl.core.lockstep.arithmetic import make_plan
 from p2pfl.core.lockstep.notes import Note, Plan, Position, Term, Update
 from p2pfl.core.parameters.settings import Settings, compare
@@ -53,6 +56,7 @@ class Rounds:
         present: the authors that are in the swarm now.
         invalid: digests of the blobs that have failed their check.
         has_skipped: this member's steps are not where the plan has them.
+        absences: who has been missing; the model from before that is among the blobs.
     """
 
     def __init__(self, own: Note, blobs: Blobs, *, model_bytes: int, wait_s: float) -> None:
@@ -61,6 +65,7 @@ class Rounds:
         self.present: Collection[str] = ()
         self.invalid: set[bytes] = set()
         self.has_skipped = False
+        self.absences = Absences()
         self.wait_s = wait_s
         self._blobs = blobs
         self._model_bytes = model_bytes
@@ -231,7 +236,7 @@ class Rounds:
                 return Add(self._terms())
             # all are done before their time
             self.state(position=replace(own.position, round=own.plan.rounds, base=b""), offer=None)
-        return None
+        return self._fall_back()
 
     def on_added(self, terms: tuple[Term, ...], model: bytes) -> None:
         """The terms have been added, and the model has this digest."""
@@ -248,6 +253,7 @@ class Rounds:
             missed=tuple(count + (seat not in fresh) for seat, count in enumerate(before.missed)),
             steps_apart=0 if is_complete else min(before.steps_apart + steps, AGE_MAX),
         )
+        self.absences.on_moved(before, position)
         self.has_skipped |= self.own.offer is None
         self.state(position=position, offer=None, wants=b"")
 
@@ -259,7 +265,11 @@ class Rounds:
         offer = own.offer if note.plan == own.plan and not rounds else None
         if note.plan != own.plan:
             self._excused.clear()
-        self.state(plan=note.plan, position=note.position, offer=offer, wants=b"")
+        if note.plan != own.plan or note.fallback_round:
+            self.absences = Absences()
+        self.absences.on_moved(own.position, note.position)
+        self.state(plan=note.plan, position=note.position, fallback_round=note.fallback_round)
+        self.state(offer=offer, wants=b"")
 
     def waited_s(self, now: float) -> float:
         """For how long no member has said anything new, and no byte has moved."""
@@ -278,6 +288,25 @@ class Rounds:
         if len(notes) == self.own.members and notes[0] is self.own:
             position = replace(self.own.position, missed=(0,) * len(notes))
             self.state(plan=make_plan(notes), position=position)
+
+    def unable_to_fall_back(self) -> list[int]:
+        """The seats that will sign, and would stay with the last model whatever the others do."""
+        return [
+            seat
+            for seat, note in enumerate(self.holders())
+            if not self.is_excused(seat, note) and not (note and note.can_fall_back)
+        ]
+
+    def _fall_back(self) -> Take | None:
+        """Take the earlier model; the terms stay, so that those behind can still follow."""
+        own, before = self.own, self.absences.before
+        if before is None or not (own.is_final and self.absences.too_long):
+            return None
+        is_settled = any(note and self.is_level(note) and note.is_sealed for note in self.holders())
+        if is_settled or self.unable_to_fall_back():
+            return None
+        position = replace(own.position, age=before.age, model=before.model, steps_apart=0)
+        return Take(replace(own, position=position, fallback_round=before.round))
 
     def _reach(self, leader: Note) -> Add | Take | None:
         theirs = leader.position
@@ -317,9 +346,10 @@ class Rounds:
         return self._is_usable(update) and self._blobs.get(update.digest) is not None
 
 
-def _rank(note: Note) -> tuple[bool, int, int, int]:
-    """The model with the most rounds leads, then that with the most steps, then the lowest id."""
-    return note.plan is not None, note.position.round, note.position.age, -int(note.node, 16)
+def _rank(note: Note) -> tuple[bool, int, int, int, int]:
+    """The most rounds lead, then a fallback, then the most steps, then the lowest id."""
+    position, is_in_run = note.position, note.plan is not None
+    return is_in_run, position.round, note.fallback_round, position.age, -int(note.node, 16)
 
 
 @lru_cache(maxsize=64)

@@ -196,14 +196,24 @@ def many(inner: Check, most: int) -> Check:
     return check
 
 
-def record(name: str, values: Any, checks: dict[str, Check]) -> dict[str, Any]:
+ADDED = object()
+"""Marks the last fields of a dataclass that earlier releases do not send; they need a default."""
+
+
+def record(
+    name: str, values: Any, checks: dict[str, Check], required: int | None = None
+) -> dict[str, Any]:
     """Validate a list of positional fields and return them by name; further ones are ignored.
+
+    Args:
+        required: how many fields it must have; by default all.
 
     Raises:
         WireError: it is not a list of at least that length, or a field is invalid.
     """
-    if not isinstance(values, list) or len(values) < len(checks):
-        raise WireError(f"{name} is {brief_repr(values)}, expected {len(checks)} fields")
+    required = len(checks) if required is None else required
+    if not isinstance(values, list) or len(values) < required:
+        raise WireError(f"{name} is {brief_repr(values)}, expected {required} fields")
     return {
         field: check(f"{name}.{field}", value)
         for (field, check), value in zip(checks.items(), values, strict=False)
@@ -221,4 +231,6 @@ def checks_of(kind: type[Any]) -> dict[str, Check]:
 def parsed(kind: type[Any]) -> Check:
     """Accept a list of the fields of dataclass `kind`, as an instance."""
     checks = checks_of(kind)
-    return lambda name, value: kind(**record(name, value, checks))
+    hints = get_type_hints(kind, include_extras=True)
+    required = sum(ADDED not in hints[field].__metadata__ for field in checks)
+    return lambda name, value: kind(**record(name, value, checks, required))

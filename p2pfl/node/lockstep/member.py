@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -26,7 +26,8 @@ from p2pfl.core.lockstep.notes import SETTINGS_BYTES_MAX, Note, Position, Term, 
 from p2pfl.core.lockstep.rounds import Add, Rounds, Take
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, is_finite
-from p2pfl.core.results.provenance import SHARED, Provenance
+from p2pfl.core.results.listing import model_id
+from p2pfl.core.results.provenance import HISTORY, SHARED, Provenance
 from p2pfl.core.results.seal import Seal
 from p2pfl.core.wire.messages import Reason
 from p2pfl.errors import WireError
@@ -38,7 +39,7 @@ from p2pfl.node.results.answers import Answers
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.result_store import ResultStore
 from p2pfl.node.work import drive
-from p2pfl.ports import Clock, Evaluation, Examination, Learner
+from p2pfl.ports import Clock, Evaluation, Examination, Learner, State
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
@@ -79,6 +80,7 @@ class Member:
     _is_loop_waiting: bool = False
     _checked: set[bytes] = field(default_factory=set)
     _evaluations: dict[bytes, Evaluation] = field(default_factory=dict)
+    _private_before_absence: State = field(default_factory=dict)
     _parts_at: float = math.inf
     _unseated: set[str] = field(default_factory=set)
     _outsiders: dict[str, str] = field(default_factory=dict)
@@ -104,6 +106,7 @@ class Member:
             run=max(config.stop.run_number, stored.provenance.run + 1 if stored else 1),
             position=Position(0, steps_of(self.state.age), model),
             adds=adds,
+            can_fall_back=True,
         )
         wait_s = 60 * config.stop.wait_minutes
         self.rounds = Rounds(own, self.links.blobs, model_bytes=self.state.x.nbytes, wait_s=wait_s)
@@ -165,7 +168,10 @@ class Member:
             return Provenance(now, self.state.age)
         names = {seat.node: seat.name for seat in own.plan.seats}
         position = own.position
-        return Provenance(now, position.age, names, position.steps_apart, run=own.plan.run)
+        steps_apart, absences = position.steps_apart, self._rounds.absences
+        if absences.before is not None and absences.too_long:  # also if the member has come back
+            steps_apart = max(position.age - absences.before.age, 1)
+        return Provenance(now, position.age, names, steps_apart, run=own.plan.run)
 
     @property
     def has_score(self) -> bool:
@@ -191,7 +197,14 @@ class Member:
         waiting = self.waiting_text()
         state = "ended" if self.seal else "waiting" if waiting else "training"
         text = waiting or wording.progress(self.rounds, self.seal)
-        return {"state": state, "text": text, "members": self.config.stop.members, "result": None}
+        is_partial = self.seal is not None and self.seal.is_partial
+        return {
+            "state": state,
+            "text": text,
+            "is_partial": is_partial,
+            "members": self.config.stop.members,
+            "result": None,
+        }
 
     # --- the work --------------------------------------------------------------------------------
 
@@ -221,6 +234,8 @@ class Member:
         needs = rounds.needs()
         updates = [term.update for term in own.position.terms] + [own.offer] * bool(own.offer)
         kept = {own.position.model, *(update.digest for update in updates if update)}
+        if rounds.absences.before is not None:
+            kept.add(rounds.absences.before.model)
         links.want(needs, kept)
         self._checked &= kept | needs.keys()
         if links.board.notes.get(self.me) is not own:
@@ -238,7 +253,7 @@ class Member:
         if isinstance(action, Add):
             await self._add(action.terms)
         elif isinstance(action, Take):
-            self._take(action.note)
+            await self._take(action.note)
         elif rounds.own.is_final and rounds.own.is_done and rounds.leader() is None:
             await self._seal()
         if action is not None or rounds.own is not before:
@@ -330,8 +345,11 @@ class Member:
             assert data is not None
             updates.append(coding.Weighted(data, trained, statistics))
         is_complete = sum(not term.is_stand_in for term in terms) == len(own.plan.seats)
-        if not is_complete and self.provenance().is_shared:
-            await self.results.keep(x, self.provenance(), SHARED)
+        is_first_absence = rounds.absences.before is None
+        if not is_complete and is_first_absence and self.provenance().is_shared:
+            await self._keep_for_fallback()
+        else:
+            blobs.drop(own.position.model)
         hasher = blobs.hasher()
 
         def add_and_hash() -> Iterator[None]:
@@ -339,14 +357,39 @@ class Member:
                 hasher.update(part.view(np.uint8).data)
                 yield
 
-        blobs.drop(own.position.model)
+        was_too_long = bool(rounds.absences.too_long)
         await drive(add_and_hash())
         rounds.on_added(terms, blobs.hold(x.view(np.uint8), hasher.digest()))
         for term, update in zip(terms, updates, strict=True):
             blobs.hold(update.data, term.update.digest)  # a note may have changed meanwhile
         self.state.age = rounds.own.position.age
+        is_in_vain = rounds.absences.too_long and not rounds.unable_to_fall_back()
+        if is_in_vain and not (was_too_long or own.is_done or rounds.own.is_final):
+            self._warn(wording.absent_too_long(rounds))
 
-    def _take(self, note: Note) -> None:
+    async def _keep_for_fallback(self) -> None:
+        """Copy the model that all have trained, before a stand-in is added to it."""
+        position, copy = self._rounds.own.position, self.state.x.copy()
+        self._rounds.absences.begin(position)
+        self.links.blobs.hold(copy.view(np.uint8), position.model)
+        self._private_before_absence = self.learner.state_without_moments()
+        await self.results.keep(copy, self.provenance(), SHARED)
+
+    async def _leave_last_model(self, note: Note) -> None:
+        """Keep the last model under its id, since the earlier one of this note replaces it."""
+        rounds, later_id = self._rounds, ""
+        if rounds.own.is_final:
+            provenance = self.provenance()
+            # the name `shared` stays with the earlier model, also where nobody saw the absence
+            provenance = replace(provenance, steps_apart=max(provenance.steps_apart, 1))
+            await self.results.keep(self.state.x, provenance, HISTORY)
+            later_id = model_id(provenance)
+        before = rounds.absences.before
+        if before is not None and before.model == note.position.model:
+            self.learner.restore(self._private_before_absence)  # they belong to those weights
+        self._warn(wording.fallen_back(note, later_id))
+
+    async def _take(self, note: Note) -> None:
         rounds, position = self._rounds, note.position
         before = rounds.own
         if position.model != before.position.model:
@@ -355,8 +398,12 @@ class Member:
             if data.size != self.state.x.nbytes or not is_finite(_weights(data)):
                 self._reject(position.model, note.node, "model has another size, or is not finite")
                 return
+            if note.fallback_round:
+                await self._leave_last_model(note)
+            else:
+                self._warn(wording.repaired(before, note))
             self.state.take_over(_weights(data), position.age)
-            self._warn(wording.repaired(before, note))
+            self.links.blobs.hold(data, position.model)  # a note may have changed meanwhile
         rounds.on_taken(note)
         self.state.age = position.age
 
@@ -388,6 +435,8 @@ class Member:
             await self.results.keep_sealed(self.state.x, seal, found)
             self.seal = seal
             rounds.state(is_sealed=True)
+            if rounds.absences.too_long:
+                self._warn(wording.not_fallen_back(rounds))
         elif (candidate := ending.to_sign(self.results.today())) is not None:
             told = self._evaluation if self.config.shares_stats else _UNSCORED
             receipt = self._answers().receipt(candidate, Examination(told))

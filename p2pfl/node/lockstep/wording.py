@@ -16,8 +16,11 @@ from p2pfl.support.units import count_text, list_text
 def progress(rounds: Rounds | None, seal: Seal | None) -> str:
     """Where the run stands."""
     if seal is not None:
-        sites = list_text(sorted(site.name for site in seal.candidate.sites))
-        return f"the run has ended with model {seal.model_id} of {sites}: {seal.candidate.ending}"
+        sites = list_text(sorted(seal.trainers.values())) or "nobody"
+        model, ending = f"model {seal.model_id} of {sites}", seal.candidate.ending
+        if seal.is_partial:
+            return f"partial result: {model}, since {seal.shortfall}; {ending}"
+        return f"the run has ended with {model}: {ending}"
     if rounds is None or (plan := rounds.own.plan) is None:
         return "starting"
     names = list_text(sorted(seat.name for seat in plan.seats))
@@ -47,13 +50,43 @@ def waiting(rounds: Rounds, seats: Sequence[int], not_counted: Mapping[str, str]
 def going_on(rounds: Rounds, seats: Sequence[int]) -> str:
     """The warning that a member no longer waits for these seats."""
     own = rounds.own
-    assert own.plan is not None
-    names = list_text([own.plan.seats[at].name for at in seats])
+    names = _names(rounds, seats)
     waited = f"after {rounds.wait_s / 60:g} min (wait_minutes)"
     if own.is_final:
         return f"the model is sealed without {names} {waited}"
     then = "; its last update stands in until it is back" if own.position.round else ""
     return f"{_round(own)} goes on without {names} {waited}{then}"
+
+
+def absent_too_long(rounds: Rounds) -> str:
+    """The warning that the steps from now on may be in vain."""
+    before = rounds.absences.before
+    assert before is not None
+    return (
+        f"the rounds after round {before.round} lack {_names(rounds, rounds.absences.too_long)}. "
+        "Unless a member trains again for as long as it was missing, the result is the model of "
+        "that round, and later steps do not enter it"
+    )
+
+
+def fallen_back(note: Note, later_id: str) -> str:
+    """The warning that the result is an earlier model; the id is empty if no later one is kept."""
+    text = (
+        f"the result is the model of round {note.fallback_round} of {note.position.round}, the "
+        "last that all members trained, since later ones may have lost what a missing member knew"
+    )
+    return f"{text}; `p2pfl export --model {later_id}` gives the last one" if later_id else text
+
+
+def not_fallen_back(rounds: Rounds) -> str:
+    """The warning that the sealed model may be spoilt."""
+    unable = _names(rounds, rounds.unable_to_fall_back())
+    why = f", since {unable} cannot sign an earlier one with p2pfl 0.4" if unable else ""
+    return (
+        f"the last model is sealed{why}. It may have lost what "
+        f"{_names(rounds, rounds.absences.too_long)} knew; `p2pfl export --model shared` gives the "
+        "last one that all members trained"
+    )
 
 
 def outsiders(rounds: Rounds, peers: PeerTable) -> dict[str, str]:
@@ -90,6 +123,11 @@ def repaired(before: Note, leader: Note) -> str:
             f"the run is under way; going on from the model of {leader.name} after round {number}"
         )
     return f"this member's model differed; going on from that of {leader.name} after round {number}"
+
+
+def _names(rounds: Rounds, seats: Sequence[int]) -> str:
+    plan = rounds.own.plan
+    return list_text([plan.seats[at].name for at in seats]) if plan and seats else ""
 
 
 def _round(own: Note) -> str:
