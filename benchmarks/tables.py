@@ -14,8 +14,8 @@ DIR has heart-{cleveland,hungarian,switzerland,va}.csv.gz and adult.csv.gz of th
 with header rows, and housing.csv.gz, the California housing data. Scores are AUC or R2 on rows set
 aside from all sites, as means over the seeds and the nodes; classes also have a log loss, which is
 that of calibrated probabilities only for a sealed result (`calibration.py`).
-The swarm also holds out its usual share;
- the references train on all rows. Needs pandas and scikit-learn 1.9.
+The swarm also holds out its usual share; the references train on all rows. Needs pandas and
+scikit-learn 1.9.
 
 DIR/hard has these tables of Rdatasets as NAME.csv.gz, each with the label `y`:
 
