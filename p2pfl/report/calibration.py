@@ -85,6 +85,11 @@ def _slope(report: Report) -> Iterator[str]:
             "The probabilities were adjusted to these very test records, so a slope near 1 is "
             "expected. Only new records can confirm it."
         )
+    elif report.training is None and fault(report):
+        yield (
+            "The probabilities were not adjusted to the test records. That needs p2pfl 0.5 and "
+            "shared statistics at every site, and is not done with privacy or in robust mode."
+        )
 
 
 def _event(report: Report) -> str:

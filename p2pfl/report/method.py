@@ -20,6 +20,8 @@ def kind_of_model(report: Report) -> Element | None:
         return None
     regression = "logistic regression" if subject.classes else "linear regression"
     kind = f"A {regression}, in which each column adds its own points."
+    if len(subject.embedded) == len(subject.columns):
+        kind = f"A {regression} on the numbers into which each image or text is turned."
     if subject.hidden:
         layers = names([str(units) for units in subject.hidden])
         kind = (

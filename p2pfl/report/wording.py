@@ -280,7 +280,7 @@ def recognition(report: Report) -> str:
     worst = min(right, key=right.__getitem__)
     among = "class"
     if len(right) < len(report.subject.classes):
-        among = f"of the {len(right)} classes that have enough test records to be counted"
+        among = f"of the {len(right)} classes that the sites could count"
     if percent(right[worst]) == percent(max(right.values())):
         return f"It recognised {percent(right[worst])} of the records of each {among}."
     return (
