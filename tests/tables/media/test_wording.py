@@ -16,6 +16,9 @@ class Analytics:
     def warnings(self):
         return []
 
+    def left_out(self):
+        return []
+
 
 def test_the_report_names_the_backbone_its_limits_and_what_a_comparison_misses(tmp_path):
     colours = {"north": ("red", "green"), "south": ("blue", "grey")}
@@ -33,7 +36,7 @@ def test_the_report_names_the_backbone_its_limits_and_what_a_comparison_misses(t
     output("report", exported(tmp_path, layout, weights, seal), "--out", tmp_path / "report.html")
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "from its image. A pretrained model that was not changed (stand-in)" in page
-    assert "have only some of the classes" in page
+    assert "The shared model knows 4 classes" in page
     assert "no medical or other approval" in page
     assert "weights can reveal the embedding" in page
     assert "--subgroup" not in page
