@@ -36,7 +36,7 @@ def read_text_file(path: Path, encoding: str | None = None) -> tuple[str, str | 
             continue
     else:
         raise ConfigError(f"is not text in the encoding {reader.encoding}")
-    if is_binary(text) or "\0" in text[:4096] or text.startswith(("{\\rtf", "%PDF")):
+    if is_binary(text) or "\0\0" in text[:4096] or text.startswith(("{\\rtf", "%PDF")):
         raise ConfigError("is not plain text")
     if not text:
         raise ConfigError("is empty")

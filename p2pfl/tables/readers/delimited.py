@@ -254,17 +254,22 @@ class _Records:
             if not breaks or cell.count(self._separator) != breaks * (len(row) - 1):
                 continue
             if len(row) < 4:
-                if self._look_like_rows(lines, at, len(row), values):
+                if self._look_like_rows(lines, at, len(row), values, spaced if is_spaced else None):
                     return True
             elif is_spaced or 2 * cell.count(spaced) < cell.count(self._separator):
                 return True
         return False
 
     def _look_like_rows(
-        self, lines: Sequence[str], at: int, width: int, values: Collection[tuple[int, str]]
+        self,
+        lines: Sequence[str],
+        at: int,
+        width: int,
+        values: Collection[tuple[int, str]],
+        spaced: str | None,
     ) -> bool:
         """Whether the lines have a row's cells, with a known value beside the one at `at`."""
-        rows = [line.split(self._separator) for line in lines if line.strip()]
+        rows = [line.split(spaced or self._separator) for line in lines if line.strip()]
         if len(rows) < 2 or any(len(row) != width for row in rows):
             return False
         fitting = sum(
@@ -277,9 +282,11 @@ class _Records:
 def _short_cells(rows: Sequence[Sequence[str]]) -> set[tuple[int, str]]:
     """The column and the `_shape` of the labels, numbers and ids in a narrow table."""
     narrow = (row for row in rows if len(row) < 4)
-    return {(at, _shape(cell)) for row in narrow for at, cell in enumerate(row) if len(cell) < 100}
+    return {
+        (at, _shape(cell)) for row in narrow for at, cell in enumerate(row) if 0 < len(cell) < 99
+    }
 
 
 def _shape(cell: str) -> str:
-    """A cell with a zero for each run of digits, so that an id equals the others of its column."""
-    return re.sub(r"\d+", "0", cell.strip())
+    """A cell with a zero for each digit, so that an id equals the others of its column."""
+    return re.sub(r"\d", "0", cell.rstrip())

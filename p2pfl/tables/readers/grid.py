@@ -27,6 +27,9 @@ Row: TypeAlias = Sequence[str]
 HEAD_ROWS = 100
 """The header is one of the first so many rows."""
 
+_NAME_MAX = 10_000
+"""A longer cell is a document, and slow to compare with the name of a column."""
+
 _WORD_BREAKS = re.compile(r"[\s_-]+")
 _TOTAL = re.compile(
     r"(grand )?(totals?|sum|summe|gesamt(summe|ergebnis)?|totale|totaal|suma|average|mean|合計|合计"
@@ -157,7 +160,8 @@ def filled(row: Row) -> int:
 
 def named(row: Row, names: Iterable[str]) -> int:
     """Count the names that a row holds."""
-    return len(set(map(name_key, names)) & set(map(name_key, row)))
+    short = (cell for cell in row if len(cell) <= _NAME_MAX)
+    return len(set(map(name_key, names)) & set(map(name_key, short)))
 
 
 def find_header(head: Sequence[Row], names: Sequence[str]) -> int | None:

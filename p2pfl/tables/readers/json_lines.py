@@ -20,7 +20,8 @@ from p2pfl.tables.readers.columns import JoinedPiece, TextColumn, cell_text
 from p2pfl.tables.readers.delimited import LINE_MAX
 from p2pfl.tables.readers.grid import Expected, Grid, quoted
 
-_BEGINNING = re.compile(rb'\s*\{\s*"')
+_BEGINNING = re.compile(rb'\s*((```|//|#).*\s+)?\{\s*"')
+"""Also below a comment, so that the error is about that line and not about a CSV file."""
 _BLOCK_ROWS = 4096
 _ONE_A_LINE = 'write one object a line, as pandas does with orient="records", lines=True'
 

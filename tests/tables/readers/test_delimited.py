@@ -137,10 +137,12 @@ def test_stray_quotes_in_a_narrow_table_swallow_no_rows(separator, ending, row, 
         read(content.replace("|", separator))
 
 
-@pytest.mark.parametrize("cell", ["Sir, hello\nthanks", "1,000\nor more", 'a 24"" screen,\nno'])
+@pytest.mark.parametrize(
+    "cell", ["Sir, no\nthanks", "Sir,\n\nthanks", "1,000\nor more", 'a 24"" screen,\nno']
+)
 def test_a_text_of_several_lines_in_a_narrow_table_is_one_cell(cell):
-    grid = read(f'text,ill\nfirst one,yes\n"{cell}",no\nlast one,no\n')
-    assert grid.columns[0][1] == cell.replace('""', '"')
+    grid = read(f'text,ill\nfirst one,yes\n,\nnext one,1\n"{cell}",no\nlast one,no\n')
+    assert grid.columns[0][2] == cell.replace('""', '"')
 
 
 def test_a_cell_may_be_a_long_document_up_to_the_limit(monkeypatch):
