@@ -135,6 +135,7 @@ class StudySite(RosterSite):
         return super()._news() | {
             "study": self._terms.digest,
             "study_name": self._terms.name,
+            "study_epsilon": self._terms.epsilon,
             "roll_call": self._standing,
             "listed_lines": list(self._terms.questions),
         }

@@ -105,5 +105,4 @@ def _needed_by(state_dir: Path, number: int) -> list[str]:
     question = question_of(state_dir, number)
     if question.program != Regress.program:
         raise SumError(f"--rows-of {number}: that question is no regression")
-    arguments = Regress.of(question)
-    return list(dict.fromkeys((*arguments.columns, *arguments.complete)))
+    return Regress.of(question).needed

@@ -167,10 +167,10 @@ class StudySums:
         if not self._is_prompt_shown:
             say(one_line(prompt.text) + " ", nl=False)
             self._is_prompt_shown = True
-        if (line := self._typed.take()) is None:
+        if (typed := self._typed.take()) is None:
             return
         self._is_prompt_shown = False
-        if (command := prompt.reply(line)) is None:
+        if (command := prompt.reply(typed)) is None:
             return
         try:
             error = (await asyncio.to_thread(self._folder.send, command)).error

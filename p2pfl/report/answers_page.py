@@ -18,14 +18,19 @@ from p2pfl.report.markup import note, paragraph, section, table, tag
 from p2pfl.report.notation import day
 from p2pfl.report.page import document
 from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.sums.cautions import OUTSIDE
 from p2pfl.tables.sums.fit import Fit
 from p2pfl.tables.sums.fit_sheet import fit_sheet
-from p2pfl.tables.sums.listed import parse_listed
+from p2pfl.tables.sums.listed import Listed, parse_listed
 from p2pfl.tables.sums.sheet import Sheet
 from p2pfl.tables.sums.statistics import Statistics
 from p2pfl.tables.sums.statistics_sheet import statistics_sheet
 from p2pfl.tables.sums.trained import Training, training_lines
 
+_NOISED = (
+    "Every total had the noise of differential privacy. That covers neither further records of the "
+    "same person, nor other uses of the records."
+)
 _HOW_TO_USE = (
     "`p2pfl report`, `predict` and `serve` take this site's state directory, for its newest model."
 )
@@ -53,7 +58,11 @@ def read_answers(folder: QuestionsFolder) -> list[Answer]:
         StateError: the node's status cannot be read.
     """
     status = folder.status()
-    lines = dict(zip(status.listed, status.listed_lines, strict=False))
+    listed: dict[int, Listed] = {}
+    if status.listed:
+        spec = Spec.model_validate_json(status.spec)
+        questions = parse_listed(status.listed_lines, spec, status.study_epsilon)
+        listed = dict(zip(status.listed, questions, strict=False))
     found = []
     for number in folder.archive.numbers():
         with suppress(StateError):  # `p2pfl questions` tells of a damaged file
@@ -61,7 +70,7 @@ def read_answers(folder: QuestionsFolder) -> list[Answer]:
             is_present = record.request.roster.hex() == status.roster
             if record.end and is_present and not calls.is_call(record.request):
                 result = folder.archive.result(number) if record.has_result else None
-                found.append(_answer(record, result, lines.get(number), status.spec))
+                found.append(_answer(record, result, listed.get(number)))
     return found
 
 
@@ -83,7 +92,8 @@ def answers_page(folder: QuestionsFolder) -> str:
                 "The records stayed at their sites. Every site sent its part of each sum masked, "
                 "so that only the total of all sites could be read (secure aggregation)."
             ),
-            *map(paragraph, status.limits[1:]),
+            paragraph("Sites that join forces can read the total of the rest."),
+            paragraph(wording.EXACT if status.epsilon is None else _NOISED),
             paragraph(
                 "Nothing here is signed, and nobody can check a site's part of a total. Every site "
                 "has computed these results for itself, so compare them with another site's."
@@ -95,9 +105,8 @@ def answers_page(folder: QuestionsFolder) -> str:
     return document(title, parts)
 
 
-def _answer(record: Record, result: Result | None, line: str | None, spec: str) -> Answer:
-    """`line` is the question as its study lists it, which says how a fit is to be stated."""
-    is_listed = line is not None
+def _answer(record: Record, result: Result | None, listed: Listed | None) -> Answer:
+    is_listed = listed is not None
     if result is None:
         return Answer(record, is_listed, lines=(f"It {wording.standing(record, None)}.",))
     if record.request.program == "train":
@@ -106,8 +115,7 @@ def _answer(record: Record, result: Result | None, line: str | None, spec: str) 
     if record.request.program == "stats":
         return Answer(record, is_listed, statistics_sheet(Statistics.model_validate(result.values)))
     fit = Fit.model_validate(result.values)
-    if line is not None:
-        (listed,) = parse_listed([line], Spec.model_validate_json(spec))
+    if listed is not None:
         with suppress(ConfigError):  # no row has the wanted reference; the table names its own
             fit = fit.restated({}, listed.increases)
             fit = fit.restated(listed.references, {})
@@ -121,4 +129,6 @@ def _section(answer: Answer) -> Element:
         title = record.words[0]
         return section(title[:1].upper() + title[1:], *map(paragraph, answer.lines), note(asked))
     rows = [[cell or " " for cell in row] for row in sheet.rows]  # a dash would read as a figure
-    return section(sheet.title, table(sheet.header, rows), *map(note, (*sheet.notes, asked)))
+    alerts = [tag("p", one, class_="alert") for one in sheet.notes if one.startswith(OUTSIDE)]
+    notes = [note(one) for one in (*sheet.notes, asked) if not one.startswith(OUTSIDE)]
+    return section(sheet.title, *alerts, table(sheet.header, rows), *notes)

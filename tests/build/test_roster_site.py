@@ -119,7 +119,10 @@ def unsealed(packet):
     return replace(packet, body=replace(packet.body, pieces=tuple(pieces))) if pieces else packet
 
 
-def test_other_rows_change_no_packet_but_for_the_sealed_answers(clinics):
+def test_other_rows_change_no_packet_but_for_the_sealed_answers(clinics, monkeypatch):
+    # The number and lengths of sums follow from totals, as SECURITY.md says. Edition 0 of `stats`
+    # has the same ones for both tables, so any difference here would be a leak of the node.
+    monkeypatch.setattr("p2pfl.core.sums.respondent.EDITION", 0)
     before = packets(clinics)
     write(clinics.folder / "south.csv", OTHER_ROWS)
     after = packets(clinics)
@@ -247,6 +250,14 @@ async def test_fewer_colluding_sites_need_the_flag(clinics):
     await clinics.start_once(roster=clinics.write_roster("two.toml", NAMES, "colluding = 2"))
     with pytest.raises(ProtectionError, match="write colluding = 2"):
         await clinics.start_once()
+
+
+@pytest.mark.slow
+async def test_the_directory_of_budgets_may_be_named_before_there_is_an_epsilon(clinics):
+    privacy = {"directory": str(clinics.folder / "budgets")}
+    await clinics.start_once(privacy=privacy)
+    with pytest.raises(ConfigError, match="nothing is protected without epsilon"):
+        clinics.prepare(privacy=privacy, roster=None)
 
 
 @pytest.mark.slow

@@ -46,7 +46,7 @@ class Status(BaseModel):
         limits: who sees what, in plain words.
         waiting, notes, unheard: see `Respondent`.
         roster: in hex, the digest that its questions have; empty before the roll call has ended.
-        study, study_name: the digest and the name of its study, if it has one.
+        study, study_name, study_epsilon: the digest, name and epsilon of its study, if any.
         roll_call: None if the roster is from a file.
         listed_lines: the questions of its study, as that words them.
         listed: the numbers of those that have been asked so far, in the same order.
@@ -63,6 +63,7 @@ class Status(BaseModel):
     roster: str = ""
     study: str = ""
     study_name: str = ""
+    study_epsilon: float | None = None
     roll_call: Standing | None = None
     listed_lines: list[str] = []
     listed: list[int] = []

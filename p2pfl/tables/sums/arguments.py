@@ -71,6 +71,11 @@ class Regress(Arguments):
     by_site: bool = False
     complete: Names = ()
 
+    @property
+    def needed(self) -> list[str]:
+        """All columns in which a used row has a value."""
+        return list(dict.fromkeys((*self.columns, *self.complete)))
+
 
 class Train(Arguments):
     """Of `p2pfl train`.

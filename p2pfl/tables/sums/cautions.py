@@ -15,10 +15,12 @@ from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.core.sums.question import Values
 from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.table import Dates, Numbers, Table, name_key
+from p2pfl.tables.columns.table import Column, Dates, Numbers, Table, name_key
 from p2pfl.tables.kinds.number import NumberSpec
+from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.spec.spec import Spec
 
+OUTSIDE = "Values outside the spec's range were used as they are"
 _FAR_DEVIATIONS = 6
 """For a label's range, which is kept as mean and deviation, this is one width beyond its ends."""
 
@@ -54,7 +56,7 @@ def is_outside(spec: NumberSpec, values: Values) -> NDArray[np.bool_]:
 
 def outside_sentences(table: Table, spec: Spec) -> Iterator[tuple[str, str]]:
     """Yield the name of each column with values outside its range, and a sentence for its site."""
-    pairs = [(spec.label.as_column(), table.label)]
+    pairs: list[tuple[ColumnSpec, Column | None]] = [(spec.label.as_column(), table.label)]
     pairs += [(one, table.features.get(name_key(one.name))) for one in spec.columns]
     for one, column in pairs:
         if not (isinstance(one, NumberSpec) and isinstance(column, Numbers | Dates)):
@@ -79,6 +81,6 @@ def outside_note(counts: Mapping[str, int]) -> str:
     """The note under a result, given the values of all sites outside the range, by column."""
     listed = ", ".join(f"{name} {rows:,}" for name, rows in counts.items())
     return (
-        f"Values outside the spec's range were used as they are: {listed}. If they stand for "
-        "missing values, or have another unit, the figures are wrong."
+        f"{OUTSIDE}: {listed}. If they stand for missing values, or have another unit, the figures "
+        "are wrong."
     )

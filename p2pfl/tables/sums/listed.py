@@ -59,10 +59,10 @@ def parse_listed(
     """
     if len(lines) > OPEN_MAX:
         raise ConfigError(f"a study lists at most {OPEN_MAX} questions, not {len(lines)}")
-    found = []
+    found: list[Listed] = []
     for line in lines:
         try:
-            found.append(_listed(line, spec, epsilon))
+            found.append(_listed(line, spec, epsilon, found))
         except (ConfigError, SumError, ValueError) as error:
             raise ConfigError(one_line(f'the question "{line[:80]}": {error}')) from None
     if epsilon is not None and not is_affordable(found, epsilon):
@@ -78,7 +78,7 @@ def is_affordable(listed: Sequence[Listed], epsilon: float) -> bool:
     return math.fsum(one.question.arguments.get("epsilon") or math.inf for one in listed) <= epsilon
 
 
-def _listed(line: str, spec: Spec, budget: float | None) -> Listed:
+def _listed(line: str, spec: Spec, budget: float | None, earlier: Sequence[Listed]) -> Listed:
     program, *words = shlex.split(line) or [""]
     parser = _Parser(add_help=False, allow_abbrev=False)
     references: dict[str, str] = {}
@@ -91,8 +91,10 @@ def _listed(line: str, spec: Spec, budget: float | None) -> Listed:
         parser.add_argument("--by-site", action="store_true")
         parser.add_argument("--reference", action="append", default=[])
         parser.add_argument("--per", action="append", default=[])
+        parser.add_argument("--rows-of", type=int)
         given = parser.parse_intermixed_args(words)
-        arguments = {"columns": given.columns, "by_site": given.by_site}
+        complete = [] if given.rows_of is None else _needed_by(earlier, given.rows_of)
+        arguments = {"columns": given.columns, "by_site": given.by_site, "complete": complete}
         references, increases = parse_references(given.reference), parse_increases(given.per)
         _check_restating(spec, given.columns, references, increases)
     elif program == Train.program:
@@ -107,6 +109,13 @@ def _listed(line: str, spec: Spec, budget: float | None) -> Listed:
     if budget is not None and not isinstance(checked, Train):
         raise ConfigError("in a study with epsilon, sites answer only train")
     return Listed(line, checked.question(), planner.title(checked, spec), references, increases)
+
+
+def _needed_by(earlier: Sequence[Listed], number: int) -> list[str]:
+    """The columns in which the rows of the regression at this place in the list have a value."""
+    if not (1 <= number <= len(earlier) and earlier[number - 1].question.program == "regress"):
+        raise ConfigError(f"--rows-of {number} must be the place of an earlier regress in the list")
+    return Regress.of(earlier[number - 1].question).needed
 
 
 def _check_restating(

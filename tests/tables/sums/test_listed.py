@@ -18,6 +18,11 @@ def test_a_line_is_its_command_without_the_state_directory():
     assert train.question == Train(steps=5).question()
 
 
+def test_rows_of_names_a_place_in_the_list():
+    _, smaller = parse_listed(["regress age pulse", "regress age --rows-of 1"], spec_of())
+    assert smaller.question == Regress(columns=("age",), complete=("age", "pulse")).question()
+
+
 def test_a_private_study_trains_with_its_epsilon():
     (train,) = parse_listed(["train"], spec_of(), 2.0)
     assert train.question == Train(steps=30, epsilon=2).question()
@@ -33,6 +38,7 @@ def test_a_private_study_trains_with_its_epsilon():
         (["regress age --out x.html"], None, "unrecognized arguments"),
         (["regress age --per pain=2"], None, "no number among its columns"),
         (["regress pain --reference pain=dull"], None, "no level pain=dull"),
+        (["stats", "regress age --rows-of 1"], None, "place of an earlier regress"),
         (["train --steps 0"], None, "steps"),
         (["stats"], 1.0, "answer only train"),
         (["train --epsilon 2"], 1.0, "more than the study's epsilon"),
