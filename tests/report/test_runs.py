@@ -13,6 +13,12 @@ from tests.report.sealed import exported
 from tests.tables.made_up import patients, site
 
 
+def as_in_open_swarm(receipt):
+    """The simulator does not sign with Ed25519."""
+    facts = tuple(fact for fact in receipt.facts if fact.name != "signed")
+    return replace(receipt, facts=facts, proof=b"")
+
+
 @pytest.mark.slow
 def test_the_report_tells_what_each_site_has_chosen_to_share(tmp_path):
     spec = fit_spec([site(patients(300, 9)).summary]).for_privacy()
@@ -30,8 +36,7 @@ def test_the_report_tells_what_each_site_has_chosen_to_share(tmp_path):
         return await until_ended(*hosts)
 
     seal = run.play(script)
-    # the simulator does not sign with Ed25519
-    seal = replace(seal, receipts=tuple(replace(one, proof=b"") for one in seal.receipts))
+    seal = replace(seal, receipts=tuple(map(as_in_open_swarm, seal.receipts)))
     file = exported(tmp_path, Network(spec).layout, hosts[0].disk.choose().saved.weights, seal)
     found = json_output("report", file, "--out", tmp_path / "report.html")
     assert found["verification"]["status"] == "unsigned"
