@@ -102,9 +102,13 @@ class TableExaminer:
 
     @property
     def gives_test_rows(self) -> bool:
-        """Whether its tallies have sums over the held-out rows."""
-        has_classes = len(self._network.spec.classes) > 1
-        return has_classes and len(self._examples.held_out) >= CELL_ROWS
+        """Whether its tallies have sums over the held-out rows.
+
+        Rows that may have been trained on would make the model too confident, so they have none.
+        """
+        if len(self._network.spec.classes) < 2 or self._site.history.is_doubtful:
+            return False
+        return len(self._examples.held_out) >= CELL_ROWS
 
     def tally(self, weights: Vector) -> bytes:
         """Say how this site's labels differ from what the model predicts for them."""

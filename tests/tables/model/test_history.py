@@ -8,11 +8,12 @@ import pytest
 
 from p2pfl.config import TableConfig
 from p2pfl.errors import StateError
+from p2pfl.tables.model.figures.records import Figures
 from p2pfl.tables.model.history import RowHistory
 from p2pfl.tables.model.memory import FILE, RowMemory, load_memory
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.spec.fitting import fit_spec
-from tests.tables.made_up import write
+from tests.tables.made_up import learner, write
 
 COLUMNS = ("weight", "height", "sugar", "pulse", "pressure", "sodium")
 
@@ -122,6 +123,11 @@ def test_rows_that_cannot_be_recognised_make_the_score_doubtful_for_good(node):
         node.start(disguised)
         assert node.site.history.unsure_share > 0.7
         assert "the held-out score is too high" in node.site.table.warnings[0]
+    one = learner(node.site)
+    figures = Figures.unpack(one.examiner.examine(one.initial(), in_detail=True).figures)
+    assert figures.unsure_share > 0.7
+    assert figures.warnings[0].endswith("the held-out score is too high")
+    assert not one.examiner.gives_test_rows
 
 
 def test_a_file_that_grows_and_later_loses_rows_raises_no_doubt(node):
