@@ -61,7 +61,8 @@ def export_onnx(
     checker = Checker(conversion, file)
     made_up = checker.on_made_up_rows()
     notes = _notes_on_levels(predictor, further)
-    own = _on_own_rows(checker, source, notes)
+    unit = "" if predictor.spec.classes else " standard deviations"
+    own = _on_own_rows(checker, source, unit, notes)
     write_new(out, file)
     if saved.chosen is not None:
         notes += choice_notes(source, saved.chosen, model)
@@ -81,7 +82,6 @@ def export_onnx(
         if own is not None:
             rows += f" and {own.rows - own.unlisted_rows:,} of this site's"
             gap = max(gap, own.gap)
-        unit = "" if spec.classes else " standard deviations"
         echo(f"onnxruntime and `p2pfl predict` differ by at most {gap:.1e}{unit} on {rows}")
     for note in notes:
         echo(f"note: {note}", err=True)
@@ -117,7 +117,7 @@ def _notes_on_levels(predictor: Predictor, further: dict[str, list[str]]) -> lis
         if count:
             notes.append(
                 f"the file lists {count_text(count, 'value')} of '{column.name}' from --levels, "
-                "which whoever gets it can read"
+                "which whoever gets it can read, and which no epsilon covers"
             )
         if column.kind == "category" and column.bucket_count:
             notes.append(
@@ -127,7 +127,7 @@ def _notes_on_levels(predictor: Predictor, further: dict[str, list[str]]) -> lis
     return notes
 
 
-def _on_own_rows(checker: Checker, source: Path, notes: list[str]) -> Comparison | None:
+def _on_own_rows(checker: Checker, source: Path, unit: str, notes: list[str]) -> Comparison | None:
     """Compare on the table that the node has trained on, if it is still there; adds to `notes`."""
     from p2pfl.lan.storage.state_files import read_task
 
@@ -143,6 +143,6 @@ def _on_own_rows(checker: Checker, source: Path, notes: list[str]) -> Comparison
         notes.append(
             f"{found.unlisted_rows:,} of this site's {found.rows:,} rows have a rare value or "
             "spelling that the file does not list, and differ from `p2pfl predict` by up to "
-            f"{found.unlisted_gap:.2g}; --levels {shlex.quote(task)} lists those too"
+            f"{found.unlisted_gap:.2g}{unit}; --levels {shlex.quote(task)} lists those too"
         )
     return found

@@ -76,3 +76,9 @@ def test_mistakes_get_one_sentence_and_write_nothing(site, tmp_path, monkeypatch
     assert not out.exists()
     out.write_text("mine")
     assert "exists" in refusal("export", site, out)
+
+
+def test_a_model_of_texts_is_refused(tmp_path):
+    rows = [{"note": f"pump {at} leaks {at % 2} litres", "state": at % 2} for at in range(60)]
+    train(write(tmp_path / "a.csv", rows), label="state", kind="note=text", text_model="hashed")
+    assert "'note' holds texts" in refusal("export", tmp_path / "a", tmp_path / "m.onnx")
