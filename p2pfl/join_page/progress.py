@@ -32,7 +32,7 @@ def describe(study: Study, status: Mapping[str, Any], hosts: Sequence[str]) -> d
     title, text = _TITLES.get(state, "Taking part"), run_text(status)
     if study.method == "sums":
         title, text = _TITLES["waiting"] if absent else "All sites are here", ""
-    text = text and f"{text}."
+    text = text and f"{text}.".replace("until Ctrl-C", "until you pause")
     if status["privacy"]:
         text += f" Privacy: {status['privacy']['text']}."
     warnings = [*status["warnings"], *status["throttled"]]

@@ -11,7 +11,9 @@ import { listed } from "./format.js";
 const POLICY = `<!doctype html><meta charset="utf-8"><meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'; form-action 'none'; base-uri 'none'">`;
 
 export const hasEnded = (view) => view?.progress?.state === "ended";
-export const isPartial = (view) => hasEnded(view) && Boolean(view.progress.result?.is_partial);
+// The model that the run has ended with; a node that could not get it holds an earlier one.
+export const finalOf = (view) => (hasEnded(view) && view.progress.result?.is_final !== false ? view.progress.result : null);
+const isPartial = (view) => hasEnded(view) && Boolean(view.progress.is_partial || finalOf(view)?.is_partial);
 export const isStopping = (view) => view?.nodes.find(({ is_self }) => is_self)?.state === "leaving";
 
 // The header's state, title and reason where the node has said why it goes; else null.
@@ -37,7 +39,7 @@ export class Ending {
 
   show(view) {
     this.view = view;
-    const result = hasEnded(view) ? view.progress.result : null;
+    const result = finalOf(view);
     const card = byId("ending");
     card.hidden = !result;
     if (!result) return;
@@ -47,7 +49,7 @@ export class Ending {
     const model = view.label ? `a model that predicts ${view.label}` : "one model";
     setText(byId("ending-result").firstChild, `The result is ${model}, ${makers(result)}.`);
     byId("ending-missing").hidden = !isPartial(view);
-    setText(byId("ending-missing").firstChild, `It is partial, since ${result.shortfall}.`);
+    setText(byId("ending-missing").firstChild, result.shortfall ? `It is partial, since ${result.shortfall}.` : "It is partial for this site.");
     setText(byId("ending-score"), result.score ? `${result.score}.` : "");
     const has_report = this.report?.model === result.id;
     byId("ending-report").hidden = !has_report;

@@ -2,7 +2,7 @@
 // In a swarm with tables it adds each site's rows and its score alone, from `/v1/data`.
 
 import { byId, el, named, setAttributes, setFacts, setItems, setText } from "./dom.js";
-import { hasEnded } from "./ending.js";
+import { finalOf } from "./ending.js";
 import { counted, isKnown, shortened, write } from "./format.js";
 import { isMet, stateOf } from "./swarm.js";
 
@@ -43,7 +43,7 @@ export class Overview {
     byId("questions").hidden = !view.roster;
     this.members();
     if (view.roster) return this.roster();
-    const is_over = hasEnded(view) && this.swarm.stopped_at !== null && view.progress.result;
+    const is_over = finalOf(view) && this.swarm.stopped_at !== null;
     setText(byId("progress"), is_over ? "" : view.progress?.text || (ACTIVITY[nodes.get(view.node)?.state] ?? ""));
     this.purpose();
     this.headline();
@@ -110,7 +110,7 @@ export class Overview {
     const { members, result } = view.progress ?? {};
     const [scores, title] = this.scores();
     const compared = scores.filter(({ alone }) => isKnown(alone));
-    const is_told = result && hasEnded(view); // by `Ending`
+    const is_told = Boolean(finalOf(view)); // by `Ending`
     const company = is_told ? ["signed by", counted(result.sites.length, "site")] : ["taking part", counted(there.length, "node")];
     const facts = [[...company, members ? `the run is for ${counted(members, "site")}` : ""]];
     if (scores.length) {

@@ -3,7 +3,7 @@
 // History is bounded and survives a restart of the node. Clocks are never compared: all times are
 // the node's, and `now()` extrapolates its clock from the latest view.
 
-import { farewell, hasEnded } from "./ending.js";
+import { farewell, finalOf } from "./ending.js";
 import { isKnown, write } from "./format.js";
 
 export const LINK_S = 60;
@@ -51,7 +51,7 @@ export const isMet = (node) => stateOf(node) !== HEARD_OF;
 // A node's own report does not say that it is on a roster, and is out of date once the run has ended.
 function roleOf({ node, name, state }, view) {
   if (state === "no data" && view.roster && [view.node, ...view.roster.sites].includes(node)) return "on the roster";
-  const result = hasEnded(view) && state !== HEARD_OF ? view.progress.result : null;
+  const result = state === HEARD_OF ? null : finalOf(view);
   return result?.sites.includes(name) ? "finished" : state;
 }
 
