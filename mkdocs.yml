@@ -16,6 +16,7 @@ nav:
       - Installation: install.md
       - Tutorial: tutorial.md
       - A study with several sites: study.md
+      - Joining in a browser: join-page.md
       - Upgrading: upgrading.md
   - Training:
       - Tables: tables.md
