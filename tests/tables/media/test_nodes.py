@@ -65,6 +65,14 @@ def test_a_second_start_embeds_nothing_and_the_mistakes_show_a_wrong_label(model
     assert "image (image, by stand-in)" in output("stats", model)
 
 
+def test_score_takes_the_classes_from_folders_and_knows_the_images_of_training(model, tmp_path):
+    fresh = json_output("score", model, scans(tmp_path / "new", seeds=range(100, 112)))
+    (entry,) = fresh["models"]
+    assert (fresh["rows"], entry["trained_rows"], fresh["warnings"]) == (24, 0, [])
+    assert entry["scores"]["auc"]["value"] > 0.9
+    assert "state has trained on" in json_output("score", model, tmp_path / "scans")["warnings"][0]
+
+
 def test_predict_gives_a_row_for_each_file_of_a_folder(model, tmp_path):
     new, out = tmp_path / "new", tmp_path / "out.csv"
     put(new / "=a.png", png("red", 50))
