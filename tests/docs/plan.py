@@ -30,6 +30,7 @@ PARSED: Mapping[str, str] = {
     "tests/integration/test_study_sums.py",
     r"p2pfl (report|predict) summed\.safetensors": "of such a training",
     r"p2pfl export north model\.onnx": "needs a trained node; tests/cli/test_export_onnx.py",
+    r"p2pfl score north:run-1 ": "needs two finished runs; tests/cli/test_score.py",
     r"p2pfl join$": "opens a browser; tests/page/test_join.py",
     r"p2pfl serve ": "takes a fixed port; tests/cli/test_serve.py runs it",
     r"p2pfl run churn-30": "tests/scenario/test_shipped.py runs it",

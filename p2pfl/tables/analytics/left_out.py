@@ -10,6 +10,7 @@ from p2pfl.support.units import list_text
 from p2pfl.tables.analytics.sites import KnownSite
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.spec import reasons
+from p2pfl.tables.spec.agreement import best_offer
 from p2pfl.tables.spec.roles import used_columns
 
 _PHRASES = {
@@ -56,7 +57,7 @@ class LeftOut:
             sites.setdefault(_PHRASES.get(reason, "its release tells no reason"), []).append(site)
         where = " and ".join(f"at {list_text(names)} ({why})" for why, names in sites.items())
         text = f"'{self.name[:40]}' is left out {where}"
-        if self.is_in_model:
+        if self.is_in_model and self.users:
             return f"{text}, so the model learns from it only at {list_text(self.users)}"
         if self.users:
             return f"{text}, so the model does without it, also at {list_text(self.users)}"
@@ -83,7 +84,8 @@ def left_out_columns(sites: Sequence[KnownSite]) -> list[LeftOut]:
         for name, reason in summary.left_out_reasons.items():
             names.setdefault(name_key(name), name)
             by_key.setdefault(name_key(name), {})[site] = reason
-    used = used_columns(summaries.values())
+    pin = best_offer(site.pin for site in sites if site.pin and not site.apart)
+    used = set(pin.spec.features) if pin else used_columns(summaries.values())
     features = {site: summary.features for site, summary in summaries.items()}
     found = []
     for key, why in by_key.items():

@@ -14,8 +14,8 @@ from p2pfl.tables.analytics.findings import Findings
 from p2pfl.tables.columns.table import level_key, name_key
 from p2pfl.tables.kinds.category import CategorySummary
 from p2pfl.tables.kinds.protocol import ColumnSummary
-from p2pfl.tables.spec.agreement import conflict
-from p2pfl.tables.spec.published import FINDINGS, SUMMARY, reader_of
+from p2pfl.tables.spec.agreement import Offer, conflict
+from p2pfl.tables.spec.published import FINDINGS, OFFER, SUMMARY, reader_of
 from p2pfl.tables.spec.summary import Summary
 
 _NAME_MAX = 40
@@ -30,6 +30,7 @@ class KnownSite:
         name: printable, and unlike that of any other site.
         summary: exact, noised, or with names only; None if it has published none.
         apart: why it cannot train with most other sites; empty if it can.
+        pin: its offer, if it has pinned its spec.
     """
 
     node: str
@@ -37,6 +38,7 @@ class KnownSite:
     summary: Summary | None
     findings: Findings
     apart: str = ""
+    pin: Offer | None = None
 
     @property
     def rows(self) -> int:
@@ -67,17 +69,20 @@ class SiteReader:
     def __init__(self) -> None:
         self._summaries = reader_of(SUMMARY)
         self._findings = reader_of(_WHOLE_FINDINGS)
+        self._offers = reader_of(OFFER)
 
     def read(self, documents: Collection[Document]) -> list[KnownSite]:
         """The sites, by name."""
         summaries = self._summaries.read(documents)
         findings = self._findings.read(documents)
+        pins = {node: one for node, one in self._offers.read(documents).items() if one.is_pinned}
         sites = []
         for node in sorted({*summaries, *findings}):
             found = findings.get(node, Findings())
             summary = found.noised.summary if found.noised else summaries.get(node)
             name = found.site or (summary.site if summary else "") or node[:8]
-            sites.append(KnownSite(node, printable(name[:_NAME_MAX]), summary, found))
+            shown = printable(name[:_NAME_MAX])
+            sites.append(KnownSite(node, shown, summary, found, pin=pins.get(node)))
         sites = _with_distinct_names(_with_conflicts(_with_shared_negative(sites)))
         return sorted(sites, key=lambda site: site.name.casefold())
 

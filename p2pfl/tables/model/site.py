@@ -34,7 +34,7 @@ from p2pfl.tables.model.network import Targets
 from p2pfl.tables.reading.folder import CLASS, FolderWatch, is_folder
 from p2pfl.tables.reading.reading import read_table
 from p2pfl.tables.spec.outline import check_classes, outlined_summary
-from p2pfl.tables.spec.reasons import revisable
+from p2pfl.tables.spec.reasons import revisable, taken_for_names
 from p2pfl.tables.spec.spec import ClassLabel, NumberLabel, Spec
 from p2pfl.tables.spec.spec_file import read_spec
 from p2pfl.tables.spec.summary import Summary, summarize
@@ -435,6 +435,7 @@ class Site:
         skipped = set(map(name_key, options.ignore))
         if guessed is not None:  # the spec is a peer's
             skipped |= spec.backbones.keys() - guessed.features.keys()
+            skipped |= set(map(name_key, taken_for_names(guessed)))  # unless they are adopted
         if (
             guessed is not None
             and (group := name_key(self.split.group or "")) not in guessed.features
@@ -442,9 +443,8 @@ class Site:
             skipped.add(group)  # another site has it in the spec, but its values stay here
         if optional := {key for key, column in spec.features.items() if column.optional}:
             found = guessed or read_table(self._source, options)
-            # only this site's own user can overrule its guess that a column names its rows
-            overruled = () if guessed else map(name_key, found.left_out)
-            skipped |= optional - {*found.features, *overruled}
+            pinned_here = () if guessed else map(name_key, found.left_out)
+            skipped |= optional - {*found.features, *pinned_here}
         kinds = {name: kind for name, kind in spec.kinds.items() if name_key(name) not in skipped}
         return read_table(self._source, options, kinds)
 

@@ -43,12 +43,20 @@ def reason_for(table: Table, name: str) -> str:
     return code
 
 
+def taken_for_names(table: Table) -> list[str]:
+    """The columns whose cells were taken to name their rows, or to describe them in prose."""
+    guesses = (identifiers.IDENTIFIER, identifiers.FREE_TEXT, identifiers.FILE_NAMES)
+    return [name for name, why in table.left_out.items() if why in guesses]
+
+
 def revisable(table: Table) -> list[str]:
     """The columns that were left out by a guess which other sites can prove wrong.
 
     One that is called like the identifier or the name of a person is not among them: two sites
     that number their patients from 1 have the same values too.
     """
-    guesses = (identifiers.IDENTIFIER, identifiers.FREE_TEXT)
-    left_out = table.left_out.items()
-    return [name for name, why in left_out if why in guesses and not identifiers.is_personal(name)]
+    return [
+        name
+        for name in taken_for_names(table)
+        if table.left_out[name] != identifiers.FILE_NAMES and not identifiers.is_personal(name)
+    ]

@@ -11,6 +11,7 @@ from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.spec import reasons
 from p2pfl.tables.spec.roles import has_same_values
+from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.spec.summary import Summary
 
 log = logging.getLogger(__name__)
@@ -26,15 +27,29 @@ class SecondLook:
     def take(self, summaries: Sequence[Summary]) -> None:
         """Compare with the sites that train with this one; blocks while the file is read again."""
         own = self._site.summary
-        for name in reasons.revisable(self._site.table):
-            if name not in own.left_out:  # it is adopted, or a study prescribes the columns
-                continue
+        for name in self._revisable():
             users = [other for other in summaries if name_key(name) in other.features]
             for other in users:
                 comparison = name, other.site, other.rows, own.rows
                 if comparison not in self._compared and self._adopt(name, other):
                     break
                 self._compared.add(comparison)
+
+    def follow(self, spec: Spec) -> None:
+        """Adopt the columns that a spec requires of every site, as one that a user has pinned does.
+
+        Raises:
+            TaskError: the cells of one are not of its kind.
+        """
+        for name in self._revisable():
+            column = spec.features.get(name_key(name))
+            if column is not None and not (column.optional or column.backbone):
+                self._site.adopt(name, column.kind)
+
+    def _revisable(self) -> list[str]:
+        """The summary leaves out neither what is adopted, nor anything in a study."""
+        left_out = self._site.summary.left_out
+        return [name for name in reasons.revisable(self._site.table) if name in left_out]
 
     def _adopt(self, name: str, other: Summary) -> bool:
         kind = other.features[name_key(name)].kind

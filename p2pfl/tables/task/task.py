@@ -129,6 +129,7 @@ class TableTask:
             TaskError: the table does not fit it.
         """
         config = self.config
+        self._second_look.follow(spec)
         learner = TableLearner(
             self.site,
             spec,

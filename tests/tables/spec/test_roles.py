@@ -6,13 +6,15 @@ import numpy as np
 import pytest
 
 from p2pfl.config import DeviceConfig
+from p2pfl.tables.spec.agreement import Offer
 from p2pfl.tables.spec.fitting import fit_spec
+from p2pfl.tables.spec.published import OFFER
 from p2pfl.tables.spec.summary import Summary
 from p2pfl.tables.task import follower
 from p2pfl.tables.task.resuming import last_checkpoint
 from p2pfl.tables.task.second_look import SecondLook
 from p2pfl.tables.task.task import TableTask
-from tests.tables.analytics.published import documents, report_on
+from tests.tables.analytics.published import document, documents, report_on
 from tests.tables.made_up import patients, site, write
 from tests.tables.spec.test_agreement import one_spec, settle
 from tests.tables.test_nodes import STATE, mix
@@ -62,6 +64,25 @@ def test_identifiers_stay_out_of_the_model_though_another_site_learns_from_its_o
     assert spec.features[name].optional
     assert name not in careful.examples(spec).table.features
     assert name not in careful.summary.features
+
+
+@pytest.mark.parametrize(("name", "is_read"), [("part", True), ("patient", False)])
+def test_a_spec_that_a_peer_has_pinned_overrules_a_guess_but_not_about_persons(
+    tmp_path, name, is_read
+):
+    pinned = fit_spec([site(coded(450, 150, name), kind=f"{name}=category").summary])
+    table = write(tmp_path / "a.csv", coded(300, 300, name, prefix="B"))
+    config = DeviceConfig(task=str(table), table={"label": "state", "ignore": ("cost",)})
+    task = TableTask(config, 0, None)
+    assert (name in task.learner(pinned).examples.table.features) == is_read
+    assert (name in task.summary.features) == is_read
+
+
+def test_a_pinned_spec_decides_what_the_model_is_said_to_learn_from():
+    offer = Offer(spec=fit_spec([site(patients(100)).summary]), is_pinned=True)
+    small = [*documents("a", patients(100)), document("a", OFFER, offer.pack())]
+    report = report_on(small, documents("b", patients(300), ignore=("cost", "pulse")))
+    assert report.notes[0].endswith("at b (by --ignore), so the model learns from it only at a.")
 
 
 def test_it_takes_the_guesses_of_two_sites_or_the_word_of_a_user_to_drop_a_column():
