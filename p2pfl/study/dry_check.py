@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from p2pfl import media
+from p2pfl.build import state_path
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.media.extra import require_extra
@@ -20,6 +21,7 @@ from p2pfl.tables.reading.folder import is_folder
 from p2pfl.tables.reading.reading import is_table, read_table
 from p2pfl.tables.spec.outline import check_classes
 from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.task.resuming import earlier_split
 
 
 @dataclass(frozen=True)
@@ -35,8 +37,11 @@ class Fit:
     unused: tuple[str, ...]
 
 
-def check_data(spec: Spec, config: DeviceConfig) -> Fit:
+def check_data(spec: Spec, config: DeviceConfig, *, is_resumed: bool) -> Fit:
     """Read the table or folder that a configuration names, with the columns of a study's spec.
+
+    Args:
+        is_resumed: the state directory has a run of this study, and knows a folder's layout.
 
     Raises:
         ConfigError: it cannot be read, lacks a column, or has a class that the study lacks.
@@ -51,13 +56,21 @@ def check_data(spec: Spec, config: DeviceConfig) -> Fit:
     for backbone in spec.backbones.values():
         if backbone != media.known("text", "hashed"):
             require_extra(backbone.kind, f"the study's {backbone.kind} model")
-    options = replace(read_options(config.table), is_private=config.privacy.is_on)
+    earlier = earlier_split(state_path(config)) if is_resumed else None
+    options = replace(
+        read_options(config.table),
+        is_private=config.privacy.is_on,
+        classes=spec.classes,
+        earlier_layout=earlier.layout if earlier else "",
+    )
     kinds = {name: kind for name, kind in spec.kinds.items() if name_key(name) not in embedded}
     table = read_table(
         path, options_under(spec, options, is_pinned=config.table.spec is not None), kinds
     )
     check_classes(spec, table)
     if is_folder(path):
+        if (kind := spec.columns[0].kind) not in table.left_out:
+            raise TaskError(f"{table.source} holds no {kind}s, which the study needs")
         return Fit(table, ())
     others = {name_key(name): name for name in table.left_out}
     if absent := [one.name for key, one in embedded.items() if key not in others]:

@@ -121,7 +121,7 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
     fit = None
     if study.spec is not None:
         config = with_reading_options(study, config, earlier)
-        fit = check_data(study.spec, config)
+        fit = check_data(study.spec, config, is_resumed=not is_new)
     spent = _spent_before(study, config) if is_new else 0.0
     screen = make_screen(study, invitation.apply_to(config), data, fit, earlier, spent)
     return Checked(study, invitation, data, config, screen)

@@ -209,11 +209,7 @@ def _of_model(spec: Spec, config: DeviceConfig) -> Iterator[str]:
             yield "A histogram of each used column, once, with noise from the same budget."
         yield "No score, and no exact count."
     elif config.table.share_stats:
-        yield (
-            f"For each used column: its missing values, the counts and means of groups of "
-            f"{CELL_ROWS} rows or more, the categories that so many rows share, and how it goes "
-            "with the label and changes over time. That is no privacy guarantee."
-        )
+        yield from _statistics(spec)
         groups = config.table.subgroup
         by_group = f", also by {names_text(groups)}" if groups else ""
         yield f"The number of rows in all and in each class, and the model's scores{by_group}."
@@ -224,6 +220,23 @@ def _of_model(spec: Spec, config: DeviceConfig) -> Iterator[str]:
         sent = "The weights and the mean embedding" if config.table.share_stats else "The weights"
         yield f"No image, text or file name. {sent} can still reveal embeddings and words."
     yield _presence(config)
+
+
+def _statistics(spec: Spec) -> Iterator[str]:
+    kinds = {column.kind for column in spec.columns if column.backbone is None}
+    if kinds:
+        yield (
+            f"For each used column: its missing values, the counts and means of groups of "
+            f"{CELL_ROWS} rows or more, and how it goes with the label and changes over time. That "
+            "is no privacy guarantee."
+        )
+    if "category" in kinds:
+        yield (
+            f"The values of a category that {CELL_ROWS} rows or more share, and a short "
+            "fingerprint of all its values if it has very many."
+        )
+    if spec.backbones:
+        yield "The mean embedding, and the numbers of broken and repeated images or texts."
 
 
 def _of_sums(study: Study, config: DeviceConfig) -> Iterator[str]:

@@ -205,3 +205,18 @@ async def test_no_amendment_is_stored_under_a_running_node(tmp_path):
         with pytest.raises(StateError, match="is in use"):
             checked(tmp_path, invitation_to(purpose="Another.")).approve()
     assert first.is_approved
+
+
+def test_a_folder_is_checked_by_the_studys_classes_without_embedding_it(tmp_path):
+    for patient in ("Meier", "Schulz"):
+        for state in ("ill", "well"):
+            (folder := tmp_path / "notes" / patient / state).mkdir(parents=True)
+            (folder / "1.txt").write_text(f"{patient} is {state} today")
+    columns = [{"name": "note", "kind": "text", "model": "hashed"}]
+    own = {"name": "north", "state_dir": str(tmp_path / "north")}
+    site = check(invitation_to(columns=columns), tmp_path / "notes", own)
+    assert "well (2 here) and ill (2 here)" in said(site, "Label")
+    assert "Meier" not in str(site.screen)
+    assert not site.state_dir.exists()
+    with pytest.raises(ConfigError, match="the study needs a table with age, ward"):
+        check(invitation_to(), tmp_path / "notes", own)
