@@ -128,7 +128,8 @@ def cli(verbose: int) -> None:
     none of them is in charge."""
     level = (logging.WARNING, logging.INFO, logging.DEBUG)[min(verbose, 2)]
     handler = logging.StreamHandler()
-    form = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+    source = "%(name)s: " if verbose else ""
+    form = f"%(asctime)s %(levelname)s {source}%(message)s"
     handler.setFormatter(_Formatter(form, datefmt="%H:%M:%S"))
     logging.basicConfig(level=level, handlers=[handler])
     if verbose < 2:
