@@ -18,6 +18,7 @@ _TEXT_BYTES_MAX = 1 << 20
 _SHOWN = 90
 _SHAPE, _SIZE = "shape of ", "number of shared values"
 _CLASSES = "classes"
+_HIDDEN = "hidden"
 _HINTS = {"frozen base": " (if a frozen layer is new and random, build it under a fixed seed)"}
 
 
@@ -49,8 +50,13 @@ def difference(layout: Layout, description: bytes) -> str:
 
 
 def fix(layout: Layout, description: bytes) -> str:
-    """What to do if the sites may differ only in the classes that their data have; else empty."""
+    """What to do if the sites differ in privacy, or perhaps only in their classes; else empty."""
     ours, theirs = _both(layout, description)
+    if _HIDDEN in ours and _HIDDEN in theirs and ours[_HIDDEN] != theirs[_HIDDEN]:
+        return (
+            "--epsilon trains a table's model without layers, so give --epsilon at both sites or "
+            "at neither, or give both a --spec from `p2pfl spec --private`"
+        )
     if any(ours.get(key) != theirs.get(key) for key in layout.facts.keys() - {_CLASSES}):
         return ""
     if ours.get(_CLASSES) != theirs.get(_CLASSES):
