@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Literal
 
 from pydantic import (
@@ -409,6 +410,9 @@ class PrivacyConfig(Frozen):
         return self
 
 
+_MEMBERS_MAX = 50
+
+
 class StopConfig(Frozen):
     """Stop conditions; without any, the node runs until it is interrupted."""
 
@@ -422,7 +426,7 @@ class StopConfig(Frozen):
     members: int | None = Field(
         None,
         ge=1,
-        le=50,
+        le=_MEMBERS_MAX,
         description="end the run with one sealed model, once so many sites with data have met "
         "and more training brings no gain; the other stop conditions then end it for all. "
         "Training loops train in lockstep instead, until their steps are taken",
@@ -433,3 +437,13 @@ class StopConfig(Frozen):
     run_number: int = Field(
         1, ge=1, le=2**31, description="raise it at every site to train on after a run has ended"
     )
+
+    @field_validator("members", mode="wrap")
+    @classmethod
+    def _fits_a_seal(cls, value: object, check: Callable[[object], int | None]) -> int | None:
+        if str(value).isdecimal() and int(str(value)) > _MEMBERS_MAX:
+            raise ValueError(
+                f"a run with an end has at most {_MEMBERS_MAX} sites, since all sign its result; "
+                "leave --members out, and give --minutes"
+            )
+        return check(value)
