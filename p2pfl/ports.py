@@ -675,6 +675,14 @@ class ModelStore(Protocol):
         """
         ...
 
+    def listing(self) -> Listing:
+        """List the models that have the node's layout."""
+        ...
+
+    def keep_again(self, model: Checkpoint, reason: str) -> None:
+        """Write a kept model of any layout anew, with another provenance; raises as `keep`."""
+        ...
+
     def keep(self, model: Checkpoint, reason: str) -> None:
         """Write a sealed, shared, best or earlier model, and thin the rest; off the event loop.
 

@@ -7,7 +7,10 @@
     a site's word           with `swarm_scaling`, if that site uses the best spec
 
 A model that it holds gives way only to a new spec for the same label, so a node that calls with
-the wrong task costs the swarm nothing. It offers the spec of that model as a site does, so that a
+the wrong task costs the swarm nothing. Once its run has ended, though, it gives the model up for
+the sites of another (`node/results/hosting.py`) and starts over.
+
+It offers the spec of that model as a site does, so that a
 newcomer keeps what the sites have brought even while all of those are away.
 """
 
@@ -116,10 +119,14 @@ class ModelFollower:
             is_agreeing = follows_specs or bool(offers)
             node.expect_other_layouts(is_agreeing or not node.age)
             await asyncio.sleep(_POLL_S)
+            if node.is_vacating:
+                self._spec = self._followed = None
+                return NoData(opaque_layout(NO_MODEL, 1))
             members = node.acquaintances()
-            if changes != (latest := (store.changes, len(members))):
+            documents = node.documents_of_run()
+            if changes != (latest := (store.changes, len(members), len(documents))):
                 changes = latest
-                offers = await node.executor(self._admissible_offers, list(store), members, node)
+                offers = await node.executor(self._admissible_offers, documents, members, node)
                 best = await node.executor(best_offer, offers.values())
             if best is None or best.spec.label.name == TASK_LABEL:
                 waits_until = math.inf

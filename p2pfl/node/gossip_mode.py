@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -13,21 +14,24 @@ from p2pfl.core.wire.messages import CopyModel, RoundSync
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.lockstep.links import RoundLinks
-from p2pfl.node.mode import Loop
+from p2pfl.node.mode import Routine
 from p2pfl.node.results.copies import Copies
+from p2pfl.node.results.credit import Credit
 from p2pfl.node.results.run_status import describe_run
 from p2pfl.node.results.sealer import Sealer
 from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.trainer import Trainer
 from p2pfl.node.work import Serial, Spawn
-from p2pfl.ports import Clock, Executor
+from p2pfl.ports import Checkpoint, Clock, Executor
+from p2pfl.support.text import printable
 
 
 class GossipMode:
     """Trains at the node's own pace, and waits for nobody.
 
     Args:
-        node: all of its components but the mode and the responder exist already.
+        node: all its components exist already, but for `mode`, `peering` and `responder`.
+        saved: the checkpoint that the node starts from.
         can_seal: whether the node takes part in sealing.
         queued_s: returns how long the calling thread has waited for a processor so far.
 
@@ -43,6 +47,7 @@ class GossipMode:
         node: Components,
         *,
         can_seal: bool,
+        saved: Checkpoint,
         executor: Executor,
         rng: np.random.Generator,
         spawn: Spawn,
@@ -57,7 +62,7 @@ class GossipMode:
             layout=node.layout, peers=node.peers, rpc=node.rpc, throttle=node.throttle, spawn=spawn
         )
         self.handlers: Handlers = {CopyModel: copies}
-        loops: dict[str, Loop] = {"checkpoints": node.checkpointer.run}
+        loops: dict[str, Routine] = {"checkpoints": node.checkpointer.run}
         if not node.learner.has_data:  # it may be the host through which a lockstep's members meet
             links = RoundLinks(
                 me=node.id, peers=node.peers, rpc=node.rpc, clock=node.clock, spawn=spawn
@@ -68,11 +73,11 @@ class GossipMode:
         if node.keeper is not None:
             loops["keeper"] = node.keeper.run
             if can_seal:
-                self.sealer = self._make_sealer(node.keeper, copies)
+                self.sealer = self._make_sealer(node.keeper, copies, saved)
                 loops["sealer"] = self.sealer.run
         if node.status is not None:
             loops["sketches"] = node.status.sketch
-        self.loops: Mapping[str, Loop] = loops
+        self.loops: Mapping[str, Routine] = loops
 
     def _make_trainer(self, rng: np.random.Generator, spawn: Spawn, queued_s: Clock) -> Trainer:
         node, initiator = self._node, self._node.initiator
@@ -100,11 +105,18 @@ class GossipMode:
             before_end=initiator.mix_whole,
         )
 
-    def _make_sealer(self, keeper: Keeper, copies: Copies) -> Sealer:
+    def _make_sealer(self, keeper: Keeper, copies: Copies, saved: Checkpoint) -> Sealer:
         node = self._node
-        node.rpc.announced |= Capability.SEALS.value
+        node.rpc.announced |= (Capability.SEALS | Capability.TRAINERS).value
         node.documents.is_active = True
-        return Sealer(
+        credit = Credit(
+            me=node.id,
+            name=printable(node.config.name),
+            state=node.state,
+            peers=node.peers,
+            saved=saved.provenance,
+        )
+        sealer = Sealer(
             me=node.id,
             config=node.config,
             state=node.state,
@@ -121,7 +133,14 @@ class GossipMode:
             finished=self.trainer.finished,
             has_outgrown_seal=keeper.has_outgrown_seal,
             on_run=keeper.shared.on_run,
+            credit=credit,
+            differs=node.rpc.settings.differs,
+            callers=node.puller.uploads.introduced.keys,
+            has_crashed=not saved.is_last,
         )
+        node.rpc.weights_rider = credit
+        node.rpc.is_of_other_run = sealer.is_of_other_run
+        return sealer
 
     def _before_update(self) -> None:
         if self.sealer is not None:
@@ -147,9 +166,12 @@ class GossipMode:
         await self._node.initiator.mix_whole()
 
     async def provenance(self) -> Provenance:
-        """Tell who has last trained the model together, as far as the keeper can guess."""
+        """Tell who has trained the model, and when they last did so together."""
         keeper = self._node.keeper
-        return UNKNOWN if keeper is None else await keeper.before_checkpoint()
+        provenance = UNKNOWN if keeper is None else await keeper.before_checkpoint()
+        if self.sealer is None:
+            return provenance
+        return replace(provenance, trained_by=self.sealer.trained_by())
 
     def describe(self) -> dict[str, Any] | None:
         """Tell the state of the run; a node that does not seal has none."""

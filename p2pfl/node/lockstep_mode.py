@@ -12,7 +12,7 @@ from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.lockstep.links import RoundLinks
 from p2pfl.node.lockstep.member import Member
-from p2pfl.node.mode import Loop
+from p2pfl.node.mode import Routine
 from p2pfl.node.training.privacy import Spending
 from p2pfl.node.work import Spawn
 
@@ -23,7 +23,7 @@ class LockstepMode:
     It writes no periodic checkpoints, since after a crash it gets the model from the other members.
 
     Args:
-        node: all of its components but the mode and the responder exist already.
+        node: all its components exist already, but for `mode`, `peering` and `responder`.
 
     Attributes:
         member: the node's side of the rounds.
@@ -52,7 +52,7 @@ class LockstepMode:
             clock=node.clock,
         )
         self.handlers: Handlers = {RoundSync: links}
-        self.loops: Mapping[str, Loop] = {"rounds": links.run}
+        self.loops: Mapping[str, Routine] = {"rounds": links.run}
         self.update_rule = ["lockstep"]
 
     async def train(self) -> None:

@@ -12,7 +12,7 @@ from p2pfl.core.results.provenance import Provenance
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.training.privacy import Spending
 
-Loop: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
+Routine: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 
 class Mode(Protocol):
@@ -27,7 +27,7 @@ class Mode(Protocol):
     """
 
     handlers: Handlers
-    loops: Mapping[str, Loop]
+    loops: Mapping[str, Routine]
     update_rule: list[str]
     takes_exchanges: bool
     spending: Spending | None

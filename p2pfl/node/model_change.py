@@ -14,12 +14,15 @@ from dataclasses import replace
 from typing import Protocol
 
 from p2pfl.core.parameters import Layout
-from p2pfl.core.results.provenance import HISTORY, SHARED, UNKNOWN, Provenance
+from p2pfl.core.replication.documents import Document
+from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, UNKNOWN, Provenance
 from p2pfl.errors import ConfigError
 from p2pfl.node.node import Node
 from p2pfl.ports import Checkpoint, Executor, Learner, ModelFiles, StoredModel
 
 log = logging.getLogger(__name__)
+
+_ENDED_POLL_S = 0.5
 
 
 class NodeView:
@@ -61,6 +64,19 @@ class NodeView:
     def announcements(self) -> Mapping[str, tuple[int, float]]:
         """The capabilities of the peers that it has synced documents with, and when that was."""
         return self._node.documents.announcements
+
+    @property
+    def is_vacating(self) -> bool:
+        """Whether it is a host whose run has ended, and a site of another run calls."""
+        hosting = self._node.sealer and self._node.sealer.hosting
+        return bool(hosting and hosting.is_vacating)
+
+    def documents_of_run(self) -> list[Document]:
+        """The documents without those of the sites whose run has ended without this node."""
+        if (sealer := self._node.sealer) is None:
+            return list(self.documents)
+        is_of_other_run = sealer.sealing.ledger.is_of_other_run
+        return [one for one in self.documents if not is_of_other_run(one.author)]
 
     def acquaintances(self) -> set[str]:
         """The members that it remembers, present or not, also those only heard of."""
@@ -147,7 +163,7 @@ async def _run_until_change(
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(opened.run(), name="node")
         view = NodeView(opened.node, executor)
-        following = tasks.create_task(follower.next_learner(view), name="follower")
+        following = tasks.create_task(_next_learner(follower, view, opened.node), name="follower")
         try:
             await asyncio.wait([running, following], return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -156,13 +172,28 @@ async def _run_until_change(
     return following.result() if running.cancelled() else running.result()
 
 
+async def _next_learner(follower: Follower, view: NodeView, node: Node) -> Learner:
+    """Ask the follower; but a site whose run has ended keeps its model, to hand that out."""
+    await _until_run_goes_on(node)
+    learner = await follower.next_learner(view)
+    await _until_run_goes_on(node)
+    return learner
+
+
+async def _until_run_goes_on(node: Node) -> None:
+    sealer = node.sealer
+    while sealer and sealer.final and node.learner.has_data:  # noqa: ASYNC110 (the sealer polls too)
+        await asyncio.sleep(_ENDED_POLL_S)
+
+
 def convert_checkpoint(
     files: ModelFiles, learner: Learner, follower: Follower
 ) -> Checkpoint | None:
     """If the checkpoint has another layout than the learner, keep it and convert it.
 
     The last shared model is converted too, or the result would be one that may have forgotten the
-    members who have left. If the disk takes nothing, that is logged and the old files are intact.
+    members who have left. So is the best one, since the newcomer who brings a new spec may spoil
+    the model. If the disk takes nothing, that is logged and the old files are intact.
 
     Returns:
         The converted checkpoint; None if there was nothing for the follower to convert.
@@ -182,20 +213,26 @@ def convert_checkpoint(
     try:
         files.write_copy(found, SHARED if before.is_shared else HISTORY)
         if saved.age > 0 and not before.is_shared:
-            _convert_shared(files, learner, follower)
+            _convert_kept(SHARED, files, learner, follower)
+        if saved.age > 0:
+            _convert_kept(BEST, files, learner, follower)
         files.save(saved)
     except OSError as error:
         log.warning("the new model is not saved yet, and training goes on: %s", error.strerror)
     return saved
 
 
-def _convert_shared(files: ModelFiles, learner: Learner, follower: Follower) -> None:
+def _convert_kept(name: str, files: ModelFiles, learner: Learner, follower: Follower) -> None:
     try:
-        shared = files.load(SHARED)
+        kept = files.load(name)
     except ConfigError:
         return  # there is none, or it is damaged
-    if (saved := follower.convert(shared, learner)) is not None:
-        files.write(replace(saved, provenance=_converted(shared.saved.provenance)), SHARED)
+    if (saved := follower.convert(kept, learner)) is None:
+        return
+    provenance, score = _converted(kept.saved.provenance), kept.saved.provenance.score
+    if name == BEST and score is not None:  # it predicts nearly as before, and is still to beat
+        provenance = replace(provenance, score=replace(score, is_exact=False))
+    files.write(replace(saved, provenance=provenance), name)
 
 
 def _converted(provenance: Provenance) -> Provenance:

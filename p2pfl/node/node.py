@@ -90,23 +90,25 @@ class Node:
         recorder: writes events to the journal, and counts them.
         throttle: holds training and traffic within the device's limits.
         rest: pauses training while the swarm learns nothing.
-        members: the failure detector and its rumours. Ask `peers` who is here.
+        members: the failure detector, which judges the peers that this node hears or hears of.
         trust: checks signatures, and suspends or bans peers for their faults.
-        peers: the table of peers, which alone says who is in the swarm.
+        peers: says who is in the swarm: those `members`, and the ones that they vouch for.
         incompatible: remembers the nodes that cannot mix with this one, and why.
         status: gossips what the members' pages show; None if that is switched off.
-        rpc: sends requests, and reads what rides on every packet.
+        rpc: sends requests, and reads the rumours and statuses that every packet carries.
         one_way: keeps in touch with members that cannot be called, as behind a NAT.
-        documents: spreads the signed documents of all members.
-        peering: greets, probes and searches for peers.
+        documents: spreads small signed values, such as a table's spec, to all members.
+        peering: sends the probes that find peers and keep `members` current.
         initiator: begins exchanges.
         puller: downloads a peer's model when this node's has fallen far behind.
         responder: answers all requests.
-        keeper: keeps sealed and earlier models, and says which is the result; may be None.
+        keeper: keeps earlier models, and says which is the result; None without `models`.
         checkpointer: saves what a restart needs.
         mode: trains by gossip or in lockstep.
-        trainer: takes the cycles of gossip. In a lockstep it is `progress`, for the same figures.
-        sealer: seals models and ends the run in gossip; None if the node does not seal.
+        trainer: takes the cycles of gossip. A lockstep has none, so there it is `progress`, from
+            which `cycles` and `loss` can be read in the same way.
+        sealer: has all sites sign one model from time to time, and ends the run with one. It is
+            None in a lockstep, and if the node does not seal.
         lockstep: the node's side of a lockstep's rounds; None in gossip.
 
     Args:
@@ -201,7 +203,7 @@ class Node:
         self._build_peers(saved, signer, first_seq, home)
         self._build_exchanges()
         self._build_storage(saved, pace, store, models)
-        self._choose_mode(models, queued_s)
+        self._choose_mode(saved, models, queued_s)
         self._build_what_calls_the_mode()
 
     # --- components -----------------------------------------------------------------------------
@@ -409,7 +411,7 @@ class Node:
             provenance=lambda: self.mode.provenance(),
         )
 
-    def _choose_mode(self, models: ModelStore | None, queued_s: Clock) -> None:
+    def _choose_mode(self, saved: Checkpoint, models: ModelStore | None, queued_s: Clock) -> None:
         if self.config.stop.members and self.learner.is_loop:
             self.mode = lockstep = LockstepMode(self, swaps=self._swaps, spawn=self._spawn)
             self.trainer, self.sealer, self.lockstep = self.progress, None, lockstep.member
@@ -418,6 +420,7 @@ class Node:
         self.mode = gossip = GossipMode(
             self,
             can_seal=self.config.seal and keeps_models and not self.learner.is_loop,
+            saved=saved,
             executor=self._executor,
             rng=self._rng,
             spawn=self._spawn,

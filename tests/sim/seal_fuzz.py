@@ -1,9 +1,12 @@
 """A search for faults of sealing: `python -m tests.sim.seal_fuzz --seeds 500 --jobs 2`.
 
-Each seed runs a swarm with `--members` through crashes, partitions, frozen and late sites, on a LAN
-or behind NATs. Some crashes aim at the moment of a proposal, a receipt or a seal. Then all is
-repaired, and every site must end by itself, in bounded time and with the same model. All the while
-no site may state a result that is not on its disk, or ever go back to a lower one.
+Each seed runs a study with `--members` through crashes, partitions, frozen and late sites, on a LAN
+or behind NATs. Some crashes aim at the moment of a proposal, a receipt or a seal. Some seeds add a
+new spec, a time limit, a site that stays away for longer than the others wait, or a replaced site.
+Then all is repaired, and the sites are started again until all have a complete result.
+
+Afterwards a site is started on a later day, or a second study is made under the same name while a
+site of the first comes back. `seal_checks.py` has what must hold all the while.
 """
 
 # ruff: noqa: T201 (a command-line tool)
@@ -19,43 +22,18 @@ from unittest.mock import patch
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.events import Stopped
-from p2pfl.core.results.provenance import SEALED, decode_seal
-from p2pfl.core.results.seal import model_digest
-from p2pfl.learning.no_data import NoData, opaque_layout
-from p2pfl.learning.simulated.quadratic import Quadratic
-from p2pfl.ports import Evaluation, Examination, Update
 from p2pfl.sim.faults import Conditions
+from p2pfl.sim.program import Program
 from p2pfl.sim.world import World
-from tests.sim.sites import Events
+from tests.sim.seal_checks import Checks, stored_seal
+from tests.sim.seal_sites import SIZE, SPECS, Follower, Site, host_learner
 
-SIZE = 3000
 FAULTS_S = 20.0
-BOUND_S = 120.0
+BOUND_S = 150.0
 """After the last repair, all sites have ended within this."""
 STEPS = 400
-
-
-class Site(Quadratic):
-    """Takes a cycle's steps at once, and wants the last value of the model to be its own."""
-
-    samples = rows = 100
-
-    def step(self, weights, steps, momentum):
-        return Update((self.target - weights) / 4, steps, 1.0, 1 / steps)
-
-    def evaluate(self, weights):
-        """The models differ, but by too little for a gain."""
-        return Evaluation(1 + 1e-3 * float(weights[0] * 1000 % 1), None, 10)
-
-    def tally(self, weights):
-        return (self.target[-1:] - weights[-1:]).tobytes()
-
-    def shift(self, tallies):
-        return SIZE - 1, np.frombuffer(b"".join(tallies), np.float32).mean(keepdims=True)
-
-    def examine(self, weights, *, in_detail):
-        return Examination(self.evaluate(weights))
+WAIT_MINUTES = 0.5
+DAY_S = 86_400
 
 
 MOMENTS = {
@@ -68,97 +46,209 @@ MOMENTS = {
 }
 
 
-def stored_seal(host):
-    sealed = host.disk.listing().sealed
-    return sealed and decode_seal(sealed.provenance.sealed.record)
-
-
 class Search:
     """One seed."""
 
     def __init__(self, seed):
         self.rng = rng = np.random.default_rng([seed, 32])
-        self.count = int(rng.integers(2, 6))
-        self.has_host, self.has_drafts, signs, is_lossy = rng.random(4) < (0.4, 0.5, 0.5, 0.3)
-        self.targets = rng.normal(size=(self.count, SIZE)).astype(np.float32)
-        train = {"cycle_min_s": 1.0, "cycle_target_s": 1.0, "steps_max": STEPS, "momentum": 0.0}
-        config = {
-            "train": train,
-            "gossip": {"codec": "float32", "exchanges_per_cycle": 1},
-            "stop": {"members": self.count},
-        }
-        self.events = Events(lambda event: isinstance(event, Stopped))
-        names = [f"site{place}" for place in range(self.count)] + ["host"] * int(self.has_host)
-        self.world = World(
+        self.count = int(rng.integers(2, 5))
+        self.has_host, self.has_drafts, signs, is_lossy = rng.random(4) < (0.5, 0.5, 0.5, 0.3)
+        self.story = []
+        self.checks = Checks(self._tell)
+        self.world = self.checks.world = World(
             seed=seed,
-            names=names,
-            config=NodeConfig.model_validate(config),
-            learner=self._learner,
-            step_s=rng.uniform(0.2, 1.5, len(names)) / STEPS,
+            names=(),
+            config=NodeConfig(),
+            learner=self._program,
+            step_s=(),
             conditions=Conditions(0.02, 0.5, loss_probability=0.03 * is_lossy),
-            recorder=self.events,
+            recorder=self.checks,
             signs=bool(signs),
         )
-        self.sites = self.world.hosts[: self.count]
-        for site in self.sites if self.has_host else ():
-            site.site = site.name
-        self.failures = []
-        self.story = []
-        self._ranks = {}
+        self.options = {}
+        self.specs = {}
+        self.study_of = {}
+        self.sites = [self._add_site(f"site{at}", 1, self.count) for at in range(self.count)]
+        self.hosts = [*self.sites]
+        if self.has_host:
+            self.hosts.append(self.world.add_host("host", 1 / STEPS))
+        self.is_whole = True
 
-    def _learner(self, place, starts):
-        learner = Site(self.targets[place % self.count], np.zeros(SIZE, np.float32), 0.1)
-        if place == self.count:
-            return NoData(opaque_layout(learner.layout.digest, SIZE))
-        learner.examiner = learner if self.has_drafts else None
-        return learner
+    def _add_site(self, name, study, members):
+        site = self.world.add_host(name, self.rng.uniform(0.2, 1.5) / STEPS)
+        site.site = name if self.has_host else ""
+        self.options[site] = {"members": members, "wait_minutes": WAIT_MINUTES}
+        self.specs[site] = 0
+        self.study_of[site] = study
+        return site
+
+    def _program(self, place, starts):
+        host, checks = self.world.hosts[place], self.checks
+        train = {"cycle_min_s": 1.0, "cycle_target_s": 1.0, "steps_max": STEPS, "momentum": 0.0}
+        gossip = {"codec": "float32", "exchanges_per_cycle": 1}
+        stop = self.options.get(host, {})
+        config = NodeConfig.model_validate(
+            {
+                "train": train,
+                "gossip": gossip,
+                "stop": stop,
+                "seal": True,
+                "status": {"enabled": False},
+            }
+        )
+        found = host.disk.checkpoint()
+        spec = SPECS.get(found.about["layout"]) if found else 0
+        if host not in self.options:
+            return Program(host_learner(spec), config, Follower(host_learner, None))
+        mark = checks.marks.setdefault(host.disk.node, len(checks.marks))
+        checks.studies[mark] = self.study_of[host]
+        checks.exits.pop(host, None)
+        target = np.random.default_rng(mark).normal(size=SIZE).astype(np.float32)
+
+        def learner(spec):
+            return Site(target, mark, spec, self.has_drafts)
+
+        return Program(learner(spec), config, Follower(learner, lambda: self.specs[host]))
 
     def run(self):
         with patch("p2pfl.core.results.pace.COST_SHARE", 1.0):  # more seals between the faults
             self.world.play(self._script)
-        self.failures += [f"{name} died: {why}" for name, why in self.world.deaths.items()]
-        return self.failures
-
-    def _ended(self):
-        stops = (place for place, event in self.events if "has ended" in event.reason)
-        return {self.world.hosts[place] for place in stops}
+        deaths = [f"{name} died: {why}" for name, why in self.world.deaths.items()]
+        return [*self.checks.failures, *deaths]
 
     def _tell(self, what):
         self.story.append(f"{self.world.loop.now_s:.1f} s: {what}")
 
     async def _script(self):
-        faults = [self._crash, self._crash_at_a_moment, self._partition, self._freeze]
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(self._watch())
-            async with asyncio.TaskGroup() as injected:
-                for host in self.world.hosts:
-                    injected.create_task(self._start(host))
-                for at in self.rng.integers(len(faults), size=self.rng.integers(2, 7)):
-                    injected.create_task(faults[at]())
-            self._tell("all is repaired")
-            with suppress(TimeoutError):
-                async with asyncio.timeout(BOUND_S):
-                    while len(self._ended()) < self.count:  # noqa: ASYNC110
-                        await asyncio.sleep(0.5)
+            await self._first_study()
+            if self.is_whole and not self.checks.failures:
+                has_second = self.has_host and self.rng.random() < 0.6
+                await (self._second_study() if has_second else self._later_day())
             watching.cancel()
-            self._check_end()
+
+    async def _watch(self):
+        while True:
+            await asyncio.sleep(0.25)
+            for host in self.world.hosts:
+                self.checks.look_at(host)
+
+    async def _first_study(self):
+        faults = [self._crash, self._crash_at_a_moment, self._partition, self._freeze]
+        twists = [self._new_spec, self._time_limit, self._stay_away, self._replace]
+        chosen = [faults[at] for at in self.rng.integers(4, size=self.rng.integers(1, 5))]
+        chosen += [twist for twist in twists if self.rng.random() < 0.3]
+        async with asyncio.TaskGroup() as injected:
+            for fault in chosen:
+                injected.create_task(fault())
+            for host in self.hosts:
+                injected.create_task(self._start(host))
+        self._tell("all is repaired")
+        await self._until_all_have_ended(self.sites)
+
+    async def _until_all_have_ended(self, sites):
+        """Start all again for as long as one lacks the complete result, as their operators do."""
+        exits = self.checks.exits
+        for _ in range(3):
+            await self._until(lambda: not any(site.node for site in sites), BOUND_S / 3)
+            if all(exits.get(site) for site in sites):
+                return
+            self._tell("the sites are started again")
+            for site in sites:
+                self.options[site].pop("minutes", None)
+                self.world.start(site)
+        await self._until(lambda: not any(site.node for site in sites), BOUND_S)
+        for site in sites if self.is_whole else ():
+            if not exits.get(site):
+                self.checks.fail(f"{site.name} has not ended with a model")
+
+    async def _until(self, holds, within_s):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                while not holds():  # noqa: ASYNC110
+                    await asyncio.sleep(0.5)
+
+    async def _later_day(self):
+        for host in self.world.hosts:
+            host.clock_ahead_s += 2 * DAY_S
+        await self._start_finished_site()
+
+    async def _start_finished_site(self):
+        site = self._some_site()
+        self._tell(f"{site.name} is started after the end")
+        self.specs[site] += int(self.rng.integers(2))
+        self.world.start(site)
+        await asyncio.sleep(10)
+        await self.world.stop(site)
+        self.checks.check_default(site)
+
+    async def _second_study(self):
+        count = int(self.rng.integers(1, 3))
+        sites = [self._add_site(f"next{at}", 2, count) for at in range(count)]
+        async with asyncio.TaskGroup() as tasks:
+            for site in sites:
+                tasks.create_task(self._start(site))
+            await asyncio.sleep(self.rng.uniform(0, 10))
+            await self._start_finished_site()
+        await self._until_all_have_ended(sites)
+
+    # --- twists ----------------------------------------------------------------------------------
+
+    def _some_site(self):
+        return self.sites[self.rng.integers(len(self.sites))]
+
+    async def _new_spec(self):
+        await asyncio.sleep(self.rng.uniform(0, 2 * FAULTS_S))
+        site = self._some_site()
+        self._tell(f"the table of {site.name} calls for a new spec")
+        self.specs[site] += 1
+
+    async def _time_limit(self):
+        site = self._some_site()
+        self.options[site]["minutes"] = minutes = self.rng.uniform(0.05, 0.4)
+        self._tell(f"{site.name} has {60 * minutes:.1f} s")
+
+    async def _stay_away(self):
+        await asyncio.sleep(self.rng.uniform(2, FAULTS_S))
+        site, seconds = self._some_site(), 60 * WAIT_MINUTES + self.rng.uniform(5, 30)
+        if self.rng.integers(2):
+            await self._kill(site, seconds)
+        else:
+            await self._cut_off([site.address], seconds)
+
+    async def _replace(self):
+        """A site loses its disk, and comes back under its name or another."""
+        await asyncio.sleep(self.rng.uniform(2, FAULTS_S))
+        site = self._some_site()
+        if site.node is None or any(
+            stored_seal(one) and stored_seal(one).is_final for one in self.sites
+        ):
+            return
+        self.world.kill(site)
+        self.world.wipe(site)
+        if self.rng.integers(2):
+            site.name += "-new"
+        self._tell(f"{site.name} replaces a site")
+        self.is_whole = False  # it may come too late for this run, and wait for another
+        self.world.start(site)
 
     # --- faults ----------------------------------------------------------------------------------
 
     def _some_host(self):
-        return self.world.hosts[self.rng.integers(len(self.world.hosts))]
+        return self.hosts[self.rng.integers(len(self.hosts))]
 
     async def _start(self, host):
         await asyncio.sleep(self.rng.uniform(0, FAULTS_S) * (self.rng.random() < 0.25))
         self._tell(f"{host.name} starts")
         self.world.start(host)
 
-    async def _kill(self, host):
+    async def _kill(self, host, seconds=None):
         if host.node is None:
             return
         self._tell(f"{host.name} is killed")
         self.world.kill(host, silently=bool(self.rng.integers(2)))
-        await asyncio.sleep(self.rng.uniform(0.1, 15))
+        await asyncio.sleep(seconds or self.rng.uniform(0.1, 15))
         self._tell(f"{host.name} restarts")
         self.world.start(host)
 
@@ -168,7 +258,7 @@ class Search:
 
     async def _crash_at_a_moment(self):
         name = list(MOMENTS)[self.rng.integers(len(MOMENTS))]
-        hosts = self.world.hosts if "proposal" in name else [self._some_host()]
+        hosts = self.hosts if "proposal" in name else [self._some_host()]
         for _ in range(int(2 * FAULTS_S / 0.1)):
             await asyncio.sleep(0.1)
             for host in hosts:
@@ -180,11 +270,14 @@ class Search:
 
     async def _partition(self):
         await asyncio.sleep(self.rng.uniform(0, FAULTS_S))
-        order = self.rng.permutation([host.address for host in self.world.hosts]).tolist()
-        cut = self.rng.integers(1, len(order))
-        self._tell(f"{order[:cut]} are cut off")
-        links = self.world.network.links.partition(order[:cut], order[cut:])
-        await asyncio.sleep(self.rng.uniform(1, 20))
+        order = self.rng.permutation([host.address for host in self.hosts]).tolist()
+        await self._cut_off(order[: self.rng.integers(1, len(order))], self.rng.uniform(1, 20))
+
+    async def _cut_off(self, addresses, seconds):
+        self._tell(f"{addresses} are cut off for {seconds:.1f} s")
+        others = [host.address for host in self.hosts if host.address not in addresses]
+        links = self.world.network.links.partition(addresses, others)
+        await asyncio.sleep(seconds)
         self.world.network.links.repair(*links)
 
     async def _freeze(self):
@@ -196,55 +289,14 @@ class Search:
             await asyncio.sleep(self.rng.uniform(1, 15))
             self.world.resume(host, process)
 
-    # --- checks ----------------------------------------------------------------------------------
-
-    def _fail(self, failure):
-        if failure not in self.failures:
-            self.failures.append(failure)
-
-    async def _watch(self):
-        seen = {}
-        while True:
-            await asyncio.sleep(0.25)
-            for host in self.world.hosts:
-                stated = host.node and host.node.sealer.sealing.ledger.own.result
-                if stated is not seen.get(host) and host.node:
-                    seen[host] = stated
-                    self._check_result(host, stated)
-
-    def _check_result(self, host, stated):
-        stored = stored_seal(host)
-        if stated and (not stored or stored.rank < stated.rank):
-            self._fail(f"{host.name} states a result that is not on its disk")
-        rank = stored.rank if stored else ()
-        if rank < self._ranks.get(host, ()):
-            self._fail(f"{host.name} has lost its result")
-        self._ranks[host] = rank
-
-    def _check_end(self):
-        for site in self.sites:
-            seal = stored_seal(site)
-            if site not in self._ended() or not (seal and seal.is_final):
-                self._fail(f"{site.name} has not ended with a model")
-                continue
-            model = site.disk.choose()
-            if site.disk.listing().default != SEALED:
-                self._fail(f"{site.name} would export another model")
-            if model_digest(model.about["layout"], model.saved.weights) != seal.candidate.model:
-                self._fail(f"{site.name} has other weights than its seal names")
-            if {one.node for one in seal.receipts} != {one.disk.node for one in self.sites}:
-                self._fail(f"the seal of {site.name} is not signed by all")
-        ids = {seal.model_id for seal in map(stored_seal, self.sites) if seal}
-        if len(ids) > 1:
-            self._fail(f"the sites have {len(ids)} models")
-
 
 def failures_of(seed):
     """What went wrong with a seed, followed by what happened; empty if all held."""
     logging.disable(logging.WARNING)
     try:
         search = Search(seed)
-        return [*search.failures, *search.story] if search.run() else []
+        failures = search.run()
+        return [*failures, *search.story] if failures else []
     finally:
         logging.disable(logging.NOTSET)
 

@@ -2,8 +2,11 @@
 
 import pytest
 
+from p2pfl.core.results import provenance
+from p2pfl.core.results.candidates import Candidates
 from p2pfl.core.results.sealing import Sealing
-from p2pfl.node.results.departure import Departure
+from p2pfl.node.results.credit import Credit
+from p2pfl.node.results.sealer import Sealer
 from p2pfl.node.training.result_store import ResultStore
 from tests.sim.seal_fuzz import failures_of
 
@@ -23,13 +26,20 @@ def taking_any_other_seal(sealing):
     return [seal for seal in sealing.seals if seal != sealing.ledger.own.result]
 
 
+def crediting_the_signers(sealer, keys=None):
+    return {site.node: site.name for site in sealer.sealing.roster.sites}
+
+
 PLANTED = {
     "is not on its disk": (ResultStore, "keep_sealed", stating_without_writing),
     "has lost its result": (Sealing, "better_seals", taking_any_other_seal),
-    "has not ended": (Departure, "lacking", lambda departure, seal: []),
-    "is not signed by all": (Sealing, "waiting_left_s", -1.0),
+    "would export another model": (provenance.Sealed, "is_agreed", False),
+    "status 0 and two models": (Candidates, "_is_only_end", lambda *_, is_sure: True),
+    "credits a site that has not trained": (Sealer, "trained_by", crediting_the_signers),
+    "does not credit a site": (Credit, "on_exchange", lambda *_: None),
+    "weights from another run": (Sealer, "is_of_other_run", lambda sealer, peer: False),
 }
-FIRST_SEED = {"has not ended": 19, "is not signed by all": 14}
+FIRST_SEED = {}
 """Where to begin the search for a fault that few seeds show."""
 
 
@@ -37,5 +47,5 @@ FIRST_SEED = {"has not ended": 19, "is not signed by all": 14}
 @pytest.mark.parametrize("failure", PLANTED)
 def test_a_planted_fault_is_found(failure, monkeypatch):
     monkeypatch.setattr(*PLANTED[failure])
-    seeds = range(FIRST_SEED.get(failure, 0), 40)
-    assert any(failure in " ".join(failures_of(seed)) for seed in seeds)
+    first = FIRST_SEED.get(failure, 0)
+    assert any(failure in " ".join(failures_of(seed)) for seed in range(first, first + 100))

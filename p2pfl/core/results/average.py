@@ -37,7 +37,11 @@ class RunningAverage:
 
     def frozen(self, x: Vector, age: int, lineage: int, cycle_steps: int) -> Vector:
         """A copy of the average; of the present weights if it is too young or has fallen behind."""
-        is_current = lineage == self._lineage and age - self._age <= HORIZON_CYCLES * cycle_steps
-        if self._average is not None and is_current and self._cycles >= HORIZON_CYCLES:
+        if self._average is not None and self.is_usable(age, lineage, cycle_steps):
             return self._average.copy()
         return x.copy()
+
+    def is_usable(self, age: int, lineage: int, cycle_steps: int) -> bool:
+        """Return whether `frozen` would give the average, and not the present weights."""
+        is_current = lineage == self._lineage and age - self._age <= HORIZON_CYCLES * cycle_steps
+        return is_current and self._cycles >= HORIZON_CYCLES

@@ -8,7 +8,16 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from os import PathLike
 
-from p2pfl.core.results.provenance import BEST, LATEST, SEALED, SHARED, Provenance, default_choice
+from p2pfl.core.generations import generation_of
+from p2pfl.core.results.provenance import (
+    BEST,
+    LATEST,
+    SEALED,
+    SHARED,
+    Provenance,
+    default_choice,
+    name_of_run,
+)
 
 MODELS_MAX = 24
 
@@ -67,12 +76,46 @@ class Listing:
             return LATEST
         named = self.shared, self.best, self.sealed
         shared, best, sealed = (model.provenance if model else None for model in named)
-        return default_choice(self.latest.provenance, shared, best, sealed)
+        choice = default_choice(self.latest.provenance, shared, best, sealed)
+        if (standing := self._standing_result(choice)) is not None:
+            return name_of_run(standing.provenance.run)
+        return choice
+
+    def results(self) -> dict[str, Listed]:
+        """The result of each run by its name: its newest seal, unless that run is still to end."""
+        results: dict[str, Listed] = {}
+        for model in self.models:
+            sealed = model.provenance.sealed
+            if model.reason != SEALED or sealed is None:
+                continue
+            if not (
+                sealed.is_interim
+                and self.sealed
+                and model.provenance.run == self.sealed.provenance.run
+            ):
+                results.setdefault(name_of_run(model.provenance.run), model)
+        return results
+
+    def _standing_result(self, choice: str) -> Listed | None:
+        """The result of an earlier run, for as long as the newest run has none of its own."""
+        newest, latest = self.sealed, self.latest
+        if newest is None or latest is None or newest.provenance.sealed is None:
+            return None
+        if not newest.provenance.sealed.is_interim:
+            return None
+        for model in self.results().values():
+            provenance = model.provenance
+            is_restored = generation_of(provenance.age) < generation_of(latest.provenance.age)
+            if provenance.sealed is not None and provenance.sealed.is_final and not is_restored:
+                is_resumed = provenance.run == newest.provenance.run and choice == SEALED
+                return None if is_resumed else model
+        return None
 
     def named(self) -> dict[str, Listed]:
         """The models that have a name."""
         found = {LATEST: self.latest, SEALED: self.sealed, SHARED: self.shared, BEST: self.best}
-        return {name: model for name, model in found.items() if model is not None}
+        named = {name: model for name, model in found.items() if model is not None}
+        return named | self.results()
 
     def find(self, choice: str) -> Listed | None:
         """The model of this name or id."""
@@ -94,10 +137,11 @@ def model_id(provenance: Provenance) -> str:
 def surplus(listing: Listing, budget_bytes: float, now: float) -> list[Listed]:
     """Choose the kept models to delete: beaten ones, then history, then the best.
 
-    The last two sealed ones always stay.
+    The last two sealed ones always stay, and so does the result of every run, beyond all bounds.
     """
     sealed = [model for model in listing.models if model.reason == SEALED][:2]
-    kept = Listing([m for m in listing.models if m.reason != LATEST and m not in sealed])
+    staying = [*sealed, *listing.results().values()]
+    kept = Listing([m for m in listing.models if m.reason != LATEST and m not in staying])
     fitting = Listing([model for model in listing.fitting() if model.reason != LATEST])
     essential = [model for model in (fitting.shared, fitting.best) if model is not None]
     others = [model for model in kept.models if model not in essential]

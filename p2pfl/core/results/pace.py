@@ -29,11 +29,16 @@ class SealPace:
         self._bytes_due = 0.0
         self._time_due = -math.inf
 
+    def on_new_company(self, steps: int) -> None:
+        """Other sites are here now. Their first seal does not wait for earlier ones to be paid."""
+        self.together_since = steps
+        self._bytes_due = 0.0
+
     def is_settled(self, steps: int) -> bool:
         """Whether the present sites have trained together for long enough."""
         return steps - self.together_since >= SETTLING_STEPS
 
-    def is_due(self, steps: int, traffic_bytes: int, now: float) -> bool:
+    def is_due(self, steps: int, traffic_bytes: float, now: float) -> bool:
         """Whether to propose, given this node's steps and bytes so far."""
         every = _EVERY_SHARE * (steps - self.together_since)
         every = min(max(every, _EVERY_STEPS_MIN), _EVERY_STEPS_MAX)

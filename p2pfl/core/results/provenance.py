@@ -100,6 +100,18 @@ class Sealed:
             return None
 
     @property
+    def is_interim(self) -> bool:
+        """Whether it is from a run that is still to end with a result."""
+        seal = self.seal
+        return seal is not None and bool(seal.candidate.members) and not self.is_final
+
+    @property
+    def is_agreed(self) -> bool:
+        """Whether only another seal replaces it: it ended a run, or all sites of one signed it."""
+        seal = self.seal
+        return self.is_final or (seal is not None and self.is_interim and not seal.gap)
+
+    @property
     def shortfall(self) -> str:
         """Why the end that it records is partial; empty if it is complete, or is no end."""
         seal = self.seal
@@ -127,9 +139,10 @@ class Provenance:
         at: Unix seconds.
         age: the local steps in it.
         contributors: names by node id, of the members that last trained it together; empty if it
-            was never trained with others.
+            was never trained with others. For a sealed model, all who have trained it.
         steps_apart: how much of `age` was added since, without some or all of them.
         run: the number of the swarm's run.
+        trained_by: names by id of all whose steps are in it; only a node that seals knows them.
     """
 
     at: float
@@ -139,6 +152,7 @@ class Provenance:
     score: Score | None = None
     sealed: Sealed | None = None
     run: int = 1
+    trained_by: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def is_shared(self) -> bool:
@@ -157,6 +171,11 @@ class Provenance:
 
 
 UNKNOWN = Provenance(0.0, 0)
+
+
+def name_of_run(number: int) -> str:
+    """Return the name under which a node keeps the result of a run."""
+    return f"run-{number}"
 
 
 def default_choice(
@@ -181,13 +200,13 @@ def default_choice(
 
 def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | None) -> bool:
     """Whether a sealed model still stands for the swarm, which has not gone far beyond it."""
-    if (sealed.run, generation_of(sealed.age)) < (latest.run, generation_of(latest.age)):
-        return False
-    later = shared if shared is not None and shared.at > sealed.at else None
-    if later is not None and later.at > sealed.at + DAY_S:
-        return False
-    if sealed.sealed is not None and sealed.sealed.is_final:
+    if generation_of(sealed.age) < generation_of(latest.age):
+        return False  # its user has restored another model
+    if sealed.sealed is not None and sealed.sealed.is_agreed:
         return True
+    later = shared if shared is not None and shared.at > sealed.at else None
+    if sealed.run < latest.run or (later is not None and later.at > sealed.at + DAY_S):
+        return False
     if later is not None:
         has_grown = later.contributors.keys() > sealed.contributors.keys()
         if has_grown or is_behind(sealed.age, later.age, _OUTGROWN_AGE):

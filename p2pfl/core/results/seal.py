@@ -263,7 +263,7 @@ class Seal:
             return f"{list_text(sorted(lacking))} did not sign it"
         if len(signers) < members:
             return f"only {len(signers)} of {members} sites signed it"
-        if len(self.trainers) < members:
+        if len(self.trainers) < (members or len(self.sites)):
             idle = [name for node, name in signers.items() if node not in self.trainers]
             return f"{list_text(sorted(idle))} signed it, but had not trained it"
         return ""
@@ -296,12 +296,17 @@ class Seal:
 
     @cached_property
     def rank(self) -> tuple[Any, ...]:
-        """The higher is the result: a run with an end takes the lowest loss, others the newest."""
+        """The higher is the result.
+
+        A complete end comes first, and in a run with an end then whatever all its sites have
+        signed. Among comparable seals, such a run takes the lowest loss, and others the newest.
+        """
         candidate = self.candidate
         loss = self.loss if candidate.members else None
         merit = (False, candidate.number) if loss is None else (True, -loss)
-        company = candidate.era, len(candidate.sites)
-        return *candidate.epoch, self.is_final, *company, *merit, candidate.digest
+        standing = self.is_complete, bool(candidate.members) and not self.gap
+        company = candidate.era, self.is_final, len(self.receipts)
+        return *candidate.epoch, *standing, *company, *merit, candidate.digest
 
     def mean_score(self, name: str) -> float | None:
         """The mean of the sites' scores of this name, by their test rows."""

@@ -14,6 +14,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.replication.kinds import declare
 from p2pfl.core.results.seal import (
     FIGURES_BYTES_MAX,
+    SITES_MAX,
     Candidate,
     Digest,
     LayoutDigest,
@@ -21,9 +22,10 @@ from p2pfl.core.results.seal import (
     Receipt,
     Seal,
     Sentence,
+    Site,
     unpacker,
 )
-from p2pfl.core.wire.fields import flag, optional, packed, parsed
+from p2pfl.core.wire.fields import ADDED, flag, many, optional, packed, parsed
 from p2pfl.core.wire.messages import Age, Count
 from p2pfl.support.frozen import frozen
 
@@ -69,6 +71,7 @@ class Statement:
         is_urgent: the end is not to wait for absent sites.
         wants: it asks for a seal with at least this number.
         result: the highest seal whose model it has stored.
+        met: the sites that were here when the run first had `members` of them; without rows.
     """
 
     name: Name
@@ -86,6 +89,15 @@ class Statement:
     proposal: Annotated[Proposal | None, optional(parsed(Proposal))] = None
     answer: Annotated[Answer | None, optional(parsed(Answer))] = None
     result: Annotated[Seal | None, optional(parsed(Seal))] = None
+    met: Annotated[tuple[Site, ...], many(parsed(Site), SITES_MAX), ADDED] = ()
+
+    @property
+    def is_asking(self) -> bool:
+        """Whether it asks for an end that it has not got yet; a partial end answers it too."""
+        result = self.result
+        if result is None or not result.is_final or result.candidate.epoch < self.epoch:
+            return bool(self.ending)
+        return bool(self.ending) and result.candidate.number < self.wants
 
     @property
     def epoch(self) -> tuple[int, int]:

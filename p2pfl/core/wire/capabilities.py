@@ -29,8 +29,16 @@ class Capability(IntFlag):
     """Answers `CopyModel`; announced only by a node that takes part in sealing."""
     LOCKSTEP = 1 << 10
     """Answers `RoundSync`; announced by the members of a lockstep, and by those without data."""
+    TRAINERS = 1 << 11
+    """Says with its weights who has trained them; announced by a node that seals."""
 
 
-_OF_SOME = Capability.NO_DATA | Capability.ROBUST | Capability.SEALS | Capability.LOCKSTEP
+_OF_SOME = (
+    Capability.TRAINERS
+    | Capability.NO_DATA
+    | Capability.ROBUST
+    | Capability.SEALS
+    | Capability.LOCKSTEP
+)
 ALL = sum(Capability) - _OF_SOME.value
 """The capabilities of every node of this release."""

@@ -79,7 +79,7 @@ class Puller:
         if not state.should_catch_up(age) or (is_large and age < DOWNLOAD_FROM_AGE):
             state.catching_up.on_current()
             return
-        if self.trust.is_blocked(node):
+        if self.trust.is_blocked(node) or self.rpc.is_apart(node):
             return
         if not state.filter.trusts_one_peer:
             # a single peer may be Byzantine, so wait for several
@@ -131,7 +131,7 @@ class Puller:
         return [
             peer
             for peer in self.members.verified()
-            if peer != self.rpc.me and not self.trust.is_blocked(peer)
+            if peer != self.rpc.me and not (self.trust.is_blocked(peer) or self.rpc.is_apart(peer))
         ]
 
     def _download_sources(self) -> list[str]:

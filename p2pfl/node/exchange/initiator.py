@@ -265,7 +265,7 @@ class Initiator:
             self._free_version = self.members.version
             suspects = set(self.members.verified()).difference(self.members.alive())
             self._free = tuple([peer for peer in self.neighbours() if peer not in suspects])
-        return self.rpc.settings.agreeing(self._free)
+        return self.rpc.mixing(self._free)
 
     # --- one exchange ---------------------------------------------------------------------------
 

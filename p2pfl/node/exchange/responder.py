@@ -182,8 +182,8 @@ class Responder:
             return blocked
         self.rpc.settings.on_packet(packet)
         if isinstance(body, Pull):
-            if self.rpc.settings.differs(sender):
-                return Refused(Reason.SUSPENDED, "this node's model has other settings")
+            if self.rpc.is_apart(sender):
+                return Refused(Reason.SUSPENDED, "this node has other settings or another run")
             if not (size := size_of(self.layout.size, body.part)):
                 return Refused(Reason.SHAPE, "the bitmap is no part of this model")
             self.throttle.on_download()
@@ -249,7 +249,7 @@ class Responder:
             pause_s = _DOWNLOADING_RETRY_S if self.state.is_downloading else _CROSSED_RETRY_S
         elif (
             self.is_leaving
-            or self.rpc.settings.differs(peer)
+            or self.rpc.is_apart(peer)
             or self.trust.revocation_wait_s
             or not cache.has_room(nbytes)
             # a peer's slow payloads must not keep those of others out

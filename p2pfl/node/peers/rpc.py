@@ -106,6 +106,22 @@ class Rider(Protocol):
         ...
 
 
+class WeightsRider(Protocol):
+    """Piggybacks on the packets that carry weights, and learns what became of those."""
+
+    def extensions(self, body: Body) -> Mapping[str, bytes]:
+        """Return what a packet with this body is to carry."""
+        ...
+
+    def on_packet(self, packet: Packet) -> None:
+        """Read a member's packet."""
+        ...
+
+    def on_exchange(self, peer: str, role: str, outcome: str) -> None:
+        """Take the outcome of a finished exchange."""
+        ...
+
+
 @dataclass(slots=True)
 class RpcResult:
     """The result of a request.
@@ -161,6 +177,8 @@ class Rpc:
     clock: Clock
     announced: int = ALL
     riders: list[Rider] = field(default_factory=list)
+    weights_rider: WeightsRider | None = None
+    is_of_other_run: Callable[[str], bool] | None = None
     settings: PeerSettings = field(init=False)
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
@@ -203,6 +221,8 @@ class Rpc:
             extensions = {**self.peers.reachability.extensions_for(to), **extensions}
             for rider in self.riders:
                 extensions |= rider.extensions_for(to)
+            if self.weights_rider is not None:
+                extensions |= self.weights_rider.extensions(body)
         else:
             extensions = {}
         opened, trust = self.state.open_exchanges, self.trust
@@ -238,6 +258,18 @@ class Rpc:
             body=body,
         )
 
+    def is_apart(self, peer: str) -> bool:
+        """Return whether no weights may go to a member or come from it."""
+        is_of_other_run = self.is_of_other_run is not None and self.is_of_other_run(peer)
+        return is_of_other_run or self.settings.differs(peer)
+
+    def mixing(self, peers: tuple[str, ...]) -> tuple[str, ...]:
+        """Return these members without those that are apart."""
+        peers = self.settings.agreeing(peers)
+        if (is_of_other_run := self.is_of_other_run) is None:
+            return peers
+        return tuple([peer for peer in peers if not is_of_other_run(peer)])
+
     def on_message(self, packet: Packet, addresses: tuple[str, ...]) -> None:
         """Mark the sender as alive and process the piggybacked gossip."""
         now = self.clock()
@@ -266,6 +298,8 @@ class Rpc:
         self.state.rule.on_packet(packet, now)
         for rider in self.riders:
             rider.on_packet(packet)
+        if self.weights_rider is not None:
+            self.weights_rider.on_packet(packet)
         # exchanges cannot be left to a slow peer that cannot start them
         is_host = packet.sender in self.peers.reachability.hosts
         link.claimed_bandwidth = math.inf if is_host else packet.bandwidth or math.inf
@@ -290,6 +324,8 @@ class Rpc:
             self.trust.record_fault(peer, Reason.NORM)
         if self.status is not None:
             self.status.on_exchange(peer, received if role == "initiator" else sent)
+        if self.weights_rider is not None:
+            self.weights_rider.on_exchange(peer, role, mixed.outcome)
         self.recorder.exchange(peer, role, mixed, received=received, sent=sent, seconds=seconds)
 
     async def call(

@@ -21,10 +21,12 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.seal import (
     ENTRIES_MAX,
     FIGURES_BYTES_MAX,
+    RECORD_FACTS,
     Candidate,
     Fact,
     Measure,
     Receipt,
+    Seal,
     Site,
 )
 from p2pfl.core.results.statement import Answer, Proposal, shifted
@@ -96,7 +98,9 @@ class Answers:
             shift += np.frombuffer(draft.shift, "<f4")
         return Draft(base, at, shift.astype("<f4").tobytes(), draft.drafts - 1 if is_first else 0)
 
-    def answer(self, proposal: Proposal, weights: Vector) -> tuple[Answer, Evaluation]:
+    def answer(
+        self, proposal: Proposal, weights: Vector, facts: Sequence[Fact] = ()
+    ) -> tuple[Answer, Evaluation]:
         """Return the answer to a proposal with these weights, and their evaluation."""
         candidate, examiner = proposal.candidate, self.learner.examiner
         answer = Answer(candidate.digest, candidate.number)
@@ -104,7 +108,7 @@ class Answers:
             tally = examiner.tally(weights) if examiner and self._tells_figures else b""
             return replace(answer, tally=_bounded(tally)), _UNSCORED.evaluation
         found = self._examine(candidate, weights)
-        return replace(answer, receipt=self.receipt(candidate, found)), found.evaluation
+        return replace(answer, receipt=self.receipt(candidate, found, facts)), found.evaluation
 
     def _examine(self, candidate: Candidate, weights: Vector) -> Examination:
         learner, config = self.learner, self.config
@@ -121,8 +125,18 @@ class Answers:
             log.warning("a model is signed without a score: %s", error)
         return _UNSCORED
 
-    def receipt(self, candidate: Candidate, found: Examination) -> Receipt:
-        """Sign a candidate, with these findings."""
+    def answer_again(self, candidate: Candidate, earlier: Seal, facts: Sequence[Fact]) -> Answer:
+        """Sign a model of an earlier spec, which this site can no longer score, as it did then."""
+        receipt = next((one for one in earlier.receipts if one.node == self.me), None)
+        receipt = receipt or self.receipt(candidate, _UNSCORED)
+        settings = [fact for fact in receipt.facts if fact.name not in RECORD_FACTS]
+        receipt = replace(receipt, candidate=candidate.digest, facts=(*settings, *facts))
+        return Answer(candidate.digest, candidate.number, receipt=self._signed(receipt))
+
+    def receipt(
+        self, candidate: Candidate, found: Examination, facts: Sequence[Fact] = ()
+    ) -> Receipt:
+        """Sign a candidate, with these findings and these facts about the run."""
         evaluation = found.evaluation
         figures = {"accuracy": evaluation.accuracy, **evaluation.metrics}
         scores = [
@@ -140,10 +154,13 @@ class Answers:
             test_rows=int(evaluation.samples),
             loss=float(evaluation.loss) if may_choose_by else None,
             scores=tuple(scores[:ENTRIES_MAX]),
-            facts=self._facts(candidate),
+            facts=(*self._facts(candidate), *facts),
             figures=_bounded(found.figures),
             proof=b"",
         )
+        return self._signed(receipt)
+
+    def _signed(self, receipt: Receipt) -> Receipt:
         if self.signer is None:
             return receipt
         return replace(receipt, proof=self.signer.sign(receipt.signed_bytes()))

@@ -8,7 +8,7 @@ are handed out only once their digest is right.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -41,6 +41,7 @@ class Copies:
 
     Attributes:
         received_values: grows with every part that arrives.
+        may_have: returns whether a member may give or take models at present.
     """
 
     layout: Layout
@@ -49,6 +50,7 @@ class Copies:
     throttle: Throttle
     spawn: Spawn
     received_values: int = 0
+    may_have: Callable[[str], bool] = field(default_factory=lambda: lambda peer: True)
     _blobs: Blobs = field(init=False)
     _wanted: Collection[bytes] = ()
     _sources: dict[bytes, Sequence[str]] = field(default_factory=dict)
@@ -152,7 +154,7 @@ class Copies:
 
     def refusal(self, sender: str, request: CopyModel) -> Refused | Busy | None:
         """Check a request before its payload is read."""
-        if self.rpc.settings.differs(sender):
+        if self.rpc.settings.differs(sender) or not self.may_have(sender):
             return Busy(_BUSY_RETRY_S)
         count = request.payload.size if request.payload else request.count
         if request.start + count > self.layout.size:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from p2pfl.config import NodeConfig
@@ -19,15 +19,19 @@ from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite, squared
 from p2pfl.core.replication.documents import DocumentStore
 from p2pfl.core.replication.reader import Reader
 from p2pfl.core.results.average import RunningAverage
+from p2pfl.core.results.ends import ENDS, Ends
 from p2pfl.core.results.ledger import Ledger
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import SITES_MAX, Seal, pack
-from p2pfl.core.results.sealing import Sealing, Situation, Step
+from p2pfl.core.results.sealing import Phase, Sealing, Situation, Step
 from p2pfl.core.results.statement import STATEMENT, Proposal, Statement, shifted
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import WireError
 from p2pfl.node.results.answers import Answers
 from p2pfl.node.results.copies import Copies
+from p2pfl.node.results.credit import Credit
 from p2pfl.node.results.departure import Departure
+from p2pfl.node.results.hosting import Hosting
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.result_store import ResultStore
 from p2pfl.node.training.stop import Finished
@@ -55,7 +59,13 @@ class Sealer:
         finished: returns why the node has nothing more to learn; empty if it has.
         has_outgrown_seal: returns whether its sealed model is from before most of the learning.
         on_run: is told the number of the run, for the provenance of the models that are kept.
+        credit: knows who has trained the node's weights.
+        differs: returns whether a member's model has other settings, and so cannot mix.
+        callers: returns the ids of the nodes that have called with another model.
+        has_crashed: the node did not shut down cleanly the last time.
         sealing: the decisions.
+        hosting: None unless the node is a member without data.
+        is_alone_since_start: no other site has been here since the node was started.
         departure: decides when the node may leave.
     """
 
@@ -75,7 +85,15 @@ class Sealer:
     finished: Callable[[], str]
     has_outgrown_seal: Callable[[], bool]
     on_run: Callable[[int], None]
+    credit: Credit
+    differs: Callable[[str], bool]
+    callers: Callable[[], Collection[str]]
+    has_crashed: bool
     sealing: Sealing = field(init=False)
+    hosting: Hosting | None = None
+    is_alone_since_start: bool = True
+    _ends: Reader[Ends] = field(default_factory=lambda: Reader(ENDS))
+    _averaged_trainers: frozenset[str] = frozenset()
     departure: Departure = field(init=False)
     _answers: Answers = field(init=False)
     _average: RunningAverage = field(default_factory=RunningAverage)
@@ -102,7 +120,7 @@ class Sealer:
         ledger = Ledger(
             me=self.me,
             swarm=config.swarm,
-            is_member=self.peers.is_member,
+            is_member=lambda peer: self.peers.is_member(peer) and not self.differs(peer),
             is_signed=signer.is_signed if signer else None,
             is_robust=config.fault_model == "byzantine",
             statements={self.me: first},
@@ -116,10 +134,43 @@ class Sealer:
             result_at=self.results.sealed.provenance.at if self.results.sealed else math.inf,
         )
         self.departure = Departure(self.sealing, self.peers, config, self.clock())
+        if not learner.has_data:
+            self.hosting = Hosting(ledger=ledger, documents=self.documents, callers=self.callers)
+        self.copies.may_have = self._may_have_models
+
+    @property
+    def final(self) -> Seal | None:
+        """The seal with which the node's run has ended."""
+        return self.sealing.final or (self.hosting.end if self.hosting else None)
+
+    def is_of_other_run(self, peer: str) -> bool:
+        """Return whether a member must not mix with this node; after the end, no site does."""
+        if self.sealing.ledger.is_of_other_run(peer):
+            return True
+        final = self.final
+        if final is None or not self.peers.supports(peer, Capability.SEALS):
+            return False
+        is_resuming = (
+            final.is_partial and self.hosting is not None and peer in final.candidate.named
+        )
+        return not is_resuming
+
+    def _may_have_models(self, peer: str) -> bool:
+        """A result goes only to the sites of its run, and to hosts."""
+        final = self.final
+        return final is None or peer in final.candidate.named or not self.peers.has_data(peer)
+
+    def trained_by(self, keys: frozenset[str] | None = None) -> dict[str, str]:
+        """Return the names by id of these trainers; by default those of the present weights."""
+        ledger = self.sealing.ledger
+        known = dict(ledger.own.result.trainers) if ledger.own.result else {}
+        known |= {node: one.name for node, one in ledger.statements.items()}
+        return self.credit.named(self.credit.keys() if keys is None else keys, known)
 
     def before_update(self) -> None:
         """Call before the node adds an update of its own."""
         self._average.add(self.state.x, self.state.age, self.state.lineage)
+        self._averaged_trainers = self.credit.keys()
 
     async def finish(self) -> None:
         """Ask for the run to end now."""
@@ -132,12 +183,12 @@ class Sealer:
             Finished: the run has ended, and this node may leave.
         """
         sealing = self.sealing
-        self._resume_requests()
+        before = self._statements.read(self.documents).get(self.me)
+        sealing.resume(before, has_crashed=self.has_crashed)
         while True:
             if len(self.peers.trainers()) >= SITES_MAX:
                 self._withdraw()
-            sealing.observe(self._statements.read(self.documents), self._situation())
-            self.on_run(sealing.ledger.own.run)
+            self._observe()
             self._move_models()
             await self._adopt()
             self._propose()
@@ -145,10 +196,25 @@ class Sealer:
             self._publish()
             if reason := self.departure.reason(self.copies.received_values, self.clock()):
                 raise Finished(reason)
-            is_busy = sealing.ending or sealing.open_proposal() or self.departure.is_stopping
+            is_busy = sealing.phase is Phase.ENDING or self._is_leaving() or sealing.open_proposal()
             await asyncio.sleep(_TICK_S if is_busy else _IDLE_TICK_S)
 
     # --- statements ------------------------------------------------------------------------------
+
+    def _is_leaving(self) -> bool:
+        departure = self.departure
+        has_just_ended = self.sealing.final is not None and not departure.had_ended
+        return self.hosting is None and (departure.is_stopping or has_just_ended)
+
+    def _observe(self) -> None:
+        sealing, documents = self.sealing, self.documents
+        sealing.observe(
+            self._statements.read(documents), self._ends.read(documents), self._situation()
+        )
+        self.on_run(sealing.ledger.own.run)
+        self.is_alone_since_start &= len(sealing.roster.sites) <= 1
+        if self.hosting is not None:
+            self.hosting.tick(self.clock())
 
     def _situation(self) -> Situation:
         return Situation(
@@ -163,12 +229,6 @@ class Sealer:
             today=self.results.today(),
         )
 
-    def _resume_requests(self) -> None:
-        """Ask for the end again after a restart; but the others may have ended, so wait for all."""
-        before = self._statements.read(self.documents).get(self.me)
-        if before is not None and before.epoch >= self.sealing.ledger.own.epoch:
-            self.sealing.state(run=before.run, ending=before.ending)
-
     def _publish(self) -> None:
         own = self.sealing.ledger.own
         if own is not self._published:
@@ -177,8 +237,9 @@ class Sealer:
 
     def _withdraw(self) -> None:
         """Leave the room of statements to the other documents of a large swarm."""
+        self.sealing.withdraw()
         if self.documents.exclude(STATEMENT.name) and self.config.stop.members:
-            log.warning("over %d sites seal no model, so --members has no effect", SITES_MAX)
+            log.warning("over %d sites seal no model, so this run cannot end with one", SITES_MAX)
 
     # --- models ----------------------------------------------------------------------------------
 
@@ -193,7 +254,10 @@ class Sealer:
             return None
         if seal.defect(self.signer.is_signed if self.signer else None):
             return None  # as one from before the swarm had a key
-        if seal.candidate.layout == self.learner.layout.digest:
+        fits = seal.candidate.layout == self.learner.layout.digest
+        if not self.learner.has_data and seal.is_final and not (fits and self.state.age):
+            return None  # a host has given that run's model up
+        if fits:
             self.copies.add(stored.weights)
         return seal
 
@@ -202,9 +266,11 @@ class Sealer:
         sealing, ledger, copies = self.sealing, self.sealing.ledger, self.copies
         sources: dict[bytes, list[str]] = {}
         for seal in [*filter(None, [ledger.result]), *sealing.better_seals()]:
-            if holders := [one for one in ledger.holders(seal) if one != self.me]:
+            holders = [one for one in ledger.holders(seal) if one != self.me]
+            if holders and seal.candidate.layout == ledger.own.layout:
                 sources[seal.candidate.model] = holders
-        if (opened := sealing.open_proposal()) is not None:
+        opened = sealing.open_proposal()
+        if opened is not None and opened[1].candidate.layout == ledger.own.layout:
             proposer, proposal = opened
             sites = [site.node for site in proposal.candidate.sites]
             sources[proposal.base] = [proposer, *sites]
@@ -238,11 +304,16 @@ class Sealer:
         if self.clock() < self._write_due:
             return
         for seal in self.sealing.better_seals():
-            if (weights := self.copies.get(seal.candidate.model)) is None:
+            model = seal.candidate.model
+            if self.sealing.ledger.has_stored(self.me, model) and self.copies.get(model) is None:
+                is_written = await self.results.reseal(seal)
+            elif (weights := self.copies.get(model)) is not None:
+                evaluated = self._evaluated
+                found = evaluated[1] if evaluated and evaluated[0] == model else None
+                is_written = await self.results.keep_sealed(weights, seal, found)
+            else:
                 continue
-            evaluated = self._evaluated
-            found = evaluated[1] if evaluated and evaluated[0] == seal.candidate.model else None
-            if await self.results.keep_sealed(weights, seal, found):
+            if is_written:
                 self.sealing.state(result=seal)
             else:
                 self._write_due = self.clock() + _WRITE_RETRY_S
@@ -257,18 +328,22 @@ class Sealer:
             self.sealing.state(proposal=self._fresh())
         elif step is Step.NEXT_DRAFT and own.proposal is not None:
             self.sealing.state(proposal=self._next_draft(own.proposal))
-        elif step is Step.FINAL and own.result is not None:
-            model = own.result.candidate.model
-            self.sealing.state(proposal=Proposal(self.sealing.candidate(step, model), model))
+        elif step is Step.FINAL:
+            candidate = self.sealing.final_candidate()
+            self.sealing.state(proposal=Proposal(candidate, candidate.model))
 
     def _fresh(self) -> Proposal:
         sealing, state = self.sealing, self.state
         frozen = self._average.frozen(state.x, state.age, state.lineage, state.cycle_steps)
         model = self.copies.add(frozen)
-        statements_bytes = self._statements.nbytes
-        cost = 2 * frozen.nbytes + _ROUND_BYTES + _STATEMENTS_PER_ROUND * statements_bytes
+        overhead = _ROUND_BYTES + _STATEMENTS_PER_ROUND * self._statements.nbytes
+        if sealing.members:  # or a tiny model would wait for minutes for each seal that it needs
+            overhead = min(overhead, 2 * frozen.nbytes)
+        cost = 2 * frozen.nbytes + overhead
         sealing.pace.on_proposal(state.own_steps, self._situation().traffic_bytes, cost)
-        candidate = sealing.candidate(Step.FRESH, model)
+        is_averaged = self._average.is_usable(state.age, state.lineage, state.cycle_steps)
+        trainers = self.trained_by(self._averaged_trainers if is_averaged else None)
+        candidate = sealing.fresh_candidate(model, trainers)
         return Proposal(candidate, model, drafts=self._answers.drafts_among(candidate.sites))
 
     def _next_draft(self, draft: Proposal) -> Proposal:
@@ -280,21 +355,30 @@ class Sealer:
         if not shift:  # a new base, which all have to fetch
             self.sealing.pace.on_further_draft(2 * base.nbytes + _ROUND_BYTES // 3)
         model = self.copies.add(shifted(base, at, shift))
-        candidate = self.sealing.candidate(Step.NEXT_DRAFT, model)
+        candidate = self.sealing.next_draft(draft.candidate, model)
         return Proposal(candidate, self.copies.add(base), at, shift, drafts)
 
     async def _answer(self) -> None:
         proposal = None if self.departure.is_parting else self.sealing.to_answer()
-        weights = None if proposal is None else self._weights_of(proposal)
-        if proposal is None or weights is None or not self._is_near(proposal, weights):
+        if proposal is None:
             return
-        self._publish()  # the others need not wait for this node's answer to its own proposal
+        candidate, own = proposal.candidate, self.sealing.ledger.own
+        facts = self.sealing.facts_for(candidate)
+        if candidate.layout != own.layout and own.result is not None:
+            self.sealing.on_answer(
+                candidate, self._answers.answer_again(candidate, own.result, facts)
+            )
+            return
+        weights = self._weights_of(proposal)
+        if weights is None or not self._is_near(proposal, weights):
+            return
+        self._publish()  # the others need not wait for this node's tally of its own draft
         async with self.serial.turn() as executor:
             began = self.clock()
-            answer, evaluation = await executor(self._answers.answer, proposal, weights)
+            answer, evaluation = await executor(self._answers.answer, proposal, weights, facts)
             self.sealing.pace.on_work(began, self.clock())
-        self._evaluated = proposal.candidate.model, evaluation
-        self.sealing.state(answer=answer)
+        self._evaluated = candidate.model, evaluation
+        self.sealing.on_answer(candidate, answer)
 
     def _is_near(self, proposal: Proposal, weights: Vector) -> bool:
         """In robust mode a site signs only a model near its own, or one that it has signed before.

@@ -127,6 +127,10 @@ class Keeper:
         shared = self.shared.model.provenance if self.shared.model else None
         sealed = self._fitting_sealed()
         of_sealed = sealed.provenance if sealed else None
+        if of_sealed and of_sealed.sealed and of_sealed.sealed.is_interim:
+            listing = self._store.listing()
+            if listing.default in listing.results():  # an earlier run's result still stands
+                return listing.default
         return default_choice(self.latest(), shared, self._best, of_sealed)
 
     def _fitting_sealed(self) -> Checkpoint | None:
@@ -162,7 +166,7 @@ class Keeper:
         choice = self.default()
         if model := {SEALED: self.sealed, SHARED: self.shared.model}.get(choice):
             return model.weights
-        return self._store.load(choice).weights if choice == BEST else self._state.x
+        return self._state.x if choice == LATEST else self._store.load(choice).weights
 
     # --- scores -----------------------------------------------------------------------------------
 

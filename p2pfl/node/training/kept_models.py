@@ -7,9 +7,9 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 
-from p2pfl.core.results.listing import Listing, surplus
+from p2pfl.core.results.listing import Listing, model_id, surplus
 from p2pfl.core.results.provenance import LATEST, SEALED, SHARED, Provenance, supersedes
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, StateError
 from p2pfl.ports import OPTIMIZER, Checkpoint, ModelFiles
 from p2pfl.support.units import size_text
 
@@ -104,6 +104,20 @@ class KeptModels:
             files.write(model, reason)
             for unwanted in surplus(files.listing(), budget, self.now()):
                 files.delete(unwanted)
+
+    def keep_again(self, model: Checkpoint, reason: str) -> None:
+        """Write a kept model anew with another provenance, in the layout that it has on the disk.
+
+        Raises:
+            OSError: it could not be read or written.
+        """
+        with self._files.lock:
+            try:
+                found = self._files.load(model_id(model.provenance))
+            except (ConfigError, StateError) as error:
+                raise OSError(errno.EIO, str(error)) from None
+            saved = replace(found.saved, provenance=model.provenance)
+            self._files.write_copy(replace(found, saved=saved), reason)
 
 
 def without_training(saved: Checkpoint) -> Checkpoint:

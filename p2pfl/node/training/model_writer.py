@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.results.provenance import HISTORY, SHARED
@@ -70,12 +71,14 @@ class ModelWriter:
             if is_written and self.pending.get(reason) is model:
                 del self.pending[reason]
 
-    async def write(self, model: Checkpoint, reason: str) -> bool:
-        """Write a model now; a failure is recorded, and gives False."""
+    async def write(
+        self, model: Checkpoint, reason: str, keep: Callable[[Checkpoint, str], None] | None = None
+    ) -> bool:
+        """Write a model now, with `keep` if given; a failure is recorded, and gives False."""
         self._tokens -= 1
         self._written_at[reason] = self._clock()
         try:
-            await self._executor(self._store.keep, model, reason)
+            await self._executor(keep or self._store.keep, model, reason)
         except OSError as error:
             if self._config.hides_test_results:  # whether there is a new best depends on them
                 log.warning("the %s model is not kept: %s", reason, error)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from dataclasses import replace
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
@@ -47,16 +48,36 @@ class ResultStore:
 
     async def keep_sealed(self, weights: Vector, seal: Seal, found: Evaluation | None) -> bool:
         """Write a seal's model, with this node's evaluation of it; return False if that failed."""
-        candidate = seal.candidate
         score = None if found is None else self.score_of(found)
-        provenance = Provenance(
-            self.today(), candidate.age, candidate.roster, 0, score, Sealed.of(seal), candidate.run
-        )
-        model = self.model(weights, provenance)
+        model = self.model(weights, self._provenance(seal, score))
         is_written = await self._writer.write(model, SEALED)
         if is_written:
             self.sealed = model
         return is_written
+
+    async def reseal(self, seal: Seal) -> bool:
+        """Store a later seal of the stored model, which may be of an earlier spec than the node."""
+        assert self.sealed is not None
+        model = replace(
+            self.sealed, provenance=self._provenance(seal, self.sealed.provenance.score)
+        )
+        is_written = await self._writer.write(model, SEALED, self._store.keep_again)
+        if is_written:
+            self.sealed = model
+        return is_written
+
+    def _provenance(self, seal: Seal, score: Score | None) -> Provenance:
+        candidate, trainers = seal.candidate, seal.trainers
+        return Provenance(
+            self.today(),
+            candidate.age,
+            trainers,
+            0,
+            score,
+            Sealed.of(seal),
+            candidate.run,
+            trainers,
+        )
 
     async def keep(self, weights: Vector, provenance: Provenance, reason: str) -> None:
         """Write a model that has no seal; a failure is recorded in the journal."""

@@ -135,7 +135,7 @@ class SpecFollower:
         store = node.documents
         while True:
             self._publish_summary(node)
-            if self._older.watch(node) or _contents(list(store)) != decided:
+            if self._older.watch(node) or _contents(node.documents_of_run()) != decided:
                 break
             await asyncio.sleep(_POLL_S)
         began = changed_at = node.clock()
@@ -147,7 +147,7 @@ class SpecFollower:
                 summaries = store.named(SUMMARY)
                 changed_at = node.clock()
         self._older.watch(node)
-        return list(store)
+        return node.documents_of_run()
 
     def _publish_offer(self, node: NodeView, offer: Offer) -> None:
         if node.is_copied:  # the other device's summary is hidden behind this one

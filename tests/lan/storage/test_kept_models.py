@@ -179,7 +179,13 @@ def test_the_sealed_model_is_the_result_and_an_export_names_it(state, tmp_path):
     add_sealed(Disk(state), 1000, "c" * 12, is_final=True)
     listing = json_output("models", state)
     assert listing["default"] == "sealed"
-    assert listing["models"][0]["sealed"] == {"model_id": "c" * 12, "is_final": True}
+    assert listing["models"][0]["sealed"] == {
+        "model_id": "c" * 12,
+        "is_final": True,
+        "is_partial": False,
+        "shortfall": "",
+        "signed_by": {},
+    }
     assert f"final model {'c' * 12}" in output("export", state, tmp_path / "m.npz")
     assert read_model(tmp_path / "m.npz").about["model_id"] == "c" * 12
     assert refusal("finish", state).endswith(f"has ended already, with model {'c' * 12}")

@@ -2,7 +2,7 @@
 
 from p2pfl.core.events import Stopped
 from p2pfl.node.status import describe
-from tests.sim.seal_fuzz import stored_seal
+from tests.sim.seal_checks import stored_seal
 from tests.sim.sites import Events, Sites, until
 from tests.tables.made_up import patients
 

@@ -10,7 +10,7 @@ from p2pfl.core.results.seal import Why
 from p2pfl.core.results.sealing import PLATEAU
 from p2pfl.core.wire.capabilities import Capability
 from tests.node.results.runs import Run, run_of, until_ended, until_sealed
-from tests.sim.seal_fuzz import stored_seal
+from tests.sim.seal_checks import stored_seal
 from tests.sim.sites import until
 
 
@@ -192,7 +192,7 @@ def test_a_restored_model_replaces_the_others_whatever_their_age(tmp_path, train
     run.play(script)
 
 
-def test_the_next_run_of_a_lone_site_does_not_export_the_last_ones_model(tmp_path):
+def test_a_result_stays_while_the_next_run_has_none(tmp_path):
     run = Run(tmp_path)
     east = run.site("east")
 
@@ -200,13 +200,17 @@ def test_the_next_run_of_a_lone_site_does_not_export_the_last_ones_model(tmp_pat
         run.start()
         await asyncio.sleep(1)
         await east.node.sealer.finish()
-        await until_ended(east)
+        first = await until_ended(east)
         run.options(east).update(run_number=2, minutes=0.02)
         run.start()
         await until(lambda: not east.node)
+        assert east.disk.choose().saved.provenance.sealed.seal == first
+        del run.options(east)["run_number"]  # the raised number can be taken back
+        run.start()
+        await until_ended(east)
+        assert f"has ended with model {first.model_id}" in run.reason(east)
 
     run.play(script)
-    assert east.disk.listing().default == "latest"
 
 
 def test_a_site_that_asked_for_the_end_and_was_stopped_does_not_end_alone(tmp_path):
@@ -217,7 +221,7 @@ def test_a_site_that_asked_for_the_end_and_was_stopped_does_not_end_alone(tmp_pa
         run.start()
         await until(lambda: len(north.node.sealer.sealing.roster.sites) == 2)
         run.world.kill(east)
-        north.node.sealer.sealing.state(ending="north asked for the end", is_urgent=True)
+        await north.node.sealer.finish()
         north.node.sealer._publish()
         await run.world.stop(north)
         run.start(north)

@@ -1,0 +1,38 @@
+"""The document in which a member without data keeps the seals with which earlier runs have ended.
+
+Documents cross layouts and outlive a host's model. So a site that missed its run's end learns of
+it even while the host serves another run, and everybody knows which sites have finished.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from p2pfl.core.replication.kinds import declare
+from p2pfl.core.results.seal import Seal, pack, unpacker
+from p2pfl.core.wire.fields import many, parsed
+from p2pfl.core.wire.messages import DOCUMENT_BYTES_MAX
+from p2pfl.support.frozen import frozen
+
+ENDS_MAX = 8
+
+
+@frozen
+class Ends:
+    """The last final seals that a host has seen, oldest first."""
+
+    seals: Annotated[tuple[Seal, ...], many(parsed(Seal), ENDS_MAX)] = ()
+
+    def has(self, seal: Seal) -> bool:
+        """Return whether this end is among them."""
+        return any(one.candidate.digest == seal.candidate.digest for one in self.seals)
+
+    def with_seal(self, seal: Seal) -> Ends:
+        """Add a seal, and drop the oldest ones for which the document has no room."""
+        seals = (*self.seals, seal)[-ENDS_MAX:]
+        while len(seals) > 1 and len(pack(Ends(seals))) > DOCUMENT_BYTES_MAX:
+            seals = seals[1:]
+        return Ends(seals)
+
+
+ENDS = declare("ends", unpacker(Ends), tells_of_data=True)

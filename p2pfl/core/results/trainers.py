@@ -1,0 +1,74 @@
+"""Whose steps are in a node's weights: a set that travels with the weights.
+
+A node adds itself when it takes a step, adds a peer's set when it mixes with that peer, and takes
+the peer's set in place of its own when it copies the peer's model. So a seal can say who trained
+its model, which need not be those who sign it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from p2pfl.core.results.seal import SITES_MAX
+
+TRAINERS_MAX = 2 * SITES_MAX
+"""A seal has no room to name more."""
+_KEY_DIGITS = 8
+
+
+def key_of(node: str) -> str:
+    """Return the beginning of an id, by which a trainer is known on the wire."""
+    return node[:_KEY_DIGITS]
+
+
+def pack_keys(keys: Iterable[str]) -> bytes:
+    """Serialise keys, in four bytes each."""
+    return bytes.fromhex("".join(sorted(keys)))
+
+
+def unpack_keys(data: bytes) -> frozenset[str]:
+    """Read the keys of `pack_keys` from any bytes; a broken last one is left out."""
+    digits = data[: TRAINERS_MAX * _KEY_DIGITS // 2].hex()
+    ends = range(_KEY_DIGITS, len(digits) + 1, _KEY_DIGITS)
+    return frozenset(digits[end - _KEY_DIGITS : end] for end in ends)
+
+
+class Trainers:
+    """The trainers of one node's weights.
+
+    Args:
+        me: this node's id.
+        nodes: the ids of those who have trained the weights that the node starts from.
+        own_steps, lineage: of the node's model at that time.
+
+    Attributes:
+        keys: see `key_of`; call `follow` before reading them.
+    """
+
+    def __init__(self, me: str, nodes: Iterable[str], own_steps: int, lineage: int) -> None:
+        self.keys = frozenset(map(key_of, nodes))
+        self._me = key_of(me)
+        self._own_steps = own_steps
+        self._lineage = lineage
+        self._offered: frozenset[str] | None = None
+
+    def follow(self, own_steps: int, lineage: int) -> None:
+        """Take note of the node's steps, and of a replacement of its weights, since the last call.
+
+        Weights that are replaced without an offer are rolled back to the node's own earlier ones.
+        """
+        if lineage != self._lineage and self._offered is not None:
+            self.keys, self._offered = self._offered, None
+        if own_steps != self._own_steps:
+            self.add({self._me})
+        self._own_steps = own_steps
+        self._lineage = lineage
+
+    def add(self, keys: Iterable[str]) -> None:
+        """Add the trainers of a model that was mixed in."""
+        if new := set(keys) - self.keys:
+            self.keys |= frozenset(sorted(new)[: max(TRAINERS_MAX - len(self.keys), 0)])
+
+    def offer(self, keys: frozenset[str]) -> None:
+        """Note the trainers of a model that may be about to replace the node's."""
+        self._offered = keys

@@ -1,0 +1,20 @@
+"""The sentences about a seal, which are the same wherever it is shown."""
+
+from __future__ import annotations
+
+from p2pfl.core.results.seal import Seal
+from p2pfl.support.units import list_text
+
+
+def model_of(seal: Seal) -> str:
+    """Name a sealed model by its id and by those who trained it."""
+    names = list_text(sorted(set(seal.trainers.values())))
+    return f"model {seal.model_id} of {names}" if names else f"the untrained model {seal.model_id}"
+
+
+def ending(final: Seal) -> str:
+    """Say how a run has ended. A partial end never has the words of a complete one."""
+    why = final.candidate.ending
+    if final.is_partial:
+        return f"the result is partial, as {final.shortfall}; it is {model_of(final)}: {why}"
+    return f"the run has ended with {model_of(final)}: {why}"
