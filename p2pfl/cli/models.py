@@ -21,7 +21,7 @@ from p2pfl.support.units import count_text, size_text
 
 if TYPE_CHECKING:
     from p2pfl.core.results.listing import Listed, Listing
-    from p2pfl.core.results.provenance import Provenance
+    from p2pfl.core.results.provenance import Provenance, Sealed
     from p2pfl.lan.storage.checkpoint_file import CheckpointFile
 
 
@@ -47,7 +47,7 @@ def saved_node_argument(name: str, metavar: str = "NAME|STATE_DIR") -> Callable[
 state_dir_argument = saved_node_argument("state_dir")
 model_option = click.option(
     "--model",
-    metavar="sealed|best|shared|latest|ID",
+    metavar="run-N|sealed|best|shared|latest|ID",
     help="One of `p2pfl models`. Default: the swarm's result.",
 )
 
@@ -64,9 +64,10 @@ Examples:
 def models(state_dir: Path, as_json: bool) -> None:
     """List the models that a node has kept, newest first.
 
-    `sealed` is the model that all sites have signed, `latest` this node's checkpoint, `shared` its
-    last copy while the whole swarm trained, and `best` the best on its own test data. The others
-    are a history that thins out with age.
+    `run-1`, `run-2` and so on are the results of the swarm's runs. `sealed` is the newest model
+    that the sites have signed, `latest` this node's checkpoint, `shared` its last copy while the
+    whole swarm trained, and `best` the best on its own test data. The others are a history that
+    thins out with age.
     """
     from p2pfl.lan.storage.kept_models import choose_model, list_models
 
@@ -82,6 +83,9 @@ def models(state_dir: Path, as_json: bool) -> None:
     scores = [model.provenance.score for model in listing.models if model.provenance.score]
     if not all(score.is_exact for score in scores):
         echo("~ measured at the evaluation before")
+    for name, model in listing.results().items():
+        if model.provenance.sealed and (shortfall := model.provenance.sealed.shortfall):
+            echo(one_line(f"the result of {name} is partial, as {shortfall}"))
     nbytes = size_text(sum(model.nbytes for model in listing.models))
     echo(f"{nbytes} in all; export takes '{listing.default}' unless --model names another")
 
@@ -95,7 +99,7 @@ def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
 
     age, sealed = model.provenance.age, model.provenance.sealed
     provenance = asdict(model.provenance) | {"age": steps_of(age), "generation": generation_of(age)}
-    provenance["sealed"] = sealed and {"model_id": sealed.model_id, "is_final": sealed.is_final}
+    provenance["sealed"] = sealed and _seal_entry(sealed)
     return {
         "id": model.id,
         "names": _names(model, listing),
@@ -106,11 +110,24 @@ def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
     }
 
 
+def _seal_entry(sealed: Sealed) -> dict[str, Any]:
+    seal = sealed.seal
+    return {
+        "model_id": sealed.model_id,
+        "is_final": sealed.is_final,
+        "is_partial": bool(sealed.shortfall),
+        "shortfall": sealed.shortfall,
+        "signed_by": seal.signers if seal else {},
+    }
+
+
 def _row(model: Listed, listing: Listing) -> dict[str, str]:
     provenance = model.provenance
+    is_partial = provenance.sealed is not None and provenance.sealed.shortfall
     return {
         "id": model.id,
-        "name": ", ".join(_names(model, listing)),
+        "name": ", ".join(_names(model, listing)) + (" (partial)" if is_partial else ""),
+        "run": str(provenance.run),
         "time": f"{datetime.fromtimestamp(provenance.at, UTC).astimezone():%Y-%m-%d %H:%M:%S}",
         "age": f"{steps_of(provenance.age):,}",
         "score here": str(provenance.score or "-"),
@@ -138,6 +155,8 @@ def describe_model(found: CheckpointFile) -> str:
     parts = [f"model '{found.about[CHOSEN_AS]}'"]
     if provenance.sealed is not None:
         kind = "final" if provenance.sealed.is_final else "sealed"
+        if provenance.sealed.shortfall:
+            kind = "partial"
         parts = [f"{kind} model {provenance.sealed.model_id}"]
     if score := score_text(provenance):
         parts.append(score)
@@ -155,10 +174,18 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
         return ["private test data picked this model: epsilon does not cover that, so keep it here"]
     listing = list_models(state_dir)
     sealed = found.saved.provenance.sealed
-    if choice is not None or listing.latest is None or (sealed and sealed.is_final):
-        return []
     notes = []
+    if sealed is not None and sealed.shortfall:
+        notes.append(one_line(f"this result is partial, as {sealed.shortfall}"))
+    if choice is not None or listing.latest is None:
+        return notes
     chosen, latest = found.saved.provenance, listing.latest.provenance
+    if sealed is not None and sealed.is_final:
+        if latest.run > chosen.run:
+            notes.append(f"this is the result of run {chosen.run}; run {latest.run} has none yet")
+        return notes
+    if sealed is not None and sealed.is_interim:
+        notes.append("the run has not ended, so its result may be another model")
     if chosen.steps_apart:
         notes.append("it may have forgotten what only the missing members knew")
         if listing.shared is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import signal
 import sys
 import time
@@ -21,6 +22,7 @@ from p2pfl.cli.config_options import READING_OPTIONS, config_options
 from p2pfl.cli.help_sections import NodeCommand
 from p2pfl.cli.options import (
     INTERRUPTED,
+    PARTIAL,
     allow_code,
     gc_paused,
     gc_slowed,
@@ -313,8 +315,25 @@ async def _run(
                 return await attend(started, ready), 0
             jobs = {} if quiet else {"progress": _print_progress(started, ready, verbose=verbose)}
             async with background(**jobs):
-                return await started.stopped(), 0
+                reason = await started.stopped()
+                return _with_next_step(reason, started.status(), ready.config)
     return "by a signal", code
+
+
+def _with_next_step(reason: str, status: dict[str, Any], config: DeviceConfig) -> tuple[str, int]:
+    """Return the last line and the exit status of a node that has stopped by itself."""
+    from p2pfl.build.options import state_path
+
+    progress = status["progress"] or {}
+    result = progress.get("result")
+    if progress.get("is_partial"):
+        if result and result["is_partial"]:
+            reason += ". To complete it, start all sites again as before"
+        return reason, PARTIAL
+    if result and not (config.study or config.no_data or progress.get("had_ended")):
+        where = shlex.quote(config.state_dir or str(state_path(config)))
+        reason += f". Next: p2pfl report {where} --out report.html"
+    return reason, 0
 
 
 async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: bool) -> None:

@@ -84,13 +84,16 @@ class NodeNews:
         self._attendance = Attendance()
         self._told: dict[str, str] = {}
         self._run = "", 0.0  # how it stands, and since when
+        self._sealed_by: Sequence[str] | None = None
         self._figures_at = _PAUSE_MIN_S
 
     def lines(self, status: Status, now: float) -> list[str]:
         """What is new in a status; `now` is in seconds since the start."""
         was_resting = bool(self._told.get("rest"))
         changes = self._attendance.changes(status["members"], now)
-        lines = [changes] if changes else []
+        lines = self._result_lines(status, has_turned=bool(changes))
+        if changes:
+            lines.append(changes)
         is_resting = status["state"] == "resting"
         is_due = now >= self._figures_at and (self._verbose or not is_resting)
         if is_due or (is_resting and not was_resting):
@@ -98,11 +101,24 @@ class NodeNews:
             self._figures_at = now + (_PAUSE_MIN_S if self._verbose else pause_s)
             lines += self._changed(_figures(status, verbose=self._verbose or self._is_log))
             lines += self._comparisons()
-            lines += self._changed({"result": _result_text(status)})
         return lines + self._run_lines(run_text(status), now) + self._changed(_states(status))
 
     def last_lines(self, status: Status) -> list[str]:
         """The result, if it has not been told when the node stops."""
+        return self._changed({"result": _result_text(status)})
+
+    def _result_lines(self, status: Status, *, has_turned: bool) -> list[str]:
+        """Tell the first result of these sites, and the one that stands when one comes or goes.
+
+        The seals in between differ only in their ids, so only `verbose` tells them.
+        """
+        progress = status.get("progress") or {}
+        result = progress.get("result") or {}
+        if result.get("sites") == self._sealed_by and not (has_turned or self._verbose):
+            return []
+        if progress.get("state") in ("ending", "ended"):
+            return []  # the last lines tell it
+        self._sealed_by = result.get("sites")
         return self._changed({"result": _result_text(status)})
 
     def _run_lines(self, text: str, now: float) -> list[str]:
@@ -126,7 +142,13 @@ def _states(status: Status) -> dict[str, str]:
 
 def _result_text(status: Status) -> str:
     text = result_text(status)
-    return text and f"result: {text}"
+    if not text:
+        return ""
+    result = status["progress"]["result"]
+    if result.get("is_partial"):
+        return f"partial result: {text}"
+    is_interim = status["progress"]["members"] and not result.get("is_final", True)
+    return f"result so far: {text}" if is_interim else f"result: {text}"
 
 
 def _figures(status: Status, *, verbose: bool) -> dict[str, str]:

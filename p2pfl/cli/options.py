@@ -23,6 +23,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 INTERRUPTED = 130
 """Exit code after Ctrl-C."""
+PARTIAL = 3
+"""Exit code of a node whose run has ended without a complete result."""
 _OBJECTS_PER_COLLECTION = 50_000
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")

@@ -120,7 +120,8 @@ def result_text(status: Mapping[str, Any]) -> str:
     if not result:
         return ""
     score = f": {result['score']}" if result["score"] else ""
-    return printable(f"model {result['id']} of {list_text(result['sites'], _SITES_SHOWN)}{score}")
+    trainers = list_text(result.get("trained_by") or result["sites"], _SITES_SHOWN)
+    return printable(f"model {result['id']} of {trainers}{score}")
 
 
 def describe_exchange(event: Exchanged) -> str:

@@ -92,7 +92,7 @@ def _choose(state_dir: Path, choice: str | None) -> CheckpointFile:
             SHARED: "its node has kept none from training with others",
             SEALED: "its node has sealed none; that takes two sites, or --members 1",
             BEST: "its node has kept none that was evaluated (a loop calls swarm.report)",
-        }.get(name, "give sealed, latest, shared, best or an id")
+        }.get(name, "give sealed, latest, shared, best, run-N or an id")
         raise ConfigError(
             f"{state_dir} has no model '{choice}': {why}; `p2pfl models {state_dir}` lists all"
         )

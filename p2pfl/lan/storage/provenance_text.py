@@ -69,6 +69,8 @@ def for_export(provenance: Provenance) -> dict[str, str]:
         "contributors": json.dumps(dict(provenance.contributors)),
         "steps_apart": str(provenance.steps_apart),
     }
+    if provenance.sealed is not None and provenance.sealed.shortfall:
+        about["partial"] = provenance.sealed.shortfall
     if (score := public(provenance).score) is not None:
         figures = ("accuracy", "loss", "samples", "is_exact")
         values = {name: getattr(score, name) for name in figures}
