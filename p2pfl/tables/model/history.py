@@ -100,7 +100,7 @@ class RowHistory:
         rows["hash"] = holdout.row_hashes(table)
         rows["parts"] = holdout.partial_hashes(table)
         sources = self._sources(rows, is_private=False)
-        is_trained = np.isin(rows["hash"], self.retired)
+        is_trained = _is_among(rows["hash"], self.retired)
         is_known = sources != _UNKNOWN
         is_trained[is_known] |= self.entries["is_trained"][sources[is_known]]
         return is_trained
@@ -135,8 +135,8 @@ class RowHistory:
             gone["is_unsure"] = True  # while it is away, it may be trained on in another form
             if not self._lost(rows, gone):
                 rows["is_unsure"] = False
-            before = self.entries[is_found & self.entries["is_trained"]]
-            retired = np.setdiff1d(np.r_[retired, before["hash"], before["unit"]], _keys(rows))
+            before = _keys(self.entries[is_found])
+            retired = np.union1d(retired, before[~_is_among(before, _keys(rows))])
         entries = np.concatenate([rows, gone])
         is_scored = _scored(entries, holdout.with_labels(table, hashes), is_first=not self.has_rows)
         return replace(self, entries=entries, retired=retired, share=share, is_scored=is_scored)
@@ -149,7 +149,7 @@ class RowHistory:
 
     def _lost(self, present: Entries, gone: Entries) -> int:
         """The trained rows that are nowhere to be found, nor is any other row of their unit."""
-        is_lost = gone["is_trained"] & ~np.isin(gone["unit"], present["unit"])
+        is_lost = gone["is_trained"] & ~_is_among(gone["unit"], present["unit"])
         return int(np.count_nonzero(is_lost)) + self.untraced
 
     def _inherit(self, rows: Entries, sources: NDArray[np.intp], *, may_release: bool) -> None:
@@ -162,13 +162,13 @@ class RowHistory:
         known = self.entries[sources[is_known]]
         units = rows["unit"][is_known]
         if not may_release:
-            rows["is_trained"] &= ~np.isin(rows["unit"], units[~known["is_trained"]])
+            rows["is_trained"] &= ~_is_among(rows["unit"], units[~known["is_trained"]])
         trained = np.r_[self.retired, _keys(self.entries)]
-        is_trained = np.isin(rows["hash"], trained) | np.isin(rows["unit"], trained)
+        is_trained = _is_among(rows["hash"], trained) | _is_among(rows["unit"], trained)
         is_trained[is_known] |= known["is_trained"]
-        rows["is_trained"] |= np.isin(rows["unit"], rows["unit"][is_trained])
+        rows["is_trained"] |= _is_among(rows["unit"], rows["unit"][is_trained])
         rows["scored_as"][is_known] = known["scored_as"]
-        rows["is_unsure"] = ~np.isin(rows["unit"], units[~known["is_unsure"]])
+        rows["is_unsure"] = ~_is_among(rows["unit"], units[~known["is_unsure"]])
 
     def _sources(self, rows: Entries, *, is_private: bool) -> NDArray[np.intp]:
         """For each row, the place of the entry that it is or was edited from, or `_UNKNOWN`."""
@@ -210,6 +210,14 @@ def _keys(entries: Entries) -> holdout.Hashes:
     """The hashes and the units of those that were trained on."""
     is_trained = entries["is_trained"]
     return np.concatenate([entries["hash"][is_trained], entries["unit"][is_trained]])
+
+
+def _is_among(values: holdout.Hashes, others: holdout.Hashes) -> Mask:
+    """As `numpy.isin`, which takes several times as long for hashes."""
+    if not len(others):
+        return np.zeros(len(values), bool)
+    ordered = np.sort(others)
+    return np.asarray(ordered[np.searchsorted(ordered, values) % len(ordered)] == values)
 
 
 def _matches(old: NDArray[Any], new: NDArray[Any]) -> NDArray[np.intp]:
