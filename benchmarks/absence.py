@@ -183,7 +183,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("cases", nargs="*", metavar="CASE")
-    parser.add_argument("--missing", type=int, nargs="+", default=[1, 2, 3, 4, 8], metavar="ROUNDS")
+    parser.add_argument("--missing", type=int, nargs="+", default=[1, 2, 3], metavar="ROUNDS")
     parser.add_argument("--returns", action="store_true")
     parser.add_argument("--seed", type=int, default=0, help="the first one")
     parser.add_argument("--seeds", type=int, default=3)
@@ -210,6 +210,8 @@ def main() -> None:
             cells = {key: f"{max(falls[key]):.1f} ({fmean(gains[key]):+.1f})" for key in falls}
             rows.append({"data": name, "steps": steps, "decays": decays, **cells})
     if not options.json:
+        columns = max(rows, key=len)  # a short run has no long absence
+        rows = [{key: row.get(key, "") for key in columns} for row in rows]
         print(f"the worst fall of all seeds (and the mean gain of both members)\n{table(rows)}")
     finish({"rows": rows}, as_json=options.json, packages=["torch"])
 

@@ -23,24 +23,21 @@ def stopping_after(steps, **options):
     }
 
 
-def test_a_stand_in_for_one_round_enters_the_result(loops, caplog):
-    outcomes = loops.together(**stopping_after(45))
-    assert_one_model(outcomes)
+def test_a_run_in_which_nobody_is_missing_ends_with_its_last_model(loops, caplog):
+    outcomes = loops.together(**stopping_after(50))
     assert outcomes[0].model.w.tolist() == pytest.approx([50 * RATE] * 2)
     assert "the result is the model of round" not in caplog.text
 
 
-@pytest.mark.parametrize("steps", [5, 25, 40])
-def test_after_a_longer_absence_the_last_model_of_all_is_sealed_and_the_later_kept(
-    loops, caplog, steps
-):
+@pytest.mark.parametrize("steps", [5, 25, 45])
+def test_after_an_absence_the_last_model_of_all_is_sealed_and_the_later_kept(loops, caplog, steps):
     outcomes = loops.together(**stopping_after(steps))
     assert_one_model(outcomes)
     assert outcomes[0].model.w.tolist() == pytest.approx([steps * RATE] * 2)
     seal = outcomes[0].seal
     assert (seal.candidate.age, seal.is_complete) == (2 * steps, True)
     assert f"this is the model of round {steps // 5}, the last that all" in seal.candidate.ending
-    assert ("later steps do not enter it" in caplog.text) == (steps < 40)
+    assert ("later steps do not enter it" in caplog.text) == (steps < 45)
     named = re.findall(r"`p2pfl export --model (\w+)` gives the last one", caplog.text)
     for name in "ab":
         listing = loops.host(name).disk.listing()

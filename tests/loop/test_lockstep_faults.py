@@ -107,7 +107,7 @@ def test_a_member_that_stops_early_is_not_waited_for_and_gets_the_final_model(lo
 def test_the_run_ends_when_all_stop_early(loops):
     outcomes = loops.together(a=loop(EAST, 10**6, stops=10), b=loop(NORTH, 10**6, stops=20))
     assert_one_model(outcomes)
-    assert outcomes[0].swarm.provenance.age == 30
+    assert outcomes[0].swarm.provenance.age == 20
 
 
 @pytest.mark.parametrize("how", ["trains in a branch", "closes in a branch", "exits"])

@@ -1,8 +1,8 @@
 """Decides whether a lockstep's last model, or the last one that all members trained, is its result.
 
-A missing member's last update stands in for it, and is added again in every round. That soon ruins
-what only this member knew, and no other stand-in does better (`benchmarks/absence.py`). Once it is
-back, it needs about as many rounds to repair the model as it has missed.
+A missing member's last update stands in for it, and is added again in every round. That keeps its
+place for when it comes back, but even one such round can cost a member over five points of accuracy
+(`benchmarks/absence.py`). Back again, it repairs the model in about as many rounds as it missed.
 """
 
 from __future__ import annotations
@@ -10,9 +10,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pfl.core.lockstep.notes import Position
-
-_HARMLESS_ROUNDS = 1
-"""Two rounds can cost a member over five points of accuracy, and three over ten."""
 
 
 @dataclass(slots=True)
@@ -28,9 +25,9 @@ class Absences:
     owed: tuple[int, ...] = ()
 
     @property
-    def too_long(self) -> list[int]:
+    def owing(self) -> list[int]:
         """The seats for whose sake the run would fall back to `before` if it ended now."""
-        return [seat for seat, rounds in enumerate(self.owed) if rounds > _HARMLESS_ROUNDS]
+        return [seat for seat, rounds in enumerate(self.owed) if rounds]
 
     def begin(self, position: Position) -> None:
         """Note that a member is missing in the round after this position, which all trained."""

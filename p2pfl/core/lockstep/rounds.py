@@ -6,7 +6,7 @@
     follow   a member that is one round behind another adds the terms which that one states
     repair   one that is further behind, or has another digest, fetches the leading model
     fall back  after the last round, all return to the last model that all have trained, if one
-               of them has been missing for too long (`absences.py`)
+               of them has missed rounds and not made up for them (`absences.py`)
 
 A member is waited for, alive or not, until nothing has moved for `wait_s`. Then it is *excused*,
 and its last update stands in for it, until its note changes. Nobody is elected, and no vote is
@@ -300,7 +300,7 @@ class Rounds:
     def _fall_back(self) -> Take | None:
         """Take the earlier model; the terms stay, so that those behind can still follow."""
         own, before = self.own, self.absences.before
-        if before is None or not (own.is_final and self.absences.too_long):
+        if before is None or not (own.is_final and self.absences.owing):
             return None
         is_settled = any(note and self.is_level(note) and note.is_sealed for note in self.holders())
         if is_settled or self.unable_to_fall_back():

@@ -169,7 +169,7 @@ class Member:
         names = {seat.node: seat.name for seat in own.plan.seats}
         position = own.position
         steps_apart, absences = position.steps_apart, self._rounds.absences
-        if absences.before is not None and absences.too_long:  # also if the member has come back
+        if absences.before is not None and absences.owing:  # also if the member has come back
             steps_apart = max(position.age - absences.before.age, 1)
         return Provenance(now, position.age, names, steps_apart, run=own.plan.run)
 
@@ -357,15 +357,15 @@ class Member:
                 hasher.update(part.view(np.uint8).data)
                 yield
 
-        was_too_long = bool(rounds.absences.too_long)
+        was_owed = bool(rounds.absences.owing)
         await drive(add_and_hash())
         rounds.on_added(terms, blobs.hold(x.view(np.uint8), hasher.digest()))
         for term, update in zip(terms, updates, strict=True):
             blobs.hold(update.data, term.update.digest)  # a note may have changed meanwhile
         self.state.age = rounds.own.position.age
-        is_in_vain = rounds.absences.too_long and not rounds.unable_to_fall_back()
-        if is_in_vain and not (was_too_long or own.is_done or rounds.own.is_final):
-            self._warn(wording.absent_too_long(rounds))
+        is_in_vain = rounds.absences.owing and not rounds.unable_to_fall_back()
+        if is_in_vain and not (was_owed or own.is_done or rounds.own.is_final):
+            self._warn(wording.absent(rounds))
 
     async def _keep_for_fallback(self) -> None:
         """Copy the model that all have trained, before a stand-in is added to it."""
@@ -435,7 +435,7 @@ class Member:
             await self.results.keep_sealed(self.state.x, seal, found)
             self.seal = seal
             rounds.state(is_sealed=True)
-            if rounds.absences.too_long:
+            if rounds.absences.owing:
                 self._warn(wording.not_fallen_back(rounds))
         elif (candidate := ending.to_sign(self.results.today())) is not None:
             told = self._evaluation if self.config.shares_stats else _UNSCORED

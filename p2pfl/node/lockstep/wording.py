@@ -58,12 +58,12 @@ def going_on(rounds: Rounds, seats: Sequence[int]) -> str:
     return f"{_round(own)} goes on without {names} {waited}{then}"
 
 
-def absent_too_long(rounds: Rounds) -> str:
+def absent(rounds: Rounds) -> str:
     """The warning that the steps from now on may be in vain."""
     before = rounds.absences.before
     assert before is not None
     return (
-        f"the rounds after round {before.round} lack {_names(rounds, rounds.absences.too_long)}. "
+        f"the rounds after round {before.round} lack {_names(rounds, rounds.absences.owing)}. "
         "Unless a member trains again for as long as it was missing, the result is the model of "
         "that round, and later steps do not enter it"
     )
@@ -84,7 +84,7 @@ def not_fallen_back(rounds: Rounds) -> str:
     why = f", since {unable} cannot sign an earlier one with p2pfl 0.4" if unable else ""
     return (
         f"the last model is sealed{why}. It may have lost what "
-        f"{_names(rounds, rounds.absences.too_long)} knew; `p2pfl export --model shared` gives the "
+        f"{_names(rounds, rounds.absences.owing)} knew; `p2pfl export --model shared` gives the "
         "last one that all members trained"
     )
 
