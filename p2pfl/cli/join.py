@@ -37,8 +37,8 @@ _WIDTH_MAX = 100
 Examples:
   p2pfl join lesions.study patients.csv --name south
   p2pfl join lesions.study patients.csv --name south --check
-  p2pfl join lesions.study scans/ --name south --approve DIGEST    in a script
-  p2pfl join                                                       in a browser
+  p2pfl join lesions.study scans/ --name south --approve DIGEST  in a script
+  p2pfl join                                                     in a browser
 """,
 )
 @click.argument("invitation", required=False, type=click.Path(path_type=Path))

@@ -30,7 +30,7 @@ Examples:
   p2pfl study north.csv --label diagnosis --sites north,south,west
   p2pfl study scans/ --sites north,south          a folder per class
   p2pfl study my_task.py --sites north,south      your own model
-  p2pfl study study.toml                          check it, and print its digest
+  p2pfl study study.toml                          check it, show its digest
 """
 )
 @click.argument("source", metavar="DATA", type=click.Path(path_type=Path))

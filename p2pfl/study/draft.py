@@ -22,6 +22,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import STUDY_BYTES_MAX
 from p2pfl.study.study import NAME_MAX
 from p2pfl.support.files import read_user_text
+from p2pfl.tables.cells.identifiers import names_identifier
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.reading.description import outline
 from p2pfl.tables.reading.folder import is_folder
@@ -88,7 +89,12 @@ def draft_for_data(source: Path, config: TableConfig) -> Draft:
     columns = [
         {"name": one.name, "kind": one.kind, **_backbone(one.backbone)} for one in summary.columns
     ]
-    body = _lines({"missing": config.missing} if config.missing else {})
+    reading: dict[str, Any] = {"missing": config.missing} if config.missing else {}
+    group = site.split.group
+    # Under a study, a site finds the ids of its patients by itself only if their name tells.
+    if group and (config.group or not (is_folder(source) or names_identifier(group))):
+        reading["group"] = group
+    body = _lines(reading)
     body += f"\n{_HINTS_FOR_TABLES}{_lines({'label': described})}"
     body += (
         "# Only these columns are used, and each site needs them all. Delete what is not needed.\n"

@@ -22,7 +22,7 @@ from p2pfl.study.study import Study
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, list_text
 from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.table import Categories, level_key
+from p2pfl.tables.columns.table import Categories, level_key, name_key
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySpec
 from p2pfl.tables.spec.spec import ClassLabel, Spec
@@ -88,7 +88,7 @@ def make_screen(
         parts["Your data"] = _your_data(study, config, fit)
         parts["Label"] = _label(spec, fit)
         parts["Used"] = _used(spec)
-        parts["Not used"] = _unused(fit)
+        parts["Not used"] = _unused(fit, config)
         parts["Warnings"] = _warnings(study, spec, fit)
         is_summed = study.method == "sums"
         if is_summed:
@@ -146,6 +146,8 @@ def _your_data(study: Study, config: DeviceConfig, fit: Fit) -> Iterator[str]:
     yield f"{fit.table.source} fits, with {count_text(fit.table.rows, 'row')}."
     if config.table.missing:
         yield f"These count as missing values too: {', '.join(config.table.missing)}."
+    if config.table.group:
+        yield f"Rows with the same {config.table.group} are held out together. No id leaves."
     if study.holdout == 0:
         yield "No row is held out, so the model gets no score."
     elif study.holdout is not None:
@@ -180,9 +182,10 @@ def _used(spec: Spec) -> Iterator[str]:
         yield f"The {plural} are read after your approval, on this device, by {how}."
 
 
-def _unused(fit: Fit) -> Iterator[str]:
-    if fit.unused:
-        yield f"{list_text(fit.unused, _UNUSED_SHOWN)}. Neither their values nor their names leave."
+def _unused(fit: Fit, config: DeviceConfig) -> Iterator[str]:
+    group = name_key(config.table.group or "")
+    if unused := [name for name in fit.unused if name_key(name) != group]:
+        yield f"{list_text(unused, _UNUSED_SHOWN)}. Neither their values nor their names leave."
 
 
 def _warnings(study: Study, spec: Spec, fit: Fit) -> Iterator[str]:

@@ -182,6 +182,8 @@ def with_reading_options(study: Study, config: DeviceConfig, earlier: Study | No
     update = {key: getattr(table, key) for key in keys}
     update["missing"] = tuple(dict.fromkeys((*study.missing, *missing)))
     table = with_earlier_options(table.model_copy(update=update), path)
+    if table.group is None and study.group is not None:
+        table = table.model_copy(update={"group": study.group})
     needed = {name_key(name): name for name in (study.spec.label.name, *study.spec.kinds)}
     ignored = [part for text in table.ignore for part in (text, *text.split(","))]
     for option, names in (("--ignore", ignored), ("--group", [table.group or ""])):

@@ -85,6 +85,7 @@ class Study(Frozen):
     columns: tuple[dict[str, Any], ...] = ()
     subgroups: Annotated[tuple[str, ...], Field(max_length=SUBGROUP_COLUMNS_MAX)] = ()
     missing: tuple[str, ...] = ()
+    group: Annotated[str, Field(min_length=1)] | None = None
     holdout: Annotated[float, Field(ge=0, le=0.5)] | None = None
     epsilon: Annotated[float, Field(ge=0.1, le=10)] | None = None
     minutes: Positive | None = None
@@ -184,7 +185,7 @@ class Study(Frozen):
             raise ValueError("it needs a label and columns, or a task; `p2pfl study` writes them")
         unused: dict[str, tuple[str, ...]] = {"a study without a task": ("data", "task_file")}
         if self.task is not None:
-            of_tables = ("method", "label", "columns", "subgroups", "missing", "holdout")
+            of_tables = ("method", "label", "columns", "subgroups", "missing", "group", "holdout")
             unused = {"a study with a task": of_tables}
         if self.method == "sums":
             unused['method = "sums"'] = ("subgroups", "minutes", "fault_model")
@@ -265,6 +266,10 @@ def _check_parts(study: Study) -> None:
     study.listed()
     if len(spec.classes) == 1:
         raise ConfigError("the label has one class; add those that the other sites have")
+    if name_key(study.group or "") in (name_key(spec.label.name), *spec.features):
+        raise ConfigError(
+            f"the values of the group '{study.group}' stay at the sites; it cannot be used too"
+        )
     for name in study.subgroups:
         column = spec.features.get(name_key(name))
         if column is None or column.backbone is not None:

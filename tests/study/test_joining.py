@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.build import run_node
 from p2pfl.errors import ConfigError, ProtectionError, StateError
-from p2pfl.study import check, parse_study
+from p2pfl.study import check, parse_study, read_invitation
 from tests.build.roster import until
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
 from tests.study.studies import LABEL, LOOPBACK, RANGES, checked, invitation_to, said, task_keys
@@ -220,3 +220,13 @@ def test_a_folder_is_checked_by_the_studys_classes_without_embedding_it(tmp_path
     assert not site.state_dir.exists()
     with pytest.raises(ConfigError, match="the study needs a table with age, ward"):
         check(invitation_to(), tmp_path / "notes", own)
+
+
+def test_visits_that_the_authors_node_would_hold_out_together_are_so_at_every_site(tmp_path):
+    rows = [row | {"who": f"ZH-{1000 + at % 380}"} for at, row in enumerate(patients(400))]
+    output("study", write(tmp_path / "a.csv", rows), "--label", "state", "--sites", "north,south")
+    output("invite", "study.toml")
+    site = checked(tmp_path, read_invitation(tmp_path / "state.study")[1], rows=rows)
+    assert "Rows with the same who are held out together" in said(site, "Your data")
+    site.approve()
+    assert site.prepare().role.table.site.split.group == "who"
