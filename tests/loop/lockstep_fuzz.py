@@ -86,6 +86,9 @@ def play(seed):
     survivors = [name for name in names if faults[name] not in ("kill", "return")]
     assert all(outcomes[name] for name in survivors)
     assert_one_model([outcome for outcome in outcomes.values() if outcome])
+    seal = outcomes[names[0]].seal
+    assert names[0] in seal.trainers.values()
+    assert seal.is_partial or sorted(seal.trainers.values()) == list(names)
     return outcomes
 
 

@@ -89,6 +89,14 @@ def test_a_member_that_comes_back_must_train_for_as_long_as_it_was_missing(
     assert outcomes[0].seal.is_complete
 
 
+def test_a_member_that_gave_nothing_signs_but_is_not_credited(loops):
+    outcomes = loops.together(**stopping_after(0))
+    assert_one_model(outcomes)
+    assert outcomes[0].signers == ["a", "b"]
+    assert list(outcomes[0].swarm.provenance.contributors.values()) == ["a"]
+    assert outcomes[0].seal.shortfall == "b signed it, but had not trained it"
+
+
 def test_with_a_member_that_cannot_fall_back_all_seal_the_last_model(loops, caplog, monkeypatch):
     def note(**fields):
         return Note(**fields | {"can_fall_back": fields["name"] != "b"})

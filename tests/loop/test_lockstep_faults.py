@@ -49,7 +49,9 @@ def test_a_killed_member_is_waited_for_by_name_and_the_result_is_partial(loops, 
     assert outcome.model.w.tolist() == pytest.approx([20 * RATE] * 2)
     assert "waiting for b (away) in round 5 of 6, 0.5 min at most" in caplog.text
     assert "round 5 of 6 goes on without b" in caplog.text
-    assert f"partial result: model {outcome.seal.model_id} of a" in caplog.text
+    assert (
+        f"partial, as b did not sign it; it is model {outcome.seal.model_id} of a, b" in caplog.text
+    )
     assert outcome.swarm.status()["progress"]["is_partial"]
     assert loops.world.loop.now_s < 40  # it is waited for once
     assert outcome.signers == ["a"]

@@ -28,7 +28,7 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import HISTORY, SHARED, Provenance
-from p2pfl.core.results.seal import Seal
+from p2pfl.core.results.seal import TRAINED, Seal
 from p2pfl.core.wire.messages import Reason
 from p2pfl.errors import WireError
 from p2pfl.node.lockstep import wording
@@ -36,6 +36,7 @@ from p2pfl.node.lockstep.links import TICK_S, RoundLinks
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.results.answers import Answers
+from p2pfl.node.results.run_status import describe_result
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.result_store import ResultStore
 from p2pfl.node.work import drive
@@ -203,7 +204,7 @@ class Member:
             "text": text,
             "is_partial": is_partial,
             "members": self.config.stop.members,
-            "result": None,
+            "result": describe_result(self.seal) if self.seal else None,
         }
 
     # --- the work --------------------------------------------------------------------------------
@@ -439,7 +440,8 @@ class Member:
                 self._warn(wording.not_fallen_back(rounds))
         elif (candidate := ending.to_sign(self.results.today())) is not None:
             told = self._evaluation if self.config.shares_stats else _UNSCORED
-            receipt = self._answers().receipt(candidate, Examination(told))
+            trained = candidate.marks(TRAINED, ending.trainers())
+            receipt = self._answers().receipt(candidate, Examination(told), [trained])
             rounds.state(candidate=candidate, receipt=receipt)
 
     def _warn(self, text: str) -> None:

@@ -8,6 +8,7 @@ from p2pfl.core.lockstep.notes import Note, Plan
 from p2pfl.core.lockstep.rounds import Rounds
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.seal import Seal
+from p2pfl.core.results.wording import ending
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, list_text
@@ -16,11 +17,7 @@ from p2pfl.support.units import count_text, list_text
 def progress(rounds: Rounds | None, seal: Seal | None) -> str:
     """Where the run stands."""
     if seal is not None:
-        sites = list_text(sorted(seal.trainers.values())) or "nobody"
-        model, ending = f"model {seal.model_id} of {sites}", seal.candidate.ending
-        if seal.is_partial:
-            return f"partial result: {model}, since {seal.shortfall}; {ending}"
-        return f"the run has ended with {model}: {ending}"
+        return ending(seal)
     if rounds is None or (plan := rounds.own.plan) is None:
         return "starting"
     names = list_text(sorted(seat.name for seat in plan.seats))
