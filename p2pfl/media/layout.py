@@ -208,13 +208,16 @@ def _are_classes(paths: Sequence[_Folders], at: int, hints: Hints) -> bool:
 def _with_class_at(at: int, paths: Sequence[_Folders]) -> str:
     """The likeliest `--layout` that has the classes at this level."""
     roles: list[str] = []
+    lower = (_level(paths, below) for below in range(at + 1, max(map(len, paths))))
+    has_patients = any(_most(level, names.patient_in) for level in lower)
     for level in (_level(paths, above) for above in range(at)):
         if SPLIT not in roles and (_paired_splits(level) or any(map(names.is_like_a_split, level))):
             roles.append(SPLIT)
-        elif PATIENT in roles or len(level) == 1 or _most(level, names.is_occasion):
+        elif has_patients or len(level) == 1 or _most(level, names.is_occasion):
             roles.append(OTHER)
         else:
             roles.append(PATIENT)
+            has_patients = True
     return "/".join([*roles, CLASS])
 
 

@@ -77,6 +77,7 @@ def test_patients_that_are_guessed_by_their_number_get_a_warning_and_stay_for_th
         ("{name}/2024-01-1{at}/{finding}/{at}.png", "patient/other/class"),
         ("export/{finding}/{n}-{at}.png", "other/class"),
         ("chest/{split}/{finding}/{n}-{at}.png", "other/split/class"),
+        ("{side}/{finding}/patient-{n}/{at}.png", "other/class"),
         ("hospital {n}/{finding}/{at}.png", "other/class"),
     ],
 )
