@@ -36,6 +36,17 @@ def no_peer(_: object) -> None:
     """`Fault.peer`: every fault is the node's own; what concerns a peer is a `Notice`."""
 
 
+def no_spending(_: object) -> None:
+    """`Node.trainer.spending` in a lockstep, which is never private."""
+
+
+def round_links(node: Any) -> Any:
+    """`Node.rounds`: the handler of a lockstep's requests, if the node has one."""
+    from p2pfl.core.wire.messages import RoundSync
+
+    return node.mode.handlers.get(RoundSync)
+
+
 def aggregate(
     name: str,
     own: Vector,

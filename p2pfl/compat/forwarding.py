@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import importlib.util
 import inspect
+import operator
 import pkgutil
 from collections.abc import Callable, Iterator, Mapping
 from inspect import Parameter
@@ -118,7 +119,7 @@ def _add_members(kind: type, members: Mapping[str, str]) -> None:
 def _read_member(old: str, new: str, instance: object) -> Any:
     if ":" in new:
         return _resolve(new)(instance)
-    found = getattr(instance, new)
+    found = operator.attrgetter(new)(instance)
     keywords = names.KEYWORDS_OF_OLD_NAMES.get(old)
     return _with_keywords(found, keywords) if keywords else found
 

@@ -254,6 +254,16 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
         "classes": "compat.adapters:mlp_classes",
     },
     "node.exchange.responder:Responder": _SERVICE,
+    "node.node:Node": {"rounds": "compat.adapters:round_links"},
+    "node.training.keeper:Keeper": {
+        "keep": "results.keep",
+        "keep_sealed": "results.keep_sealed",
+        "today": "results.today",
+        "run_number": "shared.run_number",
+    },
+    # in a lockstep, `Node.trainer` is a `Progress`
+    "node.training.progress:Progress": {"spending": "compat.adapters:no_spending"},
+    "node.training.trainer:Trainer": {"record_evaluation": "progress.record_evaluation"},
     "ports:DeviceMonitor": {"look": "sample"},
     "ports:PeerAnnouncement": {"run": "swarm"},
     "ports:Service": _SERVICE,

@@ -234,6 +234,7 @@ class Node:
         self.recorder = Recorder(journal, clock, config.limits.max_peers)
         self.progress = Progress(
             config=self.config,
+            learner=self.learner,
             state=self.state,
             recorder=self.recorder,
             clock=self.clock,

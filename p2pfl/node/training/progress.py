@@ -10,7 +10,7 @@ from p2pfl.core import events
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.generations import steps_of
 from p2pfl.node.recorder import Recorder
-from p2pfl.ports import Clock, Evaluation
+from p2pfl.ports import Clock, Evaluation, Learner
 
 
 @dataclass(kw_only=True)
@@ -18,6 +18,7 @@ class Progress:
     """Counts the cycles and keeps the evaluations that the status and the journal show.
 
     Attributes:
+        learner: whose training this is.
         cycles: the completed cycles, including those before a restart.
         last_cycle_at: when the latest cycle ended, moved forward by the pauses since.
         cycles_of_run: the cycles that count for `stop.cycles`, which include those of the nodes
@@ -29,6 +30,7 @@ class Progress:
     """
 
     config: NodeConfig
+    learner: Learner
     state: GossipState
     recorder: Recorder
     clock: Clock
