@@ -163,11 +163,11 @@ class Search:
             if not exits.get(site):
                 self.checks.fail(f"{site.name} has not ended with a model")
 
-    async def _until(self, holds, within_s):
+    async def _until(self, holds, within_s, every_s=0.5):
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 while not holds():  # noqa: ASYNC110
-                    await asyncio.sleep(0.5)
+                    await asyncio.sleep(every_s)
 
     async def _later_day(self):
         for host in self.world.hosts:
@@ -212,6 +212,10 @@ class Search:
     async def _stay_away(self):
         await asyncio.sleep(self.rng.uniform(2, FAULTS_S))
         site, seconds = self._some_site(), 60 * WAIT_MINUTES + self.rng.uniform(5, 30)
+        if self.rng.integers(2):  # the proposer, just when it may be the only one with a new seal
+            site = min(self.sites, key=lambda one: one.disk.node)
+            before = stored_seal(site)
+            await self._until(lambda: stored_seal(site) != before, FAULTS_S, every_s=0.05)
         if self.rng.integers(2):
             await self._kill(site, seconds)
         else:

@@ -3,7 +3,7 @@
 import pytest
 
 from p2pfl.core.results import provenance
-from p2pfl.core.results.candidates import Candidates
+from p2pfl.core.results.seal import Seal
 from p2pfl.core.results.sealing import Sealing
 from p2pfl.node.results.credit import Credit
 from p2pfl.node.results.sealer import Sealer
@@ -34,12 +34,12 @@ PLANTED = {
     "is not on its disk": (ResultStore, "keep_sealed", stating_without_writing),
     "has lost its result": (Sealing, "better_seals", taking_any_other_seal),
     "would export another model": (provenance.Sealed, "is_agreed", False),
-    "status 0 and two models": (Candidates, "_is_only_end", lambda *_, is_sure: True),
+    "status 0 and two models": (Seal, "shortfall", ""),
     "credits a site that has not trained": (Sealer, "trained_by", crediting_the_signers),
     "does not credit a site": (Credit, "on_exchange", lambda *_: None),
     "weights from another run": (Sealer, "is_of_other_run", lambda sealer, peer: False),
 }
-FIRST_SEED = {}
+FIRST_SEED = {"status 0 and two models": 3, "weights from another run": 6}
 """Where to begin the search for a fault that few seeds show."""
 
 
