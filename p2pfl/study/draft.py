@@ -19,9 +19,8 @@ import tomli_w
 from p2pfl import media
 from p2pfl.config import TableConfig
 from p2pfl.errors import ConfigError
-from p2pfl.lan.credentials.invitation import STUDY_BYTES_MAX
+from p2pfl.lan.credentials.invitation import read_study_file
 from p2pfl.study.study import NAME_MAX
-from p2pfl.support.files import read_user_text
 from p2pfl.tables.cells.identifiers import names_identifier
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.reading.description import outline
@@ -111,7 +110,7 @@ def draft_for_task(task: Path, out: Path) -> Draft:
         ConfigError: the file cannot be read.
     """
     values = {"task": Path(os.path.relpath(task, out.parent)).as_posix()}
-    if data := _data_file(read_user_text(task, "task", STUDY_BYTES_MAX)):
+    if data := _data_file(read_study_file(task, "task")):
         values["data"] = data
     hint = '# With data = "NAME", the task finds each site\'s data beside itself under that name.\n'
     return Draft(_as_name(task.stem), f"Train the model of {task.name}.", hint + _lines(values))

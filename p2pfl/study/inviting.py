@@ -8,10 +8,13 @@ from pathlib import Path
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import ConfigError
 from p2pfl.lan.addresses import parse
-from p2pfl.lan.credentials.invitation import ADDRESSES_MAX, STUDY_FILE_BYTES_MAX, Invitation
+from p2pfl.lan.credentials.invitation import (
+    ADDRESSES_MAX,
+    Invitation,
+    read_study_file,
+)
 from p2pfl.lan.credentials.keys import INVITATION, STUDY, SwarmKey, kind_of
 from p2pfl.study.study import Study, parse_study
-from p2pfl.support.files import read_user_text
 
 
 def invite_to(study: Study, key: SwarmKey, hosts: Sequence[str] = ()) -> Invitation:
@@ -53,7 +56,7 @@ def invited(text: str) -> tuple[Study, Invitation]:
 
 def read_invitation(path: Path) -> tuple[Study, Invitation]:
     """Read the file of an invitation to a study; raises as `invited`."""
-    text = read_user_text(path, "invitation", STUDY_FILE_BYTES_MAX)
+    text = read_study_file(path, "invitation")
     try:
         return invited(text)
     except ConfigError as error:

@@ -23,12 +23,11 @@ from p2pfl.core.sums.question import Roster
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import (
     STUDY_BYTES_MAX,
-    STUDY_FILE_BYTES_MAX,
+    read_study_file,
     study_digest,
     study_text,
 )
 from p2pfl.lan.credentials.keys import STUDY, kind_of
-from p2pfl.support.files import read_user_text
 from p2pfl.support.toml import parse_toml
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.figures.records import SUBGROUP_COLUMNS_MAX
@@ -233,7 +232,7 @@ def load_study(path: Path) -> Study:
     Raises:
         ConfigError: one of the two cannot be used.
     """
-    text = read_user_text(path, "study", STUDY_FILE_BYTES_MAX)
+    text = read_study_file(path, "study")
     if kind_of(text) is STUDY:
         raise ConfigError(f"{path} is an invitation already; give the study's .toml file")
     return parse_study(with_task_file(text, path), str(path))
@@ -251,7 +250,7 @@ def with_task_file(text: str, path: Path) -> str:
         raise ConfigError(f"{path}: {error}") from None
     if not isinstance(task := values.get("task"), str) or "task_file" in values:
         return text
-    code = read_user_text(path.parent / task, f"{path}: task", STUDY_BYTES_MAX)
+    code = read_study_file(path.parent / task, f"{path}: task")
     _check_visible(code, task)
     copy = tomli_w.dumps({"task_file": {"text": code}}, multiline_strings=True)
     return f"{study_text(text)}\n{copy}"

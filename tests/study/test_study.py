@@ -121,6 +121,11 @@ def test_a_spoilt_invitation_is_refused(spoil, expected):
         invited(spoil(invitation_to().text))
 
 
+def test_an_oversized_file_is_refused_unread(tmp_path):
+    (tmp_path / "big.study").write_bytes(b"#" * 2_000_001)
+    assert "have the study shortened" in refusal("join", "big.study", "a.csv")
+
+
 def test_the_key_of_a_study_stays_out_of_messages():
     text = invitation_to().text
     assert text[20:40] not in redacted(f"cannot read {text}")

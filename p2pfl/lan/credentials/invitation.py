@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import os
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -310,7 +311,21 @@ class Invitation:
             )
 
 
+def read_study_file(path: Path, what: str) -> str:
+    """Read a study, its task file or an invitation; `what` names it in an error.
+
+    Raises:
+        ConfigError: it cannot be read, or is too large to be one.
+    """
+    if os.path.isfile(path) and path.stat().st_size > STUDY_FILE_BYTES_MAX:
+        raise ConfigError(
+            f"{what} {path} is too large, since a study has at most {STUDY_BYTES_MAX:,} bytes; "
+            "give the right file, or have the study shortened"
+        )
+    return read_user_text(path, what, STUDY_FILE_BYTES_MAX)
+
+
 def _read_file(path: Path) -> str:
     """Return the invitation in a file: all of a study's, and of another only its own lines."""
-    text = read_user_text(path, "invitation", STUDY_FILE_BYTES_MAX)
+    text = read_study_file(path, "invitation")
     return text if kind_of(text) is STUDY else read_key_file(path)
