@@ -32,7 +32,8 @@ from p2pfl.study import read_invitation
 
 _STATUS_KEPT_S = 15.0
 """A node does not answer while it changes to the model that the sites have agreed on."""
-_REMARKS_SHOWN = 5
+_PARTIAL = 3
+"""The exit status of a node after a partial end, which is no failure."""
 _IDLE_TITLES = {
     "starting": "Starting",
     "stopping": "Saving and stopping",
@@ -139,8 +140,7 @@ class Participation:
         run: dict[str, Any] = {"text": "", "sites": [], "warnings": []}
         run["title"] = _IDLE_TITLES.get(phase)
         if phase == "running":
-            shown = progress.describe(self.study, self._status, self._invitation.addresses)
-            run = shown | {"warnings": [*shown["warnings"], *remarks_in(log)[-_REMARKS_SHOWN:]]}
+            run = progress.describe(self.study, self._status, self._invitation.addresses)
         elif phase == "failed":
             run["text"] = (
                 " ".join(errors_in(log)) or "The messages of the program, below, say more."
@@ -160,6 +160,7 @@ class Participation:
             "has_copy": has_copy,
             "folder": str(self.kept.state_dir),
             "log": log,
+            "remarks": len(set(remarks_in(log))),
         }
 
     def _phase(self, is_running: bool) -> str:
@@ -168,10 +169,13 @@ class Participation:
             return "stopping"
         if is_running:
             return "running" if self._status else "starting"
-        if result is not None and self.study.method == "model":
-            return "ended"
-        has_failed = process is not None and process.exit_status and not process.is_stopped
-        return "failed" if has_failed else "paused"
+        if (
+            process is not None
+            and process.exit_status not in (0, _PARTIAL)
+            and not process.is_stopped
+        ):
+            return "failed"
+        return "ended" if result is not None and self.study.method == "model" else "paused"
 
     async def _ask_node(self, is_running: bool) -> None:
         if not is_running or time.monotonic() - self._status_at > _STATUS_KEPT_S:
@@ -198,7 +202,9 @@ class Participation:
             self._result = None  # a run goes on after a partial end
         is_due = state == "ended" and self._result is None
         if is_due or not (is_running or self._is_result_current):
-            self._result = await asyncio.to_thread(results.result_of_training, self.kept.state_dir)
+            self._result = await asyncio.to_thread(
+                results.result_of_training, self.kept.state_dir, self.study
+            )
         self._is_result_current = not is_running
 
     def _sums(self) -> dict[str, Any]:

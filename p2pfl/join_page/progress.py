@@ -11,7 +11,8 @@ from p2pfl.dashboard.view import progress_of
 from p2pfl.dashboard.wording import run_text
 from p2pfl.study import Study
 
-_REACHED_WITHIN_S = 30.0
+_REACHED_WITHIN_S = 10.0
+_ADVICE_FOR_A_TERMINAL = "`p2pfl doctor"
 _TITLES = {
     "waiting": "Waiting for the other sites",
     "training": "Training together",
@@ -38,6 +39,7 @@ def describe(study: Study, status: Mapping[str, Any], hosts: Sequence[str]) -> d
     warnings = [*status["warnings"], *status["throttled"]]
     is_alone = not any(one["status"] == Status.ALIVE for one in status["members"])
     if hosts and is_alone and status["uptime_s"] > _REACHED_WITHIN_S:
+        warnings = [one for one in warnings if _ADVICE_FOR_A_TERMINAL not in one]
         warnings.append(
             f"Nobody of this study answers at {names_text(hosts)}. The host may not be running "
             "yet, or a firewall is in the way. This computer keeps trying."

@@ -52,7 +52,7 @@ class Download:
     notes: Sequence[str] = ()
 
 
-def result_of_training(state_dir: Path) -> Result | None:
+def result_of_training(state_dir: Path, study: Study) -> Result | None:
     """The model with which the run has ended; None if it has not."""
     try:
         saved = read_model(state_dir, saves_first=False)
@@ -64,6 +64,8 @@ def result_of_training(state_dir: Path) -> Result | None:
         return None
     trainers = names(sorted(seal.trainers.values()))
     words = f"The result is a model that predicts {report.subject.label}, trained by {trainers}."
+    if absent := [site for site in study.sites if site not in seal.trainers.values()]:
+        words += f" It has learnt nothing from {names(absent)}."
     return Result(
         title="The study has ended" + (" without all sites" if seal.is_partial else ""),
         words=f"{words} The report says how far it can be trusted.",

@@ -111,7 +111,7 @@ export class Overview {
     const [scores, title] = this.scores();
     const compared = scores.filter(({ alone }) => isKnown(alone));
     const is_told = Boolean(finalOf(view)); // by `Ending`
-    const company = is_told ? ["signed by", counted(result.sites.length, "site")] : ["taking part", counted(there.length, "node")];
+    const company = is_told ? ["trained by", counted((result.trained_by ?? result.sites).length, "site")] : ["taking part", counted(there.length, "node")];
     const facts = [[...company, members ? `the run is for ${counted(members, "site")}` : ""]];
     if (scores.length) {
       const over = compared.length ? compared : scores;
@@ -161,6 +161,6 @@ export class Overview {
       scores.length && `${title} on each site's held-out rows; 1 is perfect. The ${swarm.stopped_at === null ? "Data view" : "report"} has the intervals.`,
     ];
     setText(byId("members-note"), notes.filter(Boolean).join(" "));
-    byId("no-nodes").hidden = met.length > 1;
+    byId("no-nodes").hidden = met.length > 1 || swarm.view.is_keyed || Boolean(finalOf(swarm.view));
   }
 }

@@ -45,7 +45,7 @@ async function poll() {
 const [choosing, takingPart] = [new Choosing(act), new TakingPart(act)];
 
 byId("quit").addEventListener("click", ({ target }) => {
-  const is_running = latest?.joined?.is_running;
+  const is_running = latest?.joined?.can_stop;
   if (is_running && !confirm("The other sites will wait for you. Close p2pfl all the same?")) return;
   attempt(target, async () => {
     await post("quit");

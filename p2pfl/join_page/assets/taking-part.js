@@ -8,6 +8,7 @@ import { Sums } from "./sums.js";
 const BUTTONS = { start: "start", again: "start", "go-on": "start", stop: "stop", leave: "leave" };
 const HINTS = {
   running: "Leave this computer on and p2pfl running. You may close this tab: start p2pfl again to come back.",
+  elsewhere: "This site was started in another window or a terminal, and can be stopped only there.",
   paused: "Nothing is being sent. The other sites may be waiting for you.",
 };
 
@@ -33,8 +34,7 @@ export class TakingPart {
     const focused = document.activeElement;
     setText(byId("title"), name);
     setText(byId("subtitle"), `You take part in this study as ${site}.`);
-    // the options of the site's table serve those to predict too
-    if (!before?.joined) byId("predicting").append(byId("reading"));
+    if (!before?.joined) this.enter();
     this.run(joined);
     this.result(result);
     this.sums.show(joined);
@@ -46,13 +46,23 @@ export class TakingPart {
     if (is_news || !focused.checkVisibility()) heading.focus();
   }
 
+  enter() {
+    // the options of the site's table serve those to predict too
+    byId("predicting").append(byId("reading"));
+    // what was said of another study
+    for (const part of [byId("result"), byId("predicting")]) {
+      setLines(part.querySelector(".notes"), []);
+      setText(part.querySelector(".problem"), "");
+    }
+  }
+
   run({ phase, questions, title, text, sites, warnings, dashboard, is_running, can_start, can_stop }) {
     byId("run").hidden = phase === "ended";
     byId("run").dataset.phase = phase;
     byId("run").dataset.busy = is_running && (phase !== "running" || !questions);
     setText(byId("run-title"), title);
     setText(byId("run-text"), text);
-    setText(byId("run-hint"), HINTS[is_running ? "running" : phase] ?? "");
+    setText(byId("run-hint"), HINTS[can_stop ? "running" : phase === "running" ? "elsewhere" : phase] ?? "");
     setLines(byId("run-warnings"), warnings);
     const make = ({ name }) => el("li", {}, el("strong", {}, named(name)), el("span"));
     setItems(byId("run-sites"), sites, ({ name }) => name, make, (row, { state, is_here }) => {
@@ -77,7 +87,7 @@ export class TakingPart {
     for (const button of document.querySelectorAll("[data-save]")) button.hidden = !result.files.includes(button.dataset.save);
   }
 
-  kept({ phase, result, table, has_copy, is_running, can_start, can_stop, folder, purpose, terms, log }) {
+  kept({ phase, result, table, has_copy, is_running, can_start, can_stop, folder, purpose, terms, log, remarks }) {
     const can_return = phase === "ended" && can_start;
     byId("missed").hidden = !can_return || result.is_partial;
     byId("go-on").hidden = !can_return || !result.is_partial;
@@ -88,6 +98,8 @@ export class TakingPart {
     byId("delete").hidden = is_running || !has_copy;
     byId("leave").hidden = can_stop || phase === "stopping";
     showTerms(byId("approved"), terms);
+    const among = remarks ? `, with ${remarks} warning${remarks === 1 ? "" : "s"}` : "";
+    setText(byId("log-details").firstChild, `Messages of the program${among}`);
     setText(byId("log"), log || "None yet.");
   }
 }
