@@ -360,3 +360,11 @@ def test_a_column_of_sentences_is_text_whatever_it_is_called(name):
     assert [column.kind for column in site(rows, **HASHED).summary.columns] == ["text"]
     persons = [{name: f"Ann van Lee{at}", "x": at % 7, "team": "ab"[at % 2]} for at in range(40)]
     assert site(persons, label="team").table.left_out == {name: "an identifier"}
+
+
+def test_a_folder_of_texts_is_refused_beyond_its_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pfl.tables.columns.limits.BYTES_MAX", 400)
+    for name in ("a/1.txt", "b/2.txt"):
+        put(tmp_path / name, b"word " * 12)
+    with pytest.raises(TaskError, match="its texts have more than 100 characters"):
+        site(tmp_path, text_model="hashed")
