@@ -1,0 +1,54 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  linux:
+    # Debian as root, where .ci/run installs Chromium and the other tools that tests need.
+    # The tests with real links make network namespaces, which needs a privileged container.
+    runs-on: ubuntu-latest
+    container:
+      image: python:3.11-bookworm
+      options: --privileged --init
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/run
+
+  without-torch:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-latest, windows-latest]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    defaults:
+      run:
+        shell: bash
+    steps:
+      # tests compare stored files byte by byte
+      - run: git config --global core.autocrlf false
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Install
+        run: >-
+          python -m pip install -c constraints.txt -e .
+          hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
+      - name: Run the quick tests that need no torch
+        # The folders come from the Makefile, which itself needs a POSIX environment.
+        run: |
+          read -ra folders <<<"$(sed -n 's/^WITHOUT_TORCH := .*,\(.*\))$/\1/p' Makefile)"
+          test "${#folders[@]}" -gt 0
+          python -m pytest -n 3 --dist worksteal -m 'not slow' "${folders[@]/#/tests/}"
