@@ -12,53 +12,60 @@ exclude_docs: |
 
 nav:
   - Home: index.md
-  - First steps:
+  - Guide:
       - Installation: install.md
       - Tutorial: tutorial.md
-      - A study with several sites: study.md
-      - Joining in a browser: join-page.md
-      - Upgrading: upgrading.md
-  - Training:
-      - Tables: tables.md
-      - Table formats: table-files.md
-      - Statistics of tables: statistics.md
-      - Images and text: media.md
-      - Models and task files: models.md
-      - Your training loop: training-loop.md
-      - The update rule: optimizer.md
-  - Results:
-      - The end of a run: results.md
-      - The report: report.md
-      - Serving predictions: serving.md
-  - Running nodes:
-      - Deployment: deployment.md
+      - Choose a way to train: modes.md
+      - Prepare your data: data.md
+      - Run a study: study.md
+      - Join in a browser: join-page.md
       - Across sites: across-sites.md
-      - Monitoring: monitoring.md
-      - Troubleshooting: troubleshooting.md
-  - Protection:
-      - Keys and certificates: keys.md
-      - Differential privacy: privacy.md
+      - Watch a run: monitoring.md
+      - The end of a run: results.md
+      - Read the report: report.md
+      - Use the model: predictions.md
       - Secure sums: sums.md
-      - Byzantine robustness: robustness.md
-      - Threat model: security.md
-  - Experiments:
-      - Scenarios: scenarios.md
-      - Sweeps, replays and recordings: sweeps.md
-      - Simulator: simulator.md
-      - Benchmarks: benchmarks.md
   - Reference:
-      - Configuration: configuration.md
-      - Scenario keys: scenario-keys.md
-      - Command line: reference/cli.md
-      - Python: reference/python.md
-      - Learning in Python: reference/learning.md
-      - Protocol in Python: reference/core.md
+      - Troubleshooting: troubleshooting.md
       - Glossary: glossary.md
-      - Changelog: changelog.md
-  - Development:
-      - Protocol: protocol.md
-      - Extending: extending.md
-      - Contributing: contributing.md
+      - Data:
+          - Tables: tables.md
+          - Table formats: table-files.md
+          - Statistics of tables: statistics.md
+          - Images and text: media.md
+          - Questions by secure sums: sum-questions.md
+      - Your own model:
+          - Models and task files: models.md
+          - Your training loop: training-loop.md
+          - The update rule: optimizer.md
+      - Results:
+          - Seals and kept models: seals.md
+          - Details of the report: report-details.md
+          - Serving predictions: serving.md
+      - Protection:
+          - Keys and certificates: keys.md
+          - Differential privacy: privacy.md
+          - Byzantine robustness: robustness.md
+          - Threat model: security.md
+      - Running nodes:
+          - Deployment: deployment.md
+          - Configuration: configuration.md
+          - Command line: reference/cli.md
+          - Upgrading: upgrading.md
+          - Changelog: changelog.md
+      - Experiments:
+          - Scenarios: scenarios.md
+          - Scenario keys: scenario-keys.md
+          - Sweeps, replays and recordings: sweeps.md
+          - Simulator: simulator.md
+          - Benchmarks: benchmarks.md
+      - Development:
+          - Python: reference/python.md
+          - Learning in Python: reference/learning.md
+          - Protocol: protocol.md
+          - Protocol in Python: reference/core.md
+          - Extending: extending.md
+          - Contributing: contributing.md
 
 theme:
   name: material

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any, get_args
 
-from annotated_types import Ge, Gt, Le, Lt, MaxLen, MinLen
+from annotated_types import Ge, Gt, Le, Lt, MaxLen
 from pydantic import BaseModel, BeforeValidator
 from pydantic.fields import FieldInfo
 
@@ -44,8 +44,8 @@ codec = "int8"
 SCENARIO_HEAD = """# Scenario keys
 
 Every key of a [scenario](scenarios.md). *who* [selects nodes](scenarios.md#selecting-nodes), and
-`none` stands for a key that is left out. `--set KEY=VALUE` changes any of them
-(`--set churn.offline=0.5`); keys of `[node]` may omit `node.` (`--set gossip.codec=int8`).
+`none` stands for a key that is left out. Times are in seconds. `--set KEY=VALUE` changes any
+key (`--set churn.offline=0.5`); keys of `[node]` may omit `node.` (`--set gossip.codec=int8`).
 """
 
 # (table as TOML writes it, its model, what is to be said of it)
@@ -79,27 +79,6 @@ WITH_A_SECTION = {NodeConfig, spec.Expect, *(model for _, model, _ in TABLES)}
 
 DEFAULTS_AT_START = {"name": "the host name"}
 """Of keys whose default in the model is replaced when a node starts."""
-
-UNITS = {
-    "seconds": "s",
-    "at": "s",
-    "until": "s",
-    "begins_s": "s",
-    "cycles": "cycles",
-    "nodes": "nodes",
-    "sees": "nodes",
-    "minimum": "samples",
-    "batch_size": "samples",
-    "size": "values",
-    "samples": "samples",
-    "offline": "share",
-    "amnesia": "share",
-    "last_share": "share",
-    "factors": "x step_s",
-    "recovered_within": "accuracy",
-}
-"""Of keys whose name does not say it."""
-ENDINGS = {"_bytes_per_s": "bytes/s", "_per_s": "bytes/s", "_probability": "chance", "_s": "s"}
 
 WORDS = {
     "name": "of the scenario and its run; default: the file's",
@@ -155,23 +134,17 @@ def rows(model: type[BaseModel]) -> list[str]:
 
 def scenario_rows(model: type[BaseModel]) -> list[str]:
     """One table of a scenario: a row for each key that has no section of its own."""
-    lines = ["| key | unit | default | bounds | what it does |", "|---|---|---|---|---|"]
+    lines = ["| key | default | bounds | what it does |", "|---|---|---|---|"]
     for name, field in model.model_fields.items():
         if classes(field.annotation) & WITH_A_SECTION:
             continue
         key = field.alias or name
         default = "required" if field.is_required() else f"`{shown(field.default)}`"
         what = (field.description or WORDS[key]).replace("None:", "none:")
-        unit = "" if means_nodes(field) else UNITS.get(key, unit_of(key))
-        lines.append(f"| `{key}` | {unit} | {default} | {scenario_bounds(field)} | {what} |")
+        lines.append(f"| `{key}` | {default} | {scenario_bounds(field)} | {what} |")
     if model is spec.FaultEvent:
-        lines += [f"| `{key}` |  | `none` | *who* | {kind.about} |" for key, kind in FAULTS.items()]
+        lines += [f"| `{key}` | `none` | *who* | {kind.about} |" for key, kind in FAULTS.items()]
     return lines
-
-
-def unit_of(key: str) -> str:
-    """What a key's name says of its unit."""
-    return next((unit for ending, unit in ENDINGS.items() if key.endswith(ending)), "")
 
 
 def scenario_bounds(field: FieldInfo) -> str:
@@ -218,10 +191,8 @@ def bounds(field: FieldInfo) -> str:
         if type(item) in signs:
             sign, name = signs[type(item)]
             found.append(f"{sign} {getattr(item, name):g}")
-        elif isinstance(item, MinLen | MaxLen):
-            found.append(
-                f"at most {item.max_length} characters" if isinstance(item, MaxLen) else "not empty"
-            )
+        elif isinstance(item, MaxLen):
+            found.append(f"at most {item.max_length} characters")
     choices = field.examples or getattr(field.annotation, "__args__", ())
     if choices and all(isinstance(choice, str) for choice in choices):
         found.append(", ".join(f"`{choice}`" for choice in choices))

@@ -1,8 +1,9 @@
 """What the site's pages take from elsewhere while they are built, so that it cannot differ.
 
-    <!-- include: SECURITY.md -->            a document of the repository, without its title
-    <!-- include: examples/a.py -->           a file, as code
-    <!-- commands -->                         the --help of every command
+    This page is [SECURITY.md](../SECURITY.md).    becomes that document, without its title
+    <!-- commands -->                              becomes the --help of every command
+
+In the repository, a reader follows the link instead.
 
 Links that lead out of docs/ (right in the repository) are led to the page that shows the same.
 Those to other files of the repository become plain text, because the site does not hold them.
@@ -32,15 +33,16 @@ PAGES = {
 }
 """Documents of the repository, and the pages that show them."""
 
-_INCLUDE = re.compile(r"^<!-- include: ([\w./-]+) -->$", re.M)
+_INCLUDE = re.compile(r"^This page is \[([\w.]+)\]\(\.\./\1\)\.$", re.M)
 _LINK = re.compile(r"\[(?P<text>[^][]*)\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)\s]*)?\)")
 
 
 def on_page_markdown(markdown: str, *, page: Any, **_: Any) -> str:
     """What mkdocs is given in place of a page's text."""
     here = f"docs/{page.file.src_uri}"
+    if found := _INCLUDE.search(markdown):
+        return markdown.replace(found[0], included(found[1], here))
     text = _relinked(markdown, here, here)
-    text = _INCLUDE.sub(lambda found: included(found[1], here), text)
     return text.replace("<!-- commands -->", "\n".join(helped()))
 
 
@@ -54,8 +56,6 @@ def included(name: str, here: str) -> str:
         text = (ROOT / name).read_text(encoding="utf-8")
     except OSError as error:
         raise PluginError(f"{here} includes {name}: {error.strerror}") from None
-    if not name.endswith(".md"):
-        return f"```{name.rpartition('.')[2].replace('py', 'python')}\n{text.rstrip()}\n```"
     below_title = re.sub(r"\A# .*\n", "", text)
     return _relinked(below_title, name, here)
 

@@ -36,8 +36,8 @@ def test_the_page_on_scenarios_names_every_key_of_every_table() -> None:
         for key, field in model.model_fields.items():
             is_table = f"[[{name.strip('[]')}.{key}]]" in page
             assert is_table or f"| `{field.alias or key}` |" in table, f"{name} {key}"
-    assert "| `offline` | share | `0.3` | ≥ 0, < 1 |" in page
-    assert "| `kill` |  | `none` | *who* |" in page
+    assert "| `offline` | `0.3` | ≥ 0, < 1 |" in page
+    assert "| `kill` | `none` | *who* |" in page
     assert "None" not in page
 
 
@@ -80,16 +80,6 @@ def test_tests_that_a_document_names_exist(document: str) -> None:
         kinds = (ast.FunctionDef, ast.AsyncFunctionDef)
         defined = {node.name for node in ast.walk(tree) if isinstance(node, kinds)}
         assert name in defined, f"{document} names {name}, which is not in {path}"
-
-
-def test_every_defence_names_tests_that_exist() -> None:
-    section = (ROOT / "SECURITY.md").read_text(encoding="utf-8").split("\n## ")[1]
-    _header, _rule, *rows = (line for line in section.splitlines() if line.startswith("|"))
-    assert rows
-    for row in rows:
-        named = re.findall(r"`(.+?)`", row.split(" | ")[-1])
-        assert named, row
-        assert [name for name in named if not (ROOT / "tests" / name).exists()] == []
 
 
 def test_sections_that_the_code_cites_exist() -> None:

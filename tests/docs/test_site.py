@@ -126,7 +126,7 @@ def test_a_missing_include_fails_the_build() -> None:
     from mkdocs.exceptions import PluginError
 
     with pytest.raises(PluginError, match=r"docs/some\.md includes NOWHERE\.md: No such file"):
-        on_page_markdown("<!-- include: NOWHERE.md -->", "some.md")
+        on_page_markdown("This page is [NOWHERE.md](../NOWHERE.md).", "some.md")
 
 
 def test_links_to_repository_files_lead_to_their_pages() -> None:

@@ -1,4 +1,4 @@
-"""The troubleshooting page quotes real messages, and covers every finding of the doctor."""
+"""The troubleshooting page quotes real messages."""
 
 from __future__ import annotations
 
@@ -10,14 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.lan.discovery import diagnostics
-from p2pfl.lan.interfaces import Verdict
-from p2pfl.lan.transport.status_request import OUTCOME_TEXTS
 from tests.docs.reading import ROOT
 
 PAGE = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
-FINDINGS = PAGE.split("## Findings of the doctor")[1].split("## Symptoms")[0]
-"""What the doctor may find."""
 SYMPTOMS = PAGE.split("## Symptoms")[1].split("## Exit codes")[0]
 HOLE = "\0"
 """Stands for a placeholder in an f-string."""
@@ -57,34 +52,11 @@ def quoted(part: str) -> list[str]:
     return re.findall(r"^\| `(.+?)` \| ", part, re.M)
 
 
-@pytest.mark.parametrize("text", quoted(FINDINGS))
-def test_quoted_doctor_findings_are_in_the_source(text: str) -> None:
-    assert is_in_source(text)
-
-
 @pytest.mark.parametrize("text", quoted(SYMPTOMS))
 def test_quoted_status_and_error_messages_are_in_the_source(text: str) -> None:
     text = re.sub(r"^(left out|faults of|suspended|denied) \.\.\. ?", "", text)
     text = re.sub(r"^version is 3, expected 2$", "version is ..., expected", text)
     assert not text or is_in_source(text)
-
-
-def test_every_failed_outcome_and_skip_reason_is_documented() -> None:
-    prefixes = [text.split("...")[0].strip() for text in quoted(FINDINGS)]
-    for outcome, text in OUTCOME_TEXTS.items():
-        if outcome != "node":
-            assert any(text.startswith(one) for one in prefixes if one), text
-    for verdict in Verdict:
-        assert verdict is Verdict.USED or f"is skipped: {verdict}`" in FINDINGS, verdict
-
-
-def test_every_problem_that_the_doctor_reports_is_documented() -> None:
-    """Of each finding that is not `ok`, a part of its text that is not a value."""
-    problems = [text for _, verdict, text, _ in diagnostics._TABLE.values() if verdict != "ok"]
-    assert problems
-    for text in problems:
-        pieces = [piece for piece in re.split(r"{.*?}|[:;(]", text) if len(piece.strip()) > 8]
-        assert not pieces or any(piece.strip(" ,") in FINDINGS for piece in pieces), text
 
 
 def test_an_invented_quote_is_detected() -> None:

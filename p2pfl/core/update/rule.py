@@ -13,7 +13,7 @@ an update is dropped if the weights were replaced while it was computed.
 
 `choose_rule` lists the stages in their order. It decides once, at the start, which are in force;
 `NodeConfig` switches all off with privacy or in robust mode, and with `momentum = 0` those that are
-"auto". docs/optimizer.md has the formulas.
+"auto". docs/optimizer.md describes each.
 """
 
 from __future__ import annotations
