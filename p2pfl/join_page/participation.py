@@ -28,6 +28,7 @@ from p2pfl.lan.storage.journal import last_address
 from p2pfl.lan.storage.question_list import listing
 from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
 from p2pfl.lan.transport.status_request import request_statuses
+from p2pfl.report.answers_page import read_answers
 from p2pfl.study import read_invitation
 
 _STATUS_KEPT_S = 15.0
@@ -217,14 +218,14 @@ class Participation:
         try:
             call = folder.status().roll_call
             found = listing(folder, damaged.append)
-            for entry in found["questions"]:
-                if entry["state"] == "result":
-                    entry["result"] = folder.archive.result(entry["number"]).text
+            answers = {one.record.number: one for one in read_answers(folder)}
         except StateError:  # the node has not written its folder yet
             return nothing
+        # what an earlier study has asked in this directory has ended, and is not among the answers
+        questions = [
+            entry | results.shown_answer(answers.get(entry["number"]))
+            for entry in found["questions"]
+            if entry["number"] in answers or entry["state"] in ("approved", "unapproved")
+        ]
         notes = [*found["notes"], *damaged]
-        return {
-            "roll_call": call and call.model_dump(),
-            "questions": found["questions"],
-            "notes": notes,
-        }
+        return {"roll_call": call and call.model_dump(), "questions": questions, "notes": notes}

@@ -17,6 +17,7 @@ from p2pfl.lan.storage.model_file import read_model
 from p2pfl.lan.storage.provenance_text import SEAL
 from p2pfl.lan.storage.questions_folder import QuestionsFolder
 from p2pfl.report import wording
+from p2pfl.report.answers_page import Answer, answers_page
 from p2pfl.report.content import make_report
 from p2pfl.report.notation import names
 from p2pfl.report.page import alerts
@@ -94,6 +95,15 @@ def result_of_sums(questions: Sequence[Mapping[str, Any]]) -> Result | None:
     )
 
 
+def shown_answer(answer: Answer | None) -> dict[str, Any]:
+    """The table of an answered question with its header first, and the sentences below it."""
+    if answer is None or not answer.record.has_result:
+        return {"table": [], "sentences": []}
+    if (sheet := answer.sheet) is None:
+        return {"table": [], "sentences": answer.lines}
+    return {"table": [sheet.header, *sheet.rows], "sentences": [sheet.title, *sheet.notes]}
+
+
 def saved_file(state_dir: Path, study: Study, file: str) -> Download:
     """Make one of a result's `files`, under a name that begins with the study's.
 
@@ -102,8 +112,6 @@ def saved_file(state_dir: Path, study: Study, file: str) -> Download:
     """
     name = f"{study.name}-{file}"
     if file == REPORT and study.method == "sums":
-        from p2pfl.report.answers_page import answers_page
-
         return Download(name, answers_page(QuestionsFolder(state_dir)).encode())
     command: list[str | Path] = ["report", state_dir, "--out", name]
     if file != REPORT:

@@ -17,7 +17,7 @@ TABLES = {
 SUMS = TABLES | {
     "sites": ["north", "south", "west"],
     "method": "sums",
-    "questions": ["regress age"],
+    "questions": ["regress age --per age=10"],
     "columns": [
         {"name": "age", "kind": "number", "range": [18, 90]},
         {"name": "ward", "kind": "category", "levels": ["east", "west"]},

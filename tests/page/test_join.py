@@ -11,6 +11,7 @@ from contextlib import ExitStack
 import pytest
 
 import p2pfl
+from p2pfl.join_page.server import _assets
 from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
 from p2pfl.lan.storage.state_files import FINISH_REQUEST
 from p2pfl.study import read_invitation
@@ -193,11 +194,12 @@ def test_a_site_reads_out_its_digits_and_answers_questions(browser, tmp_path, st
         for other in digits.keys() - {name}:
             assert not folder.send(Command(verb="confirm", site=other, digits=digits[other])).error
     wait(page, "result-title", "1 question is answered")
-    assert "odds ratio" in page.text_content("#questions pre").lower()
+    assert "odds ratio" in texts(page, ".answer thead th")
+    assert texts(page, ".answer tbody th") == ["age, per 10"]
 
     asked = Command(verb="ask", program="regress", arguments={"columns": ["ward"]})
     assert not others["north"].send(asked).error
-    page.wait_for_selector(".question >> text=Approve >> visible=true")
+    page.wait_for_selector(".question button.button")
     look_at(page)
     page.click(".question button.button")
     wait(page, "result-title", "2 questions are answered")
@@ -214,3 +216,43 @@ def test_a_site_reads_out_its_digits_and_answers_questions(browser, tmp_path, st
     program.terminate()
     assert program.wait(60) == 0
     assert errors == []
+
+
+def test_a_question_with_a_warning_is_approved_only_with_that_warning_ticked(browser):
+    question = {"number": 3, "title": MARKUP, "asker": "north", "standing": "waits", "table": []}
+    question |= {
+        "state": "unapproved",
+        "description": [],
+        "sentences": [],
+        "warnings": ["few rows"],
+    }
+    joined = {key: [] for key in ("terms", "sites", "warnings", "notes")}
+    joined |= dict.fromkeys(("name", "site", "table", "title", "text", "purpose", "folder"), "x")
+    joined |= {"phase": "running", "is_running": True, "questions": [question]}
+    sent = []
+
+    def answer(route):
+        path = route.request.url.rpartition("/")[2]
+        if path == "answer":
+            sent.append(route.request.post_data_json)
+        if path in ("state", "answer"):
+            route.fulfill(json={"serial": 0, "joined": joined})
+        else:
+            file = _assets()[path or "index.html"]
+            route.fulfill(body=file.data, content_type=file.content_type)
+
+    with browser.new_context() as window:
+        window.route("**/*", answer)
+        page = window.new_page()
+        page.goto("http://127.0.0.1:4000/")
+        page.click(".question button.button")
+        wait(page, "questions", "Please read the warning")
+        page.check(".question [type=checkbox]")
+        question["warnings"] = ["a single row"]
+        wait(page, "questions", "single row")
+        assert (page.is_checked(".question [type=checkbox]"), sent) == (False, [])
+        look_at(page)
+        page.check(".question [type=checkbox]")
+        with page.expect_response("**/answer"):
+            page.click(".question button.button")
+    assert sent == [{"verb": "approve", "number": 3, "accepts": ["a single row"]}]

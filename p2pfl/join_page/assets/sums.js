@@ -60,7 +60,7 @@ export class Sums {
 
   question({ number, title, warnings }, is_asked) {
     const item = el("li", { class: "question" }, el("h3", { tabindex: -1 }, named(title)), el("p", { class: "hint" }, named("")));
-    item.append(el("ul", { class: "notes" }), el("ul", { class: "alerts" }), el("div", { class: "answer" }));
+    item.append(el("div", { class: "answer" }), el("ul", { class: "notes" }), el("ul", { class: "alerts" }));
     if (!is_asked) return item;
     const tick = el("input", { type: "checkbox" });
     if (warnings.length) item.append(el("label", {}, tick, " I have read the warning, and will answer all the same."));
@@ -83,12 +83,17 @@ function confirmedSite(site) {
   return el("form", {}, el("p", {}, el("b", {}, "✓ "), named(site), " has said the right digits."));
 }
 
-function updateQuestion(item, { number, asker, standing, state, description, warnings, result }) {
+function updateQuestion(item, { number, asker, standing, state, description, warnings, table, sentences }) {
   const is_open = ["approved", "unapproved"].includes(state);
   setText(item.querySelector(".hint bdi"), `Question ${number}, asked by ${asker}. It ${standing}.`);
-  setLines(item.querySelector(".notes"), is_open ? description : []);
+  setLines(item.querySelector(".notes"), is_open ? description : sentences);
   setLines(item.querySelector(".alerts"), is_open ? warnings : []);
-  // a result is laid out for a terminal: its tables keep their columns, and its sentences wrap
-  const make = (block) => (/\S {2}/.test(block) ? el("pre", { tabindex: 0 }, block) : el("p", { class: "hint" }, named(block)));
-  setItems(item.querySelector(".answer"), [...new Set(result?.split("\n\n").filter(Boolean))], (block) => block, make);
+  setItems(item.querySelector(".answer"), table.length ? [table] : [], JSON.stringify, tableOf);
+}
+
+function tableOf([header, ...rows]) {
+  const head = el("tr", {}, ...header.map((cell) => el("th", { scope: "col" }, named(cell))));
+  const rowOf = ([name, ...cells]) => el("tr", {}, el("th", { scope: "row" }, named(name)), ...cells.map((cell) => el("td", {}, cell)));
+  const table = el("table", {}, el("thead", {}, head), el("tbody", {}, ...rows.map(rowOf)));
+  return el("div", { class: "wide", tabindex: 0, role: "region", "aria-label": "The result" }, table);
 }
