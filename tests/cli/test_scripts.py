@@ -35,6 +35,7 @@ FLAGS = {
     "backbones": BOTH,
     "regress": BOTH,
     "train": BOTH,
+    "join": BOTH,
     # runs until it is stopped; `status --json` asks it
     "node": {QUIET},
     "serve": {QUIET},
@@ -56,11 +57,14 @@ FLAGS = {
     "models": {JSON},
     "stats": {JSON},
     "questions": {JSON},
+    "roll-call": {JSON},
     "predict": BOTH,
     "report": BOTH,
     "restore": BOTH,
     "samples": BOTH,
+    "score": BOTH,
     "spec": BOTH,
+    "study": BOTH,
     # a script for a shell
     "completion": set(),
 }
