@@ -84,8 +84,8 @@ def _await_result(state_dir: Path, before: Sealed | None) -> Sealed:
             raise StateError(f"the node of {state_dir} stopped before the end; start it again")
         threading.Event().wait(_POLL_S)
     raise StateError(
-        f"the run has not ended after {_PATIENCE_S:.0f} s, but will; `p2pfl status {state_dir}` "
-        "says for whom it waits"
+        f"the run has not ended after {_PATIENCE_S:.0f} s; the request stands, and `p2pfl status "
+        f"{state_dir}` says what it waits for"
     )
 
 

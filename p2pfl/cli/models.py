@@ -227,6 +227,17 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
         echo(json.dumps({"model": model, "age": steps_of(found.saved.age), "replaced": replaced}))
     elif not quiet:
         echo(f"restored {describe_model(found)}")
-        echo("start the node as before: the other nodes then take this model over")
+        echo(f"{_how_to_go_on(state_dir)}: the other nodes then take this model over")
         if replaced is not None:
             echo(f"to undo this: p2pfl restore {shlex.quote(str(state_dir))} {replaced}")
+
+
+def _how_to_go_on(state_dir: Path) -> str:
+    """Sites whose run has ended take no model, so they have to begin the next one."""
+    from p2pfl.lan.storage.kept_models import list_models
+
+    newest = list_models(state_dir).sealed
+    seal = newest.provenance.sealed.seal if newest and newest.provenance.sealed else None
+    if seal is None or not seal.is_complete:
+        return "start the node as before"
+    return f"the run has ended, so start every site with --run-number {seal.candidate.run + 1}"

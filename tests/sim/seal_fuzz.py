@@ -5,8 +5,9 @@ or behind NATs. Some crashes aim at the moment of a proposal, a receipt or a sea
 new spec, a time limit, a site that stays away for longer than the others wait, or a replaced site.
 Then all is repaired, and the sites are started again until all have a complete result.
 
-Afterwards a site is started on a later day, or a second study is made under the same name while a
-site of the first comes back. `seal_checks.py` has what must hold all the while.
+The host may have served a study that was given up. Afterwards a site is started on a later day, or
+a second study is made under the same name while a site of the first comes back.
+`seal_checks.py` has what must hold all the while.
 """
 
 # ruff: noqa: T201 (a command-line tool)
@@ -122,6 +123,8 @@ class Search:
     async def _script(self):
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(self._watch())
+            if self.has_host and self.rng.random() < 0.1:
+                await self._study_that_is_given_up()
             await self._first_study()
             if self.is_whole and not self.checks.failures:
                 has_second = self.has_host and self.rng.random() < 0.6
@@ -133,6 +136,16 @@ class Search:
             await asyncio.sleep(0.25)
             for host in self.world.hosts:
                 self.checks.look_at(host)
+
+    async def _study_that_is_given_up(self):
+        site = self._add_site("before", 0, 1)
+        self.world.start(self.hosts[-1])
+        self.world.start(site)
+        await self._until(lambda: stored_seal(self.hosts[-1]), BOUND_S)
+        await asyncio.sleep(self.rng.uniform(0, 2))
+        self._tell("an earlier study is given up")
+        await self.world.stop(site)
+        await asyncio.sleep(self.rng.uniform(2, 30))  # who comes at once is a later comer of it
 
     async def _first_study(self):
         faults = [self._crash, self._crash_at_a_moment, self._partition, self._freeze]

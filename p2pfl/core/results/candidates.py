@@ -38,13 +38,13 @@ class Candidates:
         *,
         age: int,
         today: float,
-        is_ending: bool,
+        drops_missing: bool,
         best: Seal | None,
     ) -> Candidate:
         """Return the candidate for weights that were just frozen, with their trainers by id."""
         ledger, attendance = self._ledger, self._attendance
         own = ledger.own
-        why = Why.DROPPED if is_ending or attendance.has_given_up else Why.ABSENT
+        why = Why.DROPPED if drops_missing or attendance.has_given_up else Why.ABSENT
         candidate = Candidate(
             swarm=ledger.swarm,
             layout=own.layout,

@@ -136,17 +136,26 @@ class Ledger:
         return candidate.swarm == self.swarm and candidate.epoch >= self.own.epoch
 
     def seals(self) -> list[Seal]:
-        """Return the valid seals that name this node, or that a member who is here holds."""
-        seals = []
-        for holder, seal in self._valid:
-            candidate = seal.candidate
-            if self.is_robust and self.own.has_data:
-                counts = any(site.node == self.me for site in candidate.sites)
-            else:
-                counts = self.me in candidate.named or self._is_present(holder)
-            if counts and not self._is_foreign(seal):
-                seals.append(seal)
-        return seals
+        """Return the valid seals of this node's run, of all epochs."""
+        counted = (seal for holder, seal in self._valid if self._counts(seal, holder))
+        return [seal for seal in counted if not self._is_foreign(seal)]
+
+    def _counts(self, seal: Seal, holder: str) -> bool:
+        """Whether a seal names this node, or a member that is here vouches for it."""
+        own, candidate = self.own, seal.candidate
+        if self.is_robust and own.has_data:
+            asked = {site.node for site in candidate.sites}
+            # A site that was away believes an end which most of the sites that it knows have made.
+            known = own.result.sites.keys() if own.result else set()
+            is_ended = self.me in seal.signers and 2 * len(asked & known) > len(known) > 0
+            return self.me in asked or (is_ended and seal.is_complete)
+        if self.me in candidate.named:
+            return True
+        if not self._is_present(holder):
+            return False
+        # A host's seal may be that of a study which was given up.
+        is_from_host = own.has_data and not self.statements[holder].has_data
+        return not (is_from_host and (candidate.members or candidate.ending))
 
     def end_of(self, seal: Seal) -> Seal | None:
         """Return the complete end of the run that a seal is from, if one is known."""

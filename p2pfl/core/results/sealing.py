@@ -398,7 +398,9 @@ class Sealing:
 
         Release 0.4 proposes that after a new spec.
         """
-        whole = [seal.candidate.model for seal in self.seals if not seal.gap]
+        whole = [
+            seal.candidate.model for seal in self.seals if not seal.gap and self._able_to_sign(seal)
+        ]
         is_risky = bool(candidate.ending and self.members and self.roster.missing and whole)
         return is_risky and candidate.model not in whole
 
@@ -446,7 +448,7 @@ class Sealing:
             trainers,
             age=situation.age,
             today=situation.today,
-            is_ending=self.phase is Phase.ENDING,
+            drops_missing=self.phase is Phase.ENDING and self._misses_only_visitors(),
             best=self.best,
         )
 
@@ -468,14 +470,19 @@ class Sealing:
     def _last_seal(self) -> Seal | None:
         """The seal with whose model the run ends; None if one more is to be made first."""
         ledger, attendance, best = self.ledger, self.attendance, self.best
-        base = ledger.result if best is None or ledger.me in best.candidate.named else best
+        base = ledger.result
+        if best is not None and ledger.me not in best.candidate.named and self._able_to_sign(best):
+            base = best  # this site has come later, and stores none of the earlier seals
         if base is None or not self._able_to_sign(base):
             return None
         is_owed = not attendance.is_complete and bool(base.signers.keys() & self.roster.awaited)
-        if self._situation.has_outgrown_result and not self.members:
-            is_owed = False  # only a visitor is left out of a new seal
+        is_owed = is_owed and not self._misses_only_visitors()
         is_settled = is_owed or ledger.has_final_proposal(after=self._sealed_number)
         return base if is_settled or not self._is_wanted() else None
+
+    def _misses_only_visitors(self) -> bool:
+        """Whether those who are away left before most of the learning, in a run without an end."""
+        return self._situation.has_outgrown_result and not self.members
 
     def _signers(self) -> tuple[Site, ...]:
         """Those who are to sign the next candidate; the first of them proposes it."""

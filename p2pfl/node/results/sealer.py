@@ -135,7 +135,13 @@ class Sealer:
         )
         self.departure = Departure(self.sealing, self.peers, config, self.clock())
         if not learner.has_data:
-            self.hosting = Hosting(ledger=ledger, documents=self.documents, callers=self.callers)
+            self.hosting = Hosting(
+                ledger=ledger,
+                peers=self.peers,
+                documents=self.documents,
+                callers=self.callers,
+                attended_at=self.clock(),
+            )
         self.copies.may_have = self._may_have_models
 
     @property
@@ -147,13 +153,11 @@ class Sealer:
         """Return whether a member must not mix with this node; after the end, no site does."""
         if self.sealing.ledger.is_of_other_run(peer):
             return True
-        final = self.final
-        if final is None or not self.peers.supports(peer, Capability.SEALS):
+        if not self.peers.supports(peer, Capability.SEALS):
             return False
-        is_resuming = (
-            final.is_partial and self.hosting is not None and peer in final.candidate.named
-        )
-        return not is_resuming
+        if self.sealing.final is not None:
+            return True
+        return self.hosting is not None and self.hosting.keeps_apart(peer)
 
     def _may_have_models(self, peer: str) -> bool:
         """A result goes only to the sites of its run, and to hosts."""
@@ -174,7 +178,8 @@ class Sealer:
 
     async def finish(self) -> None:
         """Ask for the run to end now."""
-        self.sealing.finish(f"{self.config.name} asked for the end")
+        if self.final is None:  # or the request would stand, and end the sites that come next
+            self.sealing.finish(f"{self.config.name} asked for the end")
 
     async def run(self) -> None:
         """Work until cancelled.
@@ -185,6 +190,9 @@ class Sealer:
         sealing = self.sealing
         before = self._statements.read(self.documents).get(self.me)
         sealing.resume(before, has_crashed=self.has_crashed)
+        ends = self._ends.read(self.documents).get(self.me)
+        if self.hosting is not None and self.hosting.resume(ends, self.clock()):
+            sealing.state(result=None)
         while True:
             if len(self.peers.trainers()) >= SITES_MAX:
                 self._withdraw()
@@ -254,10 +262,7 @@ class Sealer:
             return None
         if seal.defect(self.signer.is_signed if self.signer else None):
             return None  # as one from before the swarm had a key
-        fits = seal.candidate.layout == self.learner.layout.digest
-        if not self.learner.has_data and seal.is_final and not (fits and self.state.age):
-            return None  # a host has given that run's model up
-        if fits:
+        if seal.candidate.layout == self.learner.layout.digest:
             self.copies.add(stored.weights)
         return seal
 

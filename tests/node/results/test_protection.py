@@ -118,3 +118,19 @@ def test_in_robust_mode_a_model_far_from_its_own_is_not_signed(tmp_path, spec):
         assert honest.node.sealer.sealing.ledger.own.answer is None
 
     run.play(script)
+
+
+@pytest.mark.slow
+def test_in_robust_mode_a_site_that_missed_the_end_believes_the_majority(tmp_path, spec):
+    run = Run(tmp_path, spec=spec, fault_model="byzantine", members=3, wait_minutes=0.05)
+    east, north, west = run.add_sites()
+
+    async def script():
+        run.start()
+        await until_sealed(east, north, west)
+        run.world.kill(west)
+        seal = await until_ended(east, north)
+        run.start(east, west)
+        assert await until_ended(east, west) == seal
+
+    run.play(script)

@@ -213,3 +213,40 @@ def test_the_best_model_outlives_a_new_spec(tmp_path):
     before, after = run.play(script)
     assert after.layout != before.layout
     assert after.provenance.score.accuracy >= before.provenance.score.accuracy
+
+
+def test_finish_is_partial_if_a_site_has_left_before_the_first_seal(tmp_path):
+    run = Run(tmp_path)
+    east, north = run.add_sites(2)
+
+    async def script():
+        run.start()
+        await until(lambda: len(east.node.sealer.trained_by()) == 2)
+        await run.stop(north)
+        await asyncio.sleep(1)
+        await east.node.sealer.finish()
+        return await until_ended(east)
+
+    assert run.play(script).shortfall == "north did not sign it"
+
+
+@pytest.mark.slow
+def test_a_study_that_was_given_up_has_no_part_in_the_next_through_its_host(tmp_path):
+    run = Run(tmp_path)
+    east, north = run.add_sites(2, behind_nat=True, members=2)
+    host = run.add("host")
+    following = run.site("next", 5, behind_nat=True, members=1)
+
+    async def script():
+        run.start(east, north, host)
+        await until_sealed(east, north, host, by=2)
+        await run.stop(east, north)
+        await asyncio.sleep(25)
+        run.start(following)
+        await until_sealed(following, host, by=1)
+        await host.node.sealer.finish()
+        return await until_ended(following)
+
+    seal = run.play(script)
+    assert seal.is_complete
+    assert names(seal.candidate.named) == ["next"]
