@@ -109,8 +109,8 @@ class Rider(Protocol):
 class WeightsRider(Protocol):
     """Piggybacks on the packets that carry weights, and learns what became of those."""
 
-    def extensions(self, body: Body) -> Mapping[str, bytes]:
-        """Return what a packet with this body is to carry."""
+    def extensions(self, peer: str, body: Body) -> Mapping[str, bytes]:
+        """Return what a packet to this member with this body is to carry."""
         ...
 
     def on_packet(self, packet: Packet) -> None:
@@ -222,7 +222,7 @@ class Rpc:
             for rider in self.riders:
                 extensions |= rider.extensions_for(to)
             if self.weights_rider is not None:
-                extensions |= self.weights_rider.extensions(body)
+                extensions |= self.weights_rider.extensions(to, body)
         else:
             extensions = {}
         opened, trust = self.state.open_exchanges, self.trust

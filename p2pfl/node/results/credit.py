@@ -14,6 +14,7 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, CatchUp, Exchange, Flow, Model, ModelReply, Packet
 
 _EXTENSION = "trainers"
+_FLOWS_REMEMBERED = 256
 _WITH_WEIGHTS = (Exchange, Flow, ModelReply, CatchUp, Model)
 
 
@@ -35,6 +36,7 @@ class Credit:
             known = dict(saved.contributors) or ({me: name} if state.own_steps else {})
         self._trainers = Trainers(me, known, state.own_steps, state.lineage)
         self._names = {key_of(node): (node, name) for node, name in (known | {me: name}).items()}
+        self._of_flows: dict[str, frozenset[str]] = {}
         self._heard: dict[str, frozenset[str]] = {}
 
     def keys(self) -> frozenset[str]:
@@ -55,9 +57,15 @@ class Credit:
                 self._names[key] = node, name
         return dict(self._names.get(key, (key, key)) for key in sorted(keys))
 
-    def extensions(self, body: Body) -> dict[str, bytes]:
-        """Return what a packet with this body is to carry."""
-        return {_EXTENSION: pack_keys(self.keys())} if isinstance(body, _WITH_WEIGHTS) else {}
+    def extensions(self, peer: str, body: Body) -> dict[str, bytes]:
+        """Return what a packet to a member with this body is to carry."""
+        if not isinstance(body, _WITH_WEIGHTS):
+            return {}
+        keys = self.keys()
+        if isinstance(body, Flow):  # a lost one is sent again, and is of the weights of that time
+            keys = self._of_flows.get(flow := f"{peer} {body.seq}", keys)
+            put_bounded(self._of_flows, flow, keys, _FLOWS_REMEMBERED)
+        return {_EXTENSION: pack_keys(keys)}
 
     def on_packet(self, packet: Packet) -> None:
         """Remember who has trained the weights in a packet, until their outcome is known."""
