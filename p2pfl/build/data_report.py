@@ -39,7 +39,7 @@ class DataReport:
             sources = node.documents.store.changes, live
             began = node.clock()
             if sources != self._made_from and began >= self._fresh_until:
-                self._json = await asyncio.to_thread(self._make, list(node.documents.store), live)
+                self._json = await asyncio.to_thread(self._make, node.documents_of_run(), live)
                 self._made_from = sources
                 self._fresh_until = began + TTL_FACTOR * (node.clock() - began)
         return self._json

@@ -72,11 +72,8 @@ class NodeView:
         return bool(hosting and hosting.is_vacating)
 
     def documents_of_run(self) -> list[Document]:
-        """The documents without those of the sites whose run has ended without this node."""
-        if (sealer := self._node.sealer) is None:
-            return list(self.documents)
-        is_of_other_run = sealer.sealing.ledger.is_of_other_run
-        return [one for one in self.documents if not is_of_other_run(one.author)]
+        """See `Node.documents_of_run`."""
+        return self._node.documents_of_run()
 
     def acquaintances(self) -> set[str]:
         """The members that it remembers, present or not, also those only heard of."""

@@ -25,6 +25,7 @@ from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.replication.documents import Document
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.core.update.rest import Rest
@@ -509,6 +510,13 @@ class Node:
                 self._tasks = None
                 await self._shut_down(reason)
         return reason
+
+    def documents_of_run(self) -> list[Document]:
+        """Return the swarm's documents, but none of sites whose run has ended without this node."""
+        if self.sealer is None:
+            return list(self.documents.store)
+        is_of_other_run = self.sealer.sealing.ledger.is_of_other_run
+        return [one for one in self.documents.store if not is_of_other_run(one.author)]
 
     async def prepare_export(self) -> None:
         """Mix whole models if exchanges are compressed, and write a checkpoint."""

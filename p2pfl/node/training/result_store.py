@@ -49,6 +49,9 @@ class ResultStore:
     async def keep_sealed(self, weights: Vector, seal: Seal, found: Evaluation | None) -> bool:
         """Write a seal's model, with this node's evaluation of it; return False if that failed."""
         score = None if found is None else self.score_of(found)
+        before = self.sealed.provenance if self.sealed else None
+        if score is None and before and before.sealed and before.sealed.model_id == seal.model_id:
+            score = before.score
         model = self.model(weights, self._provenance(seal, score))
         is_written = await self._writer.write(model, SEALED)
         if is_written:

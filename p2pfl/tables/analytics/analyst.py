@@ -175,7 +175,7 @@ class Analyst:
             await asyncio.sleep(_POLL_S)
             if reviewed != (store.changes, self._own):
                 reviewed = store.changes, self._own
-                took_s = await asyncio.to_thread(self._review, node.id, list(store))
+                took_s = await asyncio.to_thread(self._review, node.id, node.documents_of_run())
                 await asyncio.sleep(_PAUSE_PER_REVIEW * took_s)
 
     def _update(self, **findings: object) -> None:

@@ -162,6 +162,7 @@ def test_a_host_serves_the_next_study_and_still_has_the_end_for_who_missed_it(tm
         run.pass_days(0.5)
         run.start(west)
         assert await until_ended(west) == first
+        assert west.disk.node not in {one.author for one in nexts[0].node.documents_of_run()}
         await host.node.sealer.finish()
         return await until_ended(*nexts)
 
