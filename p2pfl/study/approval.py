@@ -1,6 +1,6 @@
 """The approved study in a state directory.
 
-    approved-study/approval.json   the digest, the site, its data and the time; written last
+    approved-study/approval.json   the digest, the site, its data and its choices; written last
     approved-study/study.toml      the text that was approved
     approved-study/spec.toml       its label and columns, for the node
     approved-study/task/           its task file, and a link to the site's data
@@ -22,11 +22,13 @@ from typing import Literal
 
 from pydantic import BaseModel
 
+from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.keys import NODE_KEY
 from p2pfl.lan.storage import protection
 from p2pfl.lan.storage.identity import IDENTITY, LOCK, STUDY_FOLDER, change_swarm, locked, swarm_of
 from p2pfl.lan.storage.questions_folder import QUESTIONS
+from p2pfl.study.own_choices import OwnChoices
 from p2pfl.study.settings import SPEC_FILE, TASK_FOLDER
 from p2pfl.study.study import Study, parse_study
 from p2pfl.support.atomic_write import atomic_write
@@ -55,6 +57,7 @@ class Approval(BaseModel):
     data: str
     at: str
     found: tuple[str, ...] = ()
+    choices: OwnChoices = OwnChoices()
 
 
 def read_approval(state_dir: Path) -> Approval | None:
@@ -98,7 +101,7 @@ def check_owner(state_dir: Path, study: Study, site: str, before: Approval | Non
         )
 
 
-def store_approval(state_dir: Path, study: Study, site: str, data: Path | None) -> None:
+def store_approval(state_dir: Path, study: Study, config: DeviceConfig, data: Path | None) -> None:
     """Record an approval, after setting aside what an earlier study has left.
 
     Raises:
@@ -111,10 +114,11 @@ def store_approval(state_dir: Path, study: Study, site: str, data: Path | None) 
             _set_aside(state_dir, study, found, data)
         approval = Approval(
             digest=study.digest,
-            site=site,
+            site=config.name,
             data="" if data is None else str(data),
             at=datetime.now(UTC).isoformat(timespec="seconds"),
             found=found,
+            choices=OwnChoices.of(config),
         )
         folder = state_dir / STUDY_FOLDER
         folder.mkdir(mode=0o700, exist_ok=True)

@@ -21,6 +21,7 @@ from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.roster_file import read_roster
 from p2pfl.study import approval
 from p2pfl.study.dry_check import check_data
+from p2pfl.study.own_choices import OwnChoices
 from p2pfl.study.screen import Screen, make_screen
 from p2pfl.study.settings import configure, has_roster_file, with_reading_options
 from p2pfl.study.study import Study, parse_study
@@ -53,10 +54,12 @@ class Checked:
 
     @property
     def is_approved(self) -> bool:
-        """Whether this very study was approved here, for this site and the data at this path."""
+        """Whether this very study was approved for this site, these data, and all that it sends."""
         stored = approval.read_approval(self.state_dir)
         ours = self.study.digest, self.config.name, "" if self.data is None else str(self.data)
-        return stored is not None and (stored.digest, stored.site, stored.data) == ours
+        if stored is None or (stored.digest, stored.site, stored.data) != ours:
+            return False
+        return not any(stored.choices.exceeded_by(self.config))
 
     def approve(self) -> None:
         """Store the approval; the caller has shown the screen, or was given the digest.
@@ -64,8 +67,7 @@ class Checked:
         Raises:
             StateError: the state directory is in use, or cannot be written.
         """
-        if not self.is_approved:
-            approval.store_approval(self.state_dir, self.study, self.config.name, self.data)
+        approval.store_approval(self.state_dir, self.study, self.config, self.data)
 
     def prepare(self) -> Prepared:
         """Load the site's node, which embeds its images or runs the study's task file.
@@ -118,12 +120,14 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
     approval.check_owner(state_dir, study, config.name, before)
     is_new = before is None or before.digest != study.digest
     earlier = approval.approved_study(state_dir) if is_new and before else None
+    approved = before.choices if before else OwnChoices()
     fit = None
     if study.spec is not None:
-        config = with_reading_options(study, config, earlier)
+        config = with_reading_options(study, config, earlier, approved)
         fit = check_data(study.spec, config, is_resumed=not is_new)
     spent = _spent_before(study, config) if is_new else 0.0
-    screen = make_screen(study, invitation.apply_to(config), data, fit, earlier, spent)
+    excess = list(approved.exceeded_by(config)) if not is_new else []
+    screen = make_screen(study, invitation.apply_to(config), data, fit, earlier, spent, excess)
     return Checked(study, invitation, data, config, screen)
 
 

@@ -68,6 +68,7 @@ def make_screen(
     fit: Fit | None,
     earlier: Study | None,
     spent: float,
+    excess: Iterable[str],
 ) -> Screen:
     """Describe what taking part means for one site.
 
@@ -76,8 +77,9 @@ def make_screen(
         fit: its data; None for a task file.
         earlier: the study that this one replaces in its state directory.
         spent: the epsilon that earlier runs have taken from the budget of these data.
+        excess: sentences on how this start goes beyond the site's approval of this study.
     """
-    parts: dict[str, Iterable[str]] = {}
+    parts: dict[str, Iterable[str]] = {"Changed": excess}
     if earlier is not None:
         parts["Amended"] = _amendment(earlier, study)
     parts["With"] = _company(study, config)

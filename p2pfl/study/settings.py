@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.build import config_from_options
-from p2pfl.config import DeviceConfig, PrivacyConfig
+from p2pfl.config import DeviceConfig, PrivacyConfig, TableConfig
 from p2pfl.config.configuring import put
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.identity import STUDY_FOLDER, default_path
+from p2pfl.study.own_choices import OwnChoices
 from p2pfl.study.study import Study
 from p2pfl.support.text import nfc
 from p2pfl.support.units import list_text
@@ -159,11 +160,14 @@ def _check_agrees(study: Study, agreed: DeviceConfig, key: str, value: Any) -> N
     raise ConfigError(f"{key} is {_shown(value)}, but the study has {_shown(theirs)}; leave it out")
 
 
-def with_reading_options(study: Study, config: DeviceConfig, earlier: Study | None) -> DeviceConfig:
+def with_reading_options(
+    study: Study, config: DeviceConfig, earlier: Study | None, approved: OwnChoices
+) -> DeviceConfig:
     """Add the study's spellings of a missing value, and the site's options of its last start.
 
     Args:
         earlier: the study of that start, if it was another one.
+        approved: the site's choices at its last approval.
 
     Raises:
         ConfigError: an option takes a column away from the study.
@@ -171,12 +175,12 @@ def with_reading_options(study: Study, config: DeviceConfig, earlier: Study | No
     assert study.spec is not None and config.state_dir is not None
     path = Path(config.state_dir)
     saved = state_files.read_task(path).get("table", {})
-    table = config.table
+    kept = approved.table_options(has_started=bool(saved))
+    table = TableConfig.model_validate(kept | config.table.model_dump(exclude_unset=True))
     missing = list(table.missing)
-    if "missing" not in table.model_fields_set:
-        missing = [
-            one for one in saved.get("missing", ()) if not earlier or one not in earlier.missing
-        ]
+    if "missing" not in config.table.model_fields_set:
+        last = saved.get("missing", table.missing)
+        missing = [one for one in last if not earlier or one not in earlier.missing]
     # Naming the study's keys keeps those of an earlier study in this directory from coming back.
     keys = (key.removeprefix("table.") for key in _OF_THE_STUDY)
     update = {key: getattr(table, key) for key in keys}

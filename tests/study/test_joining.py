@@ -172,6 +172,50 @@ async def test_a_restart_keeps_sending_less_and_the_screen_says_so(tmp_path):
     assert "no statistic of a column" in said(again, "Leaves")
 
 
+def test_a_start_that_fails_after_the_approval_does_not_lose_the_sites_options(tmp_path):
+    invitation = invitation_to()
+    first = checked(tmp_path, invitation, table={"share_stats": False, "missing": ["-9"]})
+    first.approve()
+    again = checked(tmp_path, invitation)
+    assert again.is_approved
+    assert again.screen == first.screen
+
+
+async def test_an_amendment_runs_with_the_earlier_options_that_its_screen_has_shown(tmp_path):
+    """The page approves in one process, and its node checks again in another."""
+    own = {"share_stats": False, "missing": ["-9"]}
+    await started_once(checked(tmp_path, invitation_to(missing=["age=0"]), table=own))
+    amended = invitation_to(purpose="Another.")
+    shown = checked(tmp_path, amended)
+    shown.approve()
+    table = checked(tmp_path, amended).config.table
+    assert table == shown.config.table
+    assert (table.share_stats, table.missing) == (False, ("-9",))
+
+
+@pytest.mark.parametrize(
+    ("study", "approved", "later", "expected"),
+    [
+        (PRIVATE, {"privacy": {"epsilon": 1}}, {}, "with --epsilon 1, but this start has 3"),
+        (PRIVATE, {"privacy": {"delta": 1e-9}}, {}, "with --set privacy.delta=1e-09"),
+        (SUMS, {"privacy": {"epsilon": 1}}, {}, "with --epsilon 1, but this start has none"),
+        (SUMS, {}, {"approve_all": True}, "without --approve-all"),
+        ({}, {"table": {"share_stats": False}}, {"table": {"share_stats": True}}, "statistics"),
+    ],
+)
+def test_a_start_that_would_send_more_needs_a_new_approval(
+    tmp_path, study, approved, later, expected
+):
+    invitation = invitation_to(**study)
+    checked(tmp_path, invitation, **approved).approve()
+    looser = checked(tmp_path, invitation, **later)
+    assert not looser.is_approved
+    assert expected in said(looser, "Changed")
+    looser.approve()
+    assert looser.is_approved
+    assert checked(tmp_path, invitation, **approved).is_approved
+
+
 async def test_an_amended_study_keeps_the_id_and_nothing_else_of_the_earlier_one(tmp_path):
     state = tmp_path / "north"
     state.mkdir()
