@@ -186,7 +186,8 @@ def with_reading_options(
     update = {key: getattr(table, key) for key in keys}
     update["missing"] = tuple(dict.fromkeys((*study.missing, *missing)))
     table = with_earlier_options(table.model_copy(update=update), path)
-    if table.group is None and study.group is not None:
+    is_the_earlier_studys = earlier is not None and table.group == earlier.group
+    if config.table.group is None and (table.group is None or is_the_earlier_studys):
         table = table.model_copy(update={"group": study.group})
     needed = {name_key(name): name for name in (study.spec.label.name, *study.spec.kinds)}
     ignored = [part for text in table.ignore for part in (text, *text.split(","))]

@@ -193,6 +193,13 @@ async def test_an_amendment_runs_with_the_earlier_options_that_its_screen_has_sh
     assert (table.share_stats, table.missing) == (False, ("-9",))
 
 
+@pytest.mark.parametrize("group", ["visit", None])
+async def test_an_amendment_replaces_the_group_of_the_earlier_study(tmp_path, group):
+    rows = [row | {"home": at % 40, "visit": at % 70} for at, row in enumerate(patients(200))]
+    await started_once(checked(tmp_path, invitation_to(group="home"), rows=rows))
+    assert checked(tmp_path, invitation_to(group=group), rows=rows).config.table.group == group
+
+
 @pytest.mark.parametrize(
     ("study", "approved", "later", "expected"),
     [
