@@ -115,7 +115,7 @@ def prepare(
         config = invitation.apply_to(config)
         ours = invitation.access(ours)
     denied = tuple(parse_node(text) for text in config.deny)
-    _check_options(config)
+    check_options(config)
     _check_study(config)
     seed = secrets.randbits(63) if config.seed is None else config.seed
     if config.roster is not None:
@@ -160,7 +160,7 @@ def prepare(
     )
 
 
-def _check_options(config: DeviceConfig) -> None:
+def check_options(config: DeviceConfig) -> None:
     """Raise `ConfigError` for options that `assemble` could not use, or that do nothing."""
     if config.deny_list is not None:
         revocations.read(Path(config.deny_list))

@@ -13,11 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.build import Prepared, prepare, state_path
+from p2pfl.build.preparation import check_options
 from p2pfl.build.roster_study import StudyTerms
-from p2pfl.config import DeviceConfig
+from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.lan.storage.identity import check_usable
 from p2pfl.lan.storage.roster_file import read_roster
 from p2pfl.study import approval
 from p2pfl.study.dry_check import check_data
@@ -105,13 +107,14 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
 
     Raises:
         ConfigError: something does not fit; the sentence names the fix.
-        StateError: the state directory is another node's.
+        StateError: the state directory is another node's, or cannot be written.
     """
     study = parse_study(invitation.study)
     if data is not None:
         data = Path(os.path.abspath(data.expanduser()))  # noqa: PTH100 (resolve would follow links)
     _check_given(study, data)
     config = configure(study, data, own)
+    _check_own(study, config)
     if "roster" in own:
         _check_roster(study, Path(own["roster"]))
     _check_budget(study, config)
@@ -141,6 +144,15 @@ def _check_given(study: Study, data: Path | None) -> None:
         raise ConfigError(f"there is no {data}; give the path of this site's data")
     if study.task is not None and study.data is None and data.suffix == ".py":
         raise ConfigError(f"the study brings its own task file; give data in place of {data.name}")
+
+
+def _check_own(study: Study, config: DeviceConfig) -> None:
+    """Refuse before the approval what the node would refuse after it."""
+    check_options(config)
+    check_usable(state_path(config))
+    if study.spec is None and config.table != TableConfig():
+        option = min(config.table.model_fields_set).replace("_", "-")
+        raise ConfigError(f"--{option} is for a table, but the study has a task file; leave it out")
 
 
 def _check_budget(study: Study, config: DeviceConfig) -> None:

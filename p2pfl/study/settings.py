@@ -155,6 +155,8 @@ def _check_agrees(study: Study, agreed: DeviceConfig, key: str, value: Any) -> N
                 "the study has no epsilon, and a private site cannot mix with the others; ask for "
                 "an amended study, or send less with --no-share-stats"
             )
+        if key == "stop.minutes" and study.method == "sums":
+            raise ConfigError("secure sums end with their questions; leave --minutes out")
         if theirs is None or number <= theirs:
             return
     raise ConfigError(f"{key} is {_shown(value)}, but the study has {_shown(theirs)}; leave it out")

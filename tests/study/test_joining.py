@@ -53,12 +53,22 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
         (PRIVATE, {"privacy": {"delta": 1e-3}}, "privacy.delta is 0.001"),
         (PRIVATE, {"privacy": {"test": "public"}}, "privacy.test is public"),
         (PRIVATE, {"privacy": {"members": 1}}, "privacy.members is 1, but the study has 2"),
+        (SUMS, {"stop": {"minutes": 6}}, "leave --minutes out"),
         ({}, {"name": "east"}, "no site 'east'; give --name with one of north, south"),
     ],
 )
 def test_a_setting_that_disagrees_with_the_study_is_refused(tmp_path, study, own, expected):
     with pytest.raises(ConfigError, match=expected):
         checked(tmp_path, invitation_to(**study), **own)
+
+
+def test_what_the_node_would_refuse_is_refused_before_the_approval(tmp_path):
+    with pytest.raises(ConfigError, match="HOST:PORT"):
+        checked(tmp_path, invitation_to(), peers=["hub"])
+    with pytest.raises(ConfigError, match="--share-stats is for a table"):
+        checked(tmp_path, invitation_to(**task_keys(TASK)), table={"share_stats": False})
+    with pytest.raises(StateError, match="a directory above it, is a file"):
+        checked(tmp_path, invitation_to(), state_dir=str(tmp_path / "north.csv" / "state"))
 
 
 def test_equal_stricter_and_own_settings_are_taken_and_shown(tmp_path):

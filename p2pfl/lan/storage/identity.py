@@ -204,6 +204,16 @@ def locked(path: Path) -> Iterator[None]:
         yield
 
 
+def check_usable(path: Path) -> None:
+    """Raise `StateError` if a state directory could not be made or written; it writes nothing."""
+    existing = next(one for one in (path, *path.absolute().parents) if os.path.lexists(one))
+    with _as_state_error(path):
+        if not existing.is_dir():
+            raise OSError(errno.ENOTDIR, "")
+        if not os.access(existing, os.W_OK | os.X_OK):
+            raise OSError(errno.EACCES, "")
+
+
 def change_swarm(path: Path, swarm: str) -> None:
     """Let the node of a `locked` directory join another swarm and model, with the same id."""
     if (stored := _read_identity(path)) is not None:
