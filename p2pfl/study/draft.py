@@ -38,8 +38,11 @@ _HINTS_FOR_TABLES = """\
 # minutes = 60           the run ends after this time at the latest
 # epsilon = 3            differential privacy
 # method = "sums"        odds ratios and statistics by secure sums, in place of gossip
-# The last two need range = [18, 95] in each number, and levels = ["no", "yes"] in each category.
 # questions = ["regress age sex", "stats"]    with "sums": what sites approve with the study
+# With epsilon or "sums", each column needs a rough range or its levels, from general knowledge:
+#     { name = "age", kind = "number", range = [18, 95] },
+#     { name = "seen", kind = "date", range = ["2020-01-01", "2026-12-31"] },
+#     { name = "sex", kind = "category", levels = ["female", "male"] },
 
 # Add the classes that only other sites have. Of two, the second is the positive one.
 """

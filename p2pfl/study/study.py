@@ -29,6 +29,7 @@ from p2pfl.lan.credentials.invitation import (
 )
 from p2pfl.lan.credentials.keys import STUDY, kind_of
 from p2pfl.support.toml import parse_toml
+from p2pfl.support.units import list_text
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.figures.records import SUBGROUP_COLUMNS_MAX
 from p2pfl.tables.spec.spec import VERSION, Spec, lowest_version
@@ -40,6 +41,12 @@ NAME_MAX = 31
 
 _LABEL_KEYS = ("name", "kind", "classes", "negative", "range")
 _COLUMN_KEYS = ("name", "kind", "range", "levels", "model", "digest", "dimensions")
+_SCALES = {
+    "number": "range = [LOW, HIGH]",
+    "date": 'range = ["YYYY-MM-DD", "YYYY-MM-DD"]',
+    "category": 'levels = ["A", "B", ...]',
+}
+_NAMES_SHOWN = 20
 _BLANK_LETTERS = re.compile("[\u034f\u115f\u1160\u17b4\u17b5\u3164\uffa0\U000e0100-\U000e01ef]")
 """These count as letters or marks, so Python allows them in names, but they show nothing."""
 
@@ -134,6 +141,8 @@ class Study(Frozen):
         """The label and the columns; None for a task file. Its figures count only if pinned."""
         if self.label is None:
             return None
+        if self.is_pinned:
+            self._check_scales()
         label = self._completed(self.label, "label", _LABEL_KEYS)
         if "negative" in label:
             label.setdefault("classes", ["negative", "positive"])
@@ -160,19 +169,23 @@ class Study(Frozen):
         if unknown := sorted(given.keys() - set(keys)):
             raise ConfigError(f"{where}: unknown key '{unknown[0]}'; known: {', '.join(keys)}")
         values = {key: _as_texts(key, value) for key, value in given.items()}
-        kind = given.get("kind")
-        needs_range = kind in ("number", "date") and "range" not in given
-        needs_levels = kind == "category" and what == "column" and not given.get("levels")
-        if not self.is_pinned:
-            return values | {"range": [0, 1]} if needs_range else values
-        if needs_range or needs_levels:
-            needed = "range = [18, 95]" if needs_range else 'levels = ["no", "yes"]'
-            why = f"with {self._why_pinned}" if self._why_pinned else "if one has them"
+        return values | {"range": [0, 1]} if _lacks_range(given) else values
+
+    def _check_scales(self) -> None:
+        """Name at once all the columns for which a pinned study lacks a range or levels."""
+        unscaled = [one for one in (self.label or {}, *self.columns) if _lacks_range(one)]
+        unscaled += [one for one in self.columns if _lacks_levels(one)]
+        needs = [
+            f"{example} to {list_text(names, _NAMES_SHOWN)}"
+            for kind, example in _SCALES.items()
+            if (names := [f"'{one.get('name', '')}'" for one in unscaled if one["kind"] == kind])
+        ]
+        if needs:
+            why = f"with {self._why_pinned}" if self._why_pinned else "if one column has them"
             raise ConfigError(
-                f"{where} needs a line such as {needed}: {why}, all columns have a range or "
-                "levels, from general knowledge"
+                f"{why}, all columns need a range or levels, from general knowledge: add "
+                f"{'; '.join(needs)}"
             )
-        return values
 
     @model_validator(mode="after")
     def _fits_together(self) -> Study:
@@ -306,6 +319,14 @@ def _texts_in(value: object) -> Iterator[str]:
     elif isinstance(value, Mapping | list):
         for inner in value.values() if isinstance(value, Mapping) else value:
             yield from _texts_in(inner)
+
+
+def _lacks_range(column: Mapping[str, Any]) -> bool:
+    return column.get("kind") in ("number", "date") and "range" not in column
+
+
+def _lacks_levels(column: Mapping[str, Any]) -> bool:
+    return column.get("kind") == "category" and not column.get("levels")
 
 
 def _as_texts(key: str, value: Any) -> Any:

@@ -27,8 +27,8 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
         ({"sites": ["north", "North"]}, "the same name"),
         ({"sites": ["north", "south; it sends nothing"]}, "only letters"),
         ({"name": "../up"}, "one word"),
-        ({"epsilon": 3}, "column 'age' needs a line such as range"),
-        ({"columns": [RANGES[0], COLUMNS[1]]}, "column 'ward' needs a line such as levels"),
+        ({"epsilon": 3}, r"add range = \[LOW, HIGH\] to 'age'; levels = .* to 'ward'$"),
+        ({"columns": [RANGES[0], COLUMNS[1]]}, "if one column has them.*add levels = .* to 'ward'"),
         ({"columns": [COLUMNS[0] | {"optional": True}]}, "unknown key 'optional'"),
         ({"columns": [{"name": "age", "kind": "numeric"}]}, 'kind must be "number"'),
         ({"label": LABEL | {"classes": ["ill"]}}, "one class"),
@@ -62,6 +62,19 @@ def test_a_draft_has_no_figure_and_one_digest_up_to_the_invitation(tmp_path):
     invitation = Invitation.parse("state.study")
     assert invitation.swarm == f"state-{made['digest']}"
     assert invitation.addresses == ("hub.example.org:443",)
+
+
+def test_the_message_and_the_drafts_examples_lead_an_author_to_a_private_study(tmp_path):
+    rows = [row | {"seen": f"2024-03-{1 + at % 28:02}"} for at, row in enumerate(patients(99))]
+    write(tmp_path / "north.csv", [row | {"sex": row["ward"]} for row in rows])
+    others = "--ignore", "ward,pulse,cost"
+    output("study", "north.csv", "--label", "state", "--sites", "north,south", *others)
+    text = (tmp_path / "study.toml").read_text().replace("# epsilon = 3 ", "epsilon = 3 #")
+    with pytest.raises(ConfigError, match=r"to 'age'; range = .*YYYY.* to 'seen'; levels.* 'sex'"):
+        parse_study(text)
+    examples = [line[1:] for line in text.splitlines() if line.startswith("#     {")]
+    edited = "\n".join([text.partition("columns = [")[0], "columns = [", *examples, "]"])
+    assert parse_study(edited).spec.kinds == {"age": "number", "seen": "date", "sex": "category"}
 
 
 def test_a_draft_without_sites_is_written_but_cannot_be_sent(tmp_path):
