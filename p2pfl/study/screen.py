@@ -140,6 +140,8 @@ def _company(study: Study, config: DeviceConfig) -> Iterator[str]:
             "Once all sites have joined, each reads six digits to the others, as by telephone, to "
             "prove who it is. Nothing is answered before you have typed theirs."
         )
+    else:
+        yield "Your --roster says who the others are. They must give it too, or they wait forever."
     if config.fault_model == "byzantine":
         yield "Training is guarded against a minority of members that lie."
 
@@ -256,7 +258,10 @@ def _of_sums(study: Study, config: DeviceConfig) -> Iterator[str]:
             f"Only questions with noise are answered, within epsilon {config.privacy.epsilon:g} "
             f"for each row, while at most {study.colluding} of the others give their noise away."
         )
-    yield "Whoever has the invitation sees the questions and who approves, but no figure."
+    yield (
+        "Whoever has the invitation sees this site's name and address, the questions and who "
+        "approves, but no figure."
+    )
 
 
 def _questions(study: Study, config: DeviceConfig) -> Iterator[str]:

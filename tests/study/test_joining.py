@@ -71,6 +71,15 @@ def test_what_the_node_would_refuse_is_refused_before_the_approval(tmp_path):
         checked(tmp_path, invitation_to(), state_dir=str(tmp_path / "north.csv" / "state"))
 
 
+def test_a_site_with_a_roster_file_is_told_that_it_takes_no_part_in_a_roll_call(tmp_path):
+    ids = "".join(f'{site} = "{str(at) * 32}"\n' for at, site in enumerate(SUMS["sites"]))
+    roster = written(tmp_path / "roster.toml", f"[sites]\n{ids}")
+    site = checked(tmp_path, invitation_to(**SUMS), roster=str(roster))
+    assert "They must give it too" in said(site, "With")
+    assert "digits" not in said(site, "With")
+    assert "sees this site's name and address" in said(site, "Leaves")
+
+
 def test_equal_stricter_and_own_settings_are_taken_and_shown(tmp_path):
     table = {"label": "State", "share_stats": False, "ignore": ["cost"], "missing": ["-9"]}
     own = {"privacy": {"epsilon": "1"}, "stop": {"members": "2"}, "threads": 2, "table": table}
