@@ -16,12 +16,13 @@ from p2pfl.cli.help_sections import JoinCommand
 from p2pfl.cli.join_page import open_page
 from p2pfl.cli.new_files import check_new
 from p2pfl.cli.node import OPTIONS, exit_now, run_here
-from p2pfl.cli.options import gc_paused, json_option, quiet_option, read_config
+from p2pfl.cli.options import PARTIAL, gc_paused, json_option, quiet_option, read_config
 from p2pfl.cli.output import echo
 from p2pfl.config import OPTIONS_IN_TABLES
 from p2pfl.config.configuring import parse_override, put
 from p2pfl.errors import ConfigError
 from p2pfl.support.text import json_text
+from p2pfl.support.units import list_text
 
 if TYPE_CHECKING:
     from p2pfl.study import Checked, Screen
@@ -119,7 +120,7 @@ def join(
         )
         exit_now(code or sums.exit_status)
     code = run_here(checked.config, checked.prepare, quiet=quiet, verbose=verbose)
-    exit_now(_write_report(checked.state_dir, out, quiet=quiet) or code)
+    exit_now(_write_report(checked, out, quiet=quiet) or code)
 
 
 def _own_settings(
@@ -188,13 +189,15 @@ def _screen_lines(screen: Screen, width: int) -> Iterator[str]:
             heading = ""
 
 
-def _write_report(state_dir: Path, out: Path | None, *, quiet: bool) -> int:
-    """Write the report if the run has ended; return the exit status of `p2pfl report`."""
+def _write_report(checked: Checked, out: Path | None, *, quiet: bool) -> int:
+    """Write the report if the run has ended; return the exit status that its result calls for."""
     from p2pfl.cli.report import report
     from p2pfl.core.results.provenance import decode_seal
     from p2pfl.lan.storage.model_file import read_model
     from p2pfl.lan.storage.provenance_text import SEAL
+    from p2pfl.report.study import replaced_sites
 
+    state_dir = checked.state_dir
     try:
         about = read_model(state_dir, None).about
     except ConfigError:  # it was stopped before it had a model
@@ -212,4 +215,11 @@ def _write_report(state_dir: Path, out: Path | None, *, quiet: bool) -> int:
         context.invoke(report, source=state_dir, out=out, overwrite=True, quiet=quiet)
     except click.exceptions.Exit as failed:
         return failed.exit_code
+    if absent := replaced_sites(checked.study.sites, seal):
+        echo(
+            f"p2pfl: the result lacks {list_text(absent)}, since a node with another name was "
+            "counted in its place; check --name at each site, then amend the study to run it anew",
+            err=True,
+        )
+        return PARTIAL
     return 0

@@ -23,6 +23,13 @@ def digest_of(seal: Seal) -> str:
     return digest if any(receipt.fact(_FACT) == digest for receipt in seal.receipts) else ""
 
 
+def replaced_sites(listed: Sequence[str], seal: Seal) -> list[str]:
+    """Return the listed sites in whose place a node with another name was counted."""
+    if seal.gap:  # the seal says itself that sites are missing
+        return []
+    return [site for site in listed if site not in seal.candidate.named.values()]
+
+
 def departures(digest: str, sites: Sequence[Site]) -> Iterator[tuple[str, str]]:
     """Yield a heading and a text for each way in which the sites were not the study's."""
     if not digest:

@@ -8,10 +8,13 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
 import aiohttp
+import click
 import pytest
 
 import p2pfl
 from p2pfl.build import run_node
+from p2pfl.cli.join import _write_report, join
+from p2pfl.cli.options import PARTIAL
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.storage.model_file import read_model
 from p2pfl.lan.storage.state_files import FINISH_REQUEST
@@ -120,6 +123,8 @@ async def test_a_site_without_statistics_sends_only_names_and_its_number_of_rows
     assert [column.rows for column in (summary.label, *summary.columns)] == [0, 0, 0]
     assert Findings.unpack(sent["findings"]) == Findings(site="north")
     assert report.sites[0].figures is None
+    with click.Context(join):
+        assert _write_report(site, tmp_path / "report.html", quiet=True) == 0
     assert leaked(*sent.values()) == []
 
 
@@ -166,7 +171,7 @@ async def joined_by(folder, invitation, **options):
     return stack, north, await stack.enter_async_context(p2pfl.start_node(join=plain, **options))
 
 
-async def test_the_report_names_a_site_that_took_part_without_the_study(tmp_path):
+async def test_the_report_names_a_site_that_took_part_without_the_study(tmp_path, capsys):
     label = {"name": "state", "kind": "category", "classes": ["ill", "well"]}
     stack, north, old = await joined_by(tmp_path, invitation_to(label=label))
     async with stack:
@@ -174,6 +179,10 @@ async def test_the_report_names_a_site_that_took_part_without_the_study(tmp_path
         report = await report_of(tmp_path, "north", north, old)
     (alert,) = [alert for alert in alerts(report) if "study" in alert.title]
     assert alert.text.endswith("settings of its own: old.")
+    site = checked(tmp_path, invitation_to(label=label))
+    with click.Context(join):
+        assert _write_report(site, tmp_path / "report.html", quiet=True) == PARTIAL
+    assert "the result lacks south" in capsys.readouterr().err
 
 
 async def test_one_members_own_negative_does_not_change_the_studys_label(tmp_path, caplog):
