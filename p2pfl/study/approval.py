@@ -109,7 +109,7 @@ def store_approval(state_dir: Path, study: Study, config: DeviceConfig, data: Pa
     """
     with locked(state_dir):
         before = read_approval(state_dir)
-        found = before.found if before else tuple(sorted(one.name for one in state_dir.iterdir()))
+        found = before.found if before else _foreign_names(state_dir)
         if before is not None and before.digest != study.digest:
             _set_aside(state_dir, study, found, data)
         approval = Approval(
@@ -142,6 +142,13 @@ def write_node_files(state_dir: Path, study: Study, data: Path | None) -> None:
         _write(folder / Path(str(study.task)).name, study.code)
         if data is not None:
             _link(folder / (study.data or data.name), data)
+
+
+def _foreign_names(state_dir: Path) -> tuple[str, ...]:
+    """Where a node has run, its files cannot be told from others, so an amendment moves all."""
+    if (state_dir / protection.PROTECTION).exists():
+        return ()
+    return tuple(sorted(one.name for one in state_dir.iterdir()))
 
 
 def _set_aside(state_dir: Path, study: Study, found: tuple[str, ...], data: Path | None) -> None:

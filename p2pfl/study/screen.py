@@ -6,6 +6,7 @@ has written freely is kept apart, so that it can be shown as a quotation.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -112,6 +113,12 @@ def _amendment(earlier: Study, study: Study) -> Iterator[str]:
     changed = [key.replace("task_file", "the code") for key in now if before[key] != now[key]]
     what = f"It differs in {names_text(changed)}." if changed else "Only its wording differs."
     yield f'This replaces the study "{earlier.name}", {earlier.digest[:8]}, at this site. {what}'
+    has_more_epsilon = (study.epsilon or math.inf) > (earlier.epsilon or math.inf)
+    if has_more_epsilon or (earlier.method, study.method) == ("sums", "model"):
+        yield (
+            "It protects the rows less than the earlier one. If that has run here, this one "
+            "starts only with --change-protection."
+        )
     if earlier.epsilon is None and study.epsilon is not None:
         yield "Epsilon cannot take back what the earlier study has sent without noise."
     if earlier.method == "model" and study.method == "sums":

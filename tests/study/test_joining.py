@@ -268,6 +268,31 @@ async def test_an_amended_study_keeps_the_id_and_nothing_else_of_the_earlier_one
         await started_once(checked(tmp_path, invitation_to()))
 
 
+@pytest.mark.parametrize(
+    ("earlier", "later", "is_weaker"),
+    [
+        (PRIVATE, {}, True),
+        (PRIVATE, PRIVATE | {"epsilon": 4}, True),
+        (SUMS, {}, True),
+        ({}, PRIVATE, False),
+        (SUMS, SUMS | {"purpose": "Another."}, False),
+    ],
+)
+def test_the_screen_says_if_an_amendment_protects_less(tmp_path, earlier, later, is_weaker):
+    checked(tmp_path, invitation_to(**earlier)).approve()
+    told = said(checked(tmp_path, invitation_to(**later)), "Amended")
+    assert ("protects the rows less" in told) == is_weaker
+
+
+async def test_an_amendment_starts_anew_also_after_a_lost_approval(tmp_path):
+    first = checked(tmp_path, invitation_to())
+    await started_once(first)
+    (first.state_dir / "approved-study" / "approval.json").unlink()
+    first.approve()
+    checked(tmp_path, invitation_to(purpose="Another.")).approve()
+    assert not list(first.state_dir.glob("checkpoint*"))
+
+
 async def test_no_amendment_is_stored_under_a_running_node(tmp_path):
     first = checked(tmp_path, invitation_to())
     first.approve()
