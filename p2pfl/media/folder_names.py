@@ -23,6 +23,7 @@ _PATIENT = re.compile(
 _DATE = re.compile(r"(19|20)\d\d([-_.]?)[01]\d\2[0-3]\d|\d\d?[-_.]\d\d?[-_.](19|20)\d\d")
 _PERSONAL = re.compile(rf"\w\^\w|\w@\w|\d+(\.\d+){{4}}|{_DATE.pattern}")
 """A name as DICOM writes it, an address, a UID, or a date such as that of a birth."""
+_SURNAME = re.compile(r"[^\W\d_]'?[^\W\d_]+")
 _SERIAL = re.compile(r"\d{4}")
 _GRADES = {
     *("", "c", "class", "classe", "klasse", "label", "category", "cat", "digit", "grade", "stage"),
@@ -81,6 +82,11 @@ def full_names(names: Collection[str]) -> list[str]:
     counts = Counter(word for words in found.values() for word in set(words))
     is_shared = len(found) > 2 and max(counts.values()) > len(found) / 2
     return [] if is_shared else list(found)
+
+
+def surnames(names: Collection[str]) -> list[str]:
+    """Those that are one word with a capital, as `Meier`, `O'NEILL` and alas also `Rose` are."""
+    return [name for name in names if name[:1].isupper() and _SURNAME.fullmatch(name)]
 
 
 def numbered(names: Collection[str]) -> list[str]:

@@ -28,7 +28,7 @@ LARGEST_SHARE = 0.25
 
 _FEW_FILES = 10
 _MANY_FOLDERS = 5
-"""So many folders that mostly have few files are typical of patients, and poor as classes."""
+"""So many folders may be patients, if they mostly have few files or are written like names."""
 
 _Folders: TypeAlias = tuple[str, ...]
 
@@ -270,9 +270,8 @@ def _signs(
             yield f"'{name:.40}' is named like a split, and holds several folders"
     if found := [name for name in new if names.is_personal(name) or names.has_serial_number(name)]:
         yield f"{_one(found)} looks like a patient or a record"
-    full = [name for name in names.full_names(level) if name in new]
-    if found := [name for name in full if 2 * len(full) > len(level) or new[name] < _FEW_FILES]:
-        yield f"{_one(found)} looks like the name of a person"
+    if found := _persons(level, new):
+        yield f"{_one(found)} is written like the name of a person"
     if found := [name for name in new if names.is_container(name)]:
         yield f"{_one(found)} does not say what its files show"
     if found := [name for name in names.numbered(level) if name in new]:
@@ -282,6 +281,17 @@ def _signs(
     are_digits = all(len(name) == 1 for name in level)
     if len(new) >= _MANY_FOLDERS and median(new.values()) < _FEW_FILES and not are_digits:
         yield f"most of them have fewer than {_FEW_FILES} files"
+
+
+def _persons(level: Counter[str], new: Counter[str]) -> list[str]:
+    """The new names that are written like those of persons, where classes hardly explain that."""
+    full = [name for name in names.full_names(level) if name in new]
+    written = {*full, *names.surnames(level)}
+    if len(level) >= _MANY_FOLDERS and 2 * len(written) > len(level):
+        return [name for name in written if name in new]
+    if _most(level, str.islower):  # a stray folder among classes; `COVID` is an abbreviation
+        return [name for name in written if name in new and (name in full or not name.isupper())]
+    return [name for name in full if 2 * len(full) > len(level) or new[name] < _FEW_FILES]
 
 
 def _may_be_class(paths: Sequence[_Folders], top: int, at: int) -> bool:

@@ -102,6 +102,12 @@ def test_classes_at_a_deeper_level_are_offered_and_never_guessed(pattern, option
         files("P{n}/{at}.png"),
         files("{n}/{at}.png"),
         files("{name}/{at}.png", each=4),
+        files("{name}/{at}.png"),
+        files("{split}/{name}/{n}-{at}.png"),
+        [[name.upper(), file] for name, file in files("{name}/{at}.png", patients=5)],
+        [[name.lower(), file] for name, file in files("{name}/{at}.png", each=4)],
+        files("{finding}/{n}-{at}.png") + files("O'Neill/{at}.png"),
+        files("{finding}/{n}-{at}.png") + files("Jane Doe/{at}.png"),
         files("{name}/study{at}/1.png"),
         files("{split}/{name}, {given}/{at}.png"),
         files("{split}/{n}-{at}.png"),
@@ -127,6 +133,9 @@ def test_top_folders_that_may_be_no_classes_are_in_doubt(paths):
         "cardboard glass metal paper plastic trash",
         "Tomato_healthy Tomato_leaf_mold",
         "benign",
+        "Cat Dog",
+        "A B C D E F",
+        "COVID normal pneumonia",
     ],
 )
 def test_usual_classes_are_taken_without_a_question(classes):
@@ -152,3 +161,11 @@ def test_a_given_layout_sends_no_patient_who_lies_at_another_depth():
 def test_a_layout_that_cannot_be_meant_is_refused(given, words):
     with pytest.raises(ConfigError, match=words):
         read(files("{split}/{name}/{finding}/{at}.png"), given=given)
+
+
+def test_classes_that_are_written_like_surnames_need_the_option_or_a_spec():
+    flowers = ["Daisy", "Iris", "Lily", "Rose", "Tulip"]
+    paths = [[name, f"{at}.png"] for name in flowers for at in range(20)]
+    assert "--layout class if the classes are 'Daisy'" in read(paths)[0].doubt
+    assert not read(paths, given="class")[0].doubt
+    assert read(paths, is_class=flowers.__contains__)[0].is_known
