@@ -28,11 +28,14 @@ _MESSAGES = {"subject", "mail", "email", "patient", "person"}
 _FILE_ENDING = re.compile(
     r"[^\s./*]\.(jpe?g|jpe|jfif|png|tiff?|bmp|gif|webp|avif|hei[cf]|p[pgb]m|jp2|j2k|dcm|dicom|ima"
     r"|nii|nrrd|mh[ad]|svs|ndpi|czi|edf|np[yz]|h5|mat|pdf|docx?|xlsx?|pptx?|rtf|txt|csv|xml|json"
-    r"|eml|msg|wav|mp[34]|flac|mov|avi|zip|gz)(\?\S*|['\"\]]*)$|^([a-z]:|\\)\\",
+    r"|mrxs|scn|vsi|lif|nd2|odt|tsv|ogg|m4a|mkv|webm"
+    r"|eml|msg|wav|mp[34]|flac|mov|avi|zip|gz)(\?\S*|['\"\]]*)$|^([a-z]:|\\)\\"
+    r"|^([a-z]:|~|/(home|users|mnt|volumes|srv|data)|(file|s3|gs|smb):/)/",
     re.IGNORECASE,
 )
 _FILE_COLUMN = re.compile(
     r"(image|img|photo|picture|file|scan|slide|dicom)(file)?(name|path|id)?|path|fname"
+    r"|.*(?<!pro)(file|folder)(name|path)|.*(image|img|dicom)(path|dir|folder)"
 )
 _FILES_MIN = 10
 """With fewer values, a column called `scan` or `image` tells their sort."""

@@ -253,6 +253,8 @@ class Site:
         new = int(np.isin(hashes, self._latest[1], assume_unique=True, invert=True).sum())
         gone = self.table.rows + new - table.rows
         warned = self.table.warnings
+        if self.pinned is None and self.outline is None:
+            _tell_of_new_folders(self.table, table)
         self._take(table, hashes)
         counts = f"{table.rows:,} rows, {new:,} new, {gone:,} gone"
         if not self.is_embedded and self.outline is None:
@@ -476,6 +478,15 @@ class Site:
         if self.pinned is not None:
             raise TaskError(f"{problem}; add it there at every site, or correct the file")
         log.warning("%s; %d such rows are left out until it has theirs", problem, len(rows))
+
+
+def _tell_of_new_folders(before: Table, table: Table) -> None:
+    """The banner has shown only those that were there at the start."""
+    if table.layout and isinstance(before.label, Categories):
+        assert isinstance(table.label, Categories)
+        if new := sorted({*table.label.levels} - {*before.label.levels}):
+            names = printable(", ".join(new))
+            log.warning("the names of these new folders are sent as classes: %s", names)
 
 
 def _has_media(table: Table) -> bool:

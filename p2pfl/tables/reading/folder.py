@@ -18,6 +18,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
 from p2pfl.support.units import list_text
 from p2pfl.tables.cells.options import ReadOptions
+from p2pfl.tables.columns.limits import CLASSES_MAX
 from p2pfl.tables.columns.table import HELD_OUT, SUBJECT, TRAINED, UNASSIGNED, Kind, level_key
 from p2pfl.tables.readers.columns import RawColumn, TextColumn
 from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
@@ -136,7 +137,8 @@ def _labelled(scan: media.Scan, options: ReadOptions) -> Sequence[media.ImageFil
 
 
 def _layout_note(levels: str, files: Sequence[media.ImageFile]) -> str:
-    classes = list_text(sorted({str(one.label) for one in files}))
+    """Every name is shown, since only the user can tell whether one is that of a person."""
+    classes = list_text(sorted({str(one.label) for one in files}), CLASSES_MAX)
     return f"its folders are read as --layout {levels}; these names are sent as classes: {classes}"
 
 

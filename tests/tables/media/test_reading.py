@@ -118,7 +118,15 @@ def test_text_beside_a_constant_column_gets_a_warning_with_the_fix(cell):
     assert "nothing is learnt; give --kind body=text --ignore ward" in table.warnings[0]
 
 
-def test_new_files_are_embedded_while_training_goes_on(tmp_path, backbones, monkeypatch):
+def test_every_name_that_is_sent_as_a_class_is_shown(tmp_path):
+    names = ["meier", "okafor", "tanaka", "silva", "novak", "haddad", "larsen"]
+    for number, name in enumerate(names):
+        for at in range(10):
+            put(tmp_path / f"{name}/{at}.png", png("red", 10 * number + at))
+    assert site(tmp_path).table.notes[0].endswith(f"sent as classes: {', '.join(sorted(names))}")
+
+
+def test_new_files_are_embedded_while_training_goes_on(tmp_path, backbones, monkeypatch, caplog):
     one = site(scans(tmp_path / "a"), embedding_cache=str(tmp_path / "cache"))
     may_embed = Event()
     embed = backbones.images
@@ -129,6 +137,7 @@ def test_new_files_are_embedded_while_training_goes_on(tmp_path, backbones, monk
     wait([one._reading])
     assert one.refresh() == "the data were read again: 52 rows, 12 new, 0 gone"
     assert (backbones.embedded, "blue" in one.summary.label.levels) == (52, True)
+    assert "the names of these new folders are sent as classes: blue" in caplog.messages
 
 
 def test_a_failed_reload_names_files_in_the_log_and_not_in_the_public_fault(tmp_path, caplog):
@@ -229,7 +238,11 @@ def test_a_report_beside_file_names_stays_left_out_until_it_is_asked_for(tmp_pat
 
 @pytest.mark.parametrize(
     ("column", "name"),
-    [("a", "eyes/{}_{}.png"), ("a", "{} {}.PDF"), ("a", "C:\\scans\\{}{}"), ("image_id", "{}_{}")],
+    [
+        *(("a", "eyes/{}_{}.png"), ("a", "{} {}.PDF"), ("a", "{}_{}.mrxs")),
+        *(("a", "C:\\scans\\{}{}"), ("a", "D:/scans/{}{}"), ("a", "/mnt/pacs/{}/IM{}")),
+        *(("image_id", "{}_{}"), ("original_filename", "{}_{}"), ("dicom_dir", "{}/{}")),
+    ],
 )
 def test_file_names_that_recur_are_never_published(column, name):
     rows = [
