@@ -23,9 +23,10 @@ from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.media import at_commit_of
-from p2pfl.ports import StoredModel
+from p2pfl.ports import StoredModel, unpack_json
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.history import RowHistory
+from p2pfl.tables.model.learner import ADOPTED
 from p2pfl.tables.model.memory import RowMemory, load_memory
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.model.split import Split
@@ -118,7 +119,7 @@ def last_site(state_dir: Path) -> Site:
     is_private = split is not None and split.is_private
     config = with_cache(config, state_dir)
     memory = load_memory(state_dir)
-    classes = stored_classes(newest(state_dir, training=False))
+    found = newest(state_dir, training=False)
     return Site(
         path,
         config,
@@ -126,8 +127,15 @@ def last_site(state_dir: Path) -> Site:
         is_private=is_private,
         earlier=split,
         memory=memory,
-        classes=classes,
+        classes=stored_classes(found),
+        adopted=stored_adoptions(found),
     )
+
+
+def stored_adoptions(found: StoredModel | None) -> dict[str, str]:
+    """`Site.adopted` as the checkpoint has it."""
+    state = found.saved.learner if found else {}
+    return dict(unpack_json(state[ADOPTED])) if ADOPTED in state else {}
 
 
 def stored_classes(found: StoredModel | None) -> tuple[str, ...]:

@@ -14,13 +14,13 @@ from threadpoolctl import threadpool_limits
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.private.private import Mechanism
-from p2pfl.ports import Checkpoint, Learner, StoredModel, unpack_json
+from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.support.units import count_text
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.carry_over import carry_over
 from p2pfl.tables.model.figures.subgroups import check_subgroups
-from p2pfl.tables.model.learner import ADOPTED, TableLearner
+from p2pfl.tables.model.learner import TableLearner
 from p2pfl.tables.model.memory import RowMemory
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Site
@@ -32,7 +32,7 @@ from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.spec_file import read_spec, spec_of_model
 from p2pfl.tables.spec.summary import Summary
 from p2pfl.tables.task.follower import SpecFollower
-from p2pfl.tables.task.resuming import earlier_spec, stored_classes
+from p2pfl.tables.task.resuming import earlier_spec, stored_adoptions, stored_classes
 from p2pfl.tables.task.second_look import SecondLook
 
 log = logging.getLogger(__name__)
@@ -87,7 +87,7 @@ class TableTask:
             earlier=split,
             memory=memory,
             classes=stored_classes(found),
-            adopted=_adopted(found),
+            adopted=stored_adoptions(found),
         )
         self._second_look = SecondLook(self.site)
         check_subgroups(self.site.table, config.table.subgroup)
@@ -179,6 +179,8 @@ class TableTask:
         what = "statistics of columns" if self._shares else "names of columns, the number of rows"
         if self._shares and self.site.is_embedded:
             what = f"the mean embedding, {what}"
+        if self.latest.spec.classes:
+            what = f"the names of classes, {what}"
         return lines | {"shares:": f"{what} and scores, without noise; --verbose lists all"}
 
     def _exposure(self, readers: str) -> dict[str, str]:
@@ -254,12 +256,6 @@ def check_options(config: DeviceConfig, pinned: Spec | None) -> None:
         raise ConfigError(f"--label is '{table.label}', but {table.spec} predicts '{label.name}'")
     if table.negative and not (isinstance(label, ClassLabel) and label.negative):
         raise ConfigError(f"{table.spec} was written without --negative; write it again with that")
-
-
-def _adopted(found: StoredModel | None) -> dict[str, str]:
-    """`Site.adopted` as the checkpoint has it."""
-    state = found.saved.learner if found else {}
-    return dict(unpack_json(state[ADOPTED])) if ADOPTED in state else {}
 
 
 def _purpose(spec: Spec) -> str:

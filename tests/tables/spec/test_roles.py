@@ -11,7 +11,7 @@ from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.published import OFFER
 from p2pfl.tables.spec.summary import Summary
 from p2pfl.tables.task import follower
-from p2pfl.tables.task.resuming import last_checkpoint
+from p2pfl.tables.task.resuming import last_checkpoint, last_site
 from p2pfl.tables.task.second_look import SecondLook
 from p2pfl.tables.task.task import TableTask
 from tests.tables.analytics.published import document, documents, report_on
@@ -156,4 +156,6 @@ def test_a_node_adopts_a_column_and_keeps_it_at_a_restart_unless_it_is_ignored(
     learner = restarted("cost").first_learner(None)
     assert learner.layout == node.layout
     assert np.ptp(learner.examples.encoder.buckets) > 0
+    for_mistakes = last_site(tmp_path / "seldom").examples(learner.spec)
+    assert len(for_mistakes.table.features["part"].levels) == 150
     assert "part" not in restarted("cost", "part").summary.features
