@@ -70,6 +70,8 @@ class Evaluation:
     Attributes:
         chance: the accuracy of always answering the commonest class; None if it is not known.
         has_all_classes: the test data hold every class in a fair share.
+        narrow_accuracy: if the model could answer only with classes that the test data have; None
+            if it has no others, or that is not known.
     """
 
     loss: float
@@ -79,6 +81,7 @@ class Evaluation:
     fault: str = ""
     chance: float | None = None
     has_all_classes: bool = False
+    narrow_accuracy: float | None = None
 
 
 State: TypeAlias = Mapping[str, NDArray[Any]]

@@ -2,6 +2,9 @@
 
 Single evaluations are noisy, so only the median of a window counts. A fall is measured from the
 best such median since the node started.
+
+A model that learns the classes of other sites has more wrong answers to choose from, so it loses
+some accuracy here. That is no fall while it tells this site's classes apart as well as before.
 """
 
 from __future__ import annotations
@@ -22,6 +25,8 @@ _WINDOW_S = 8.0
 _WINDOW_SCORES = 3
 _FALL_ACCURACY = 0.03
 _FALL_LOSS_SHARE = 0.25
+_KEPT_SHARE_MIN = 0.5
+"""Of the best accuracy; with less, other sites' classes have crowded out those of this one."""
 _CHANCE_S = 20.0
 _CHANCE_FROM_AGE = 100
 _CHANCE_MARGIN = 0.1
@@ -42,13 +47,20 @@ class ScoreWatch:
         self.warnings: dict[str, str] = {}
         self._previous: Score | None = None
         self._window: deque[tuple[float, float]] = deque()  # time, and a figure that should grow
-        self._peak = -math.inf
+        self._narrow: deque[float] = deque()  # for each entry of the window
+        self._peak = self._narrow_peak = -math.inf
         self._good_at = 0.0
         self._fell_at: float | None = None
         self._at_chance_since: float | None = None
 
     def record(
-        self, score: Score, chance: float | None, age: int, changes: Iterable[Change], now: float
+        self,
+        score: Score,
+        chance: float | None,
+        age: int,
+        changes: Iterable[Change],
+        now: float,
+        narrow_accuracy: float | None = None,
     ) -> None:
         """Take an evaluation.
 
@@ -56,16 +68,20 @@ class ScoreWatch:
             chance: the accuracy of always answering the commonest class, if known.
             age: of the model.
             changes: who joined and left, oldest first.
+            narrow_accuracy: as in `Evaluation`.
         """
         if self._previous is not None and not score.is_comparable(self._previous):
             self._window.clear()
-            self._peak = -math.inf
+            self._narrow.clear()
+            self._peak = self._narrow_peak = -math.inf
             self.warnings.clear()
         self._previous = score
         window = self._window
         window.append((now, -(score.loss or 0.0) if score.accuracy is None else score.accuracy))
+        self._narrow.append(window[-1][1] if narrow_accuracy is None else narrow_accuracy)
         while len(window) > _WINDOW_SCORES and now - window[1][0] >= _WINDOW_S:
             window.popleft()
+            self._narrow.popleft()
         if len(window) >= _WINDOW_SCORES:
             level = statistics.median(figure for _, figure in window)
             self._judge_fall(score, level, changes, now)
@@ -77,10 +93,15 @@ class ScoreWatch:
     ) -> None:
         self._peak = max(self._peak, level)
         margin = self._margin(score)
-        if self._peak - level <= margin / 2:
+        narrow = statistics.median(self._narrow)
+        self._narrow_peak = max(self._narrow_peak, narrow)
+        fall = self._peak - level
+        if score.accuracy is not None and level >= _KEPT_SHARE_MIN * self._peak:
+            fall = min(fall, self._narrow_peak - narrow)
+        if fall <= margin / 2:
             self._good_at = self._window[len(self._window) // 2][0]
             self.warnings.pop(FALL, None)
-        if self._peak - level <= margin:
+        if fall <= margin:
             self._fell_at = None
             return
         if self._fell_at is None:

@@ -177,7 +177,7 @@ class Keeper:
             return
         self.shared.score = score
         self.shared.observe()
-        self._warn(score, found.chance, age)
+        self._warn(score, found, age)
         if self.is_best(found):
             self._best = replace(self.latest(), age=age, score=score)
             self._writer.pending[BEST] = self.results.model(weights(), self._best)
@@ -190,9 +190,10 @@ class Keeper:
             return False
         return best is None or not score.is_comparable(best) or score.beats(best)
 
-    def _warn(self, score: Score, chance: float | None, age: int) -> None:
+    def _warn(self, score: Score, found: Evaluation, age: int) -> None:
         known = set(self.watch.warnings)
-        self.watch.record(score, chance, age, self.shared.contributors.changes, self._clock())
+        changes = self.shared.contributors.changes
+        self.watch.record(score, found.chance, age, changes, self._clock(), found.narrow_accuracy)
         for kind, text in self.watch.warnings.items():
             if kind not in known:
                 log.warning("%s", text)

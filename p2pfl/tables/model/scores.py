@@ -32,8 +32,11 @@ def evaluate(truth: NDArray[Any], predicted: NDArray[np.float64]) -> Evaluation:
     if len(present := np.unique(truth)) > 1:
         # each class against the rest; both give the same where there are two
         metrics["auc"] = float(np.mean([auc(truth == one, predicted[:, one]) for one in present]))
+    narrow = None
+    if len(present) < predicted.shape[1]:
+        narrow = float(np.mean(present[predicted[:, present].argmax(axis=1)] == truth))
     # no `chance`: where nearly all of a site's rows have one class, a good model can stay below it
-    return Evaluation(mean_loss, accuracy, len(truth), metrics)
+    return Evaluation(mean_loss, accuracy, len(truth), metrics, narrow_accuracy=narrow)
 
 
 def loss(truth: NDArray[Any], predicted: NDArray[np.float64]) -> float:
