@@ -40,7 +40,7 @@ class SwarmCallback(Callback):
         self.swarm: Swarm | None = None
         self._name, self._options, self._step = swarm, options, 0
         self._validated: bytes | None = None
-        self._has_told_of_swap = False
+        self._has_told_of_swap = self._has_told_of_names = False
 
     def __getstate__(self) -> dict[str, Any]:
         return state_for_copy(self)
@@ -112,6 +112,12 @@ class SwarmCallback(Callback):
         for name in [name for name in logged if name[4:] in ("acc", "accuracy", "loss")]:
             if name.endswith("loss") or 0 <= logged[name] <= 1:
                 logged["loss" if name.endswith("loss") else "accuracy"] = logged.pop(name)
+        if not ({"loss", "accuracy"} & logged.keys() or self._has_told_of_names):
+            self._has_told_of_names = True
+            log.warning(
+                "the validation logs neither val_loss nor val_acc, so the node records no score; "
+                "of several loaders, log one under that name with add_dataloader_idx=False"
+            )
         limit = trainer.limit_val_batches  # an integer counts batches
         is_counted = self._options.get("members") and isinstance(limit, float) and limit == 1
         rows = rows_of(trainer.val_dataloaders) if is_counted else 0

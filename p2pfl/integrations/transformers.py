@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from typing import Any
 
 from transformers import TrainerCallback
@@ -33,6 +34,8 @@ class SwarmCallback(TrainerCallback):
         self.swarm: Swarm | None = None
         self._name, self._options, self._loss = swarm, options, None
         self._saved_apart: set[int] = set()
+        self._unreported: list[str] = []  # the names of a dict of evaluation sets
+        self._is_set_settled = False
 
     def __getstate__(self) -> dict[str, Any]:
         return state_for_copy(self)
@@ -54,6 +57,7 @@ class SwarmCallback(TrainerCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self.swarm:
+            self._tell_of_unreported()
             self.swarm.step(self._loss)
             if self.swarm.is_over and not control.should_training_stop:
                 control.should_training_stop = True
@@ -77,15 +81,25 @@ class SwarmCallback(TrainerCallback):
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any, **given: Any) -> None:
         self._loss = logs.get("loss", self._loss)
-        if self.swarm and "eval_loss" in logs:
-            accuracy = logs.get("eval_accuracy")
-            is_share = isinstance(accuracy, float) and 0 <= accuracy <= 1
+        if not self.swarm or (prefix := _evaluation_prefix(logs)) is None:
+            return
+        if prefix != "eval_":
+            # one of several sets may be the training data, so only the user can choose
+            chosen = (args.metric_for_best_model or "").removeprefix("eval_")
+            if f"eval_{chosen}" not in logs:
+                self._unreported.append(prefix)
+                return
+        self._is_set_settled = True
+        accuracy = logs.get(f"{prefix}accuracy")
+        share = accuracy if isinstance(accuracy, float) and 0 <= accuracy <= 1 else None
+        if share is not None or f"{prefix}loss" in logs:
             rows = rows_of(given.get("eval_dataloader")) if self._options.get("members") else 0
-            self.swarm.report(accuracy if is_share else None, logs["eval_loss"], test_rows=rows)
+            self.swarm.report(share, logs.get(f"{prefix}loss", math.nan), test_rows=rows)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if not self.swarm:
             return
+        self._tell_of_unreported()
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
         if best is None:
             self.swarm.close()
@@ -96,10 +110,28 @@ class SwarmCallback(TrainerCallback):
         else:
             self.swarm.close(sync=False)
 
+    def _tell_of_unreported(self) -> None:
+        if self._unreported and not self._is_set_settled:
+            self._is_set_settled = True
+            log.warning(
+                "eval_dataset is a dict, so the node records no score; name the set that counts "
+                "with metric_for_best_model=%s",
+                " or ".join(f'"{prefix}loss"' for prefix in dict.fromkeys(self._unreported)),
+            )
+        self._unreported.clear()
+
     def _lacks_swarm(self, swarm: Swarm, checkpoint: str) -> bool:
         """Whether the trainer's best checkpoint was saved apart, and the swarm has a result."""
         is_apart = any(checkpoint.endswith(f"-{step}") for step in self._saved_apart)
         return is_apart and swarm.has_shared_result
+
+
+def _evaluation_prefix(logs: dict[str, Any]) -> str | None:
+    """Return how an evaluation's keys begin: `eval_`, or `eval_NAME_` for a set of a dict."""
+    if "eval_loss" in logs:
+        return "eval_"
+    keys = (key for key in logs if key.startswith("eval_") and key.endswith("_runtime"))
+    return min((key.removesuffix("runtime") for key in keys), key=len, default=None)
 
 
 def _processor(given: dict[str, Any]) -> Any:

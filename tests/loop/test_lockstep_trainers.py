@@ -16,7 +16,9 @@ ROWS = 40
 """Ten steps of two batches of two."""
 
 
-def fit_transformers(folder, checkpoint=None, *, evaluates=True, afterwards=None, **options):
+def fit_transformers(
+    folder, checkpoint=None, *, evaluates=True, afterwards=None, sets=None, best=None, **options
+):
     from transformers import Trainer, TrainingArguments
 
     from p2pfl.integrations.transformers import SwarmCallback
@@ -36,14 +38,16 @@ def fit_transformers(folder, checkpoint=None, *, evaluates=True, afterwards=None
         eval_strategy="steps" if evaluates else "no",
         eval_steps=4,
         save_steps=5,
+        metric_for_best_model=best,
         use_cpu=True,
         report_to=[],
         disable_tqdm=True,
     )
     data = [{"x": 0.0, "labels": 0}] * ROWS
     model, callback = Model(), SwarmCallback("loop", **OPTIONS | options)
+    held_out = {name: data[:rows] for name, rows in sets.items()} if sets else data[:6]
     trainer = Trainer(
-        model, arguments, train_dataset=data, eval_dataset=data[:6], callbacks=[callback]
+        model, arguments, train_dataset=data, eval_dataset=held_out, callbacks=[callback]
     )
     trainer.train(resume_from_checkpoint=checkpoint and str(folder / f"checkpoint-{checkpoint}"))
     if afterwards:
@@ -51,7 +55,7 @@ def fit_transformers(folder, checkpoint=None, *, evaluates=True, afterwards=None
     return model, callback.swarm
 
 
-def fit_lightning(folder, others=(), steps=None, **options):
+def fit_lightning(folder, others=(), steps=None, logs="val_loss", **options):
     warnings.filterwarnings("ignore", module="lightning")  # advice on workers, and its deprecations
     import lightning
 
@@ -62,7 +66,7 @@ def fit_lightning(folder, others=(), steps=None, **options):
             return self(EAST)
 
         def validation_step(self, batch):
-            self.log("val_loss", self(EAST), batch_size=len(batch))
+            self.log(logs, self(EAST), batch_size=len(batch))
 
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), RATE)
@@ -131,6 +135,27 @@ def test_the_score_of_an_average_of_the_weights_is_not_signed(loops, tmp_path, c
     assert receipt_of_a(loops, lambda: fit_lightning(tmp_path, [averaging])).loss is None
     assert caplog.text.count("validates other weights than the swarm's") == 1
     assert "an average of the weights stays with this trainer" in caplog.text
+
+
+@pytest.mark.parametrize("best", [None, "val_loss", "eval_val_loss"])
+def test_of_several_evaluation_sets_the_chosen_one_is_signed_or_the_choice_is_asked_for(
+    loops, tmp_path, caplog, best
+):
+    pytest.importorskip("transformers", reason="transformers is not installed")
+    sets = {"train": 8, "val": 6, "val_hard": 4}
+    receipt = receipt_of_a(loops, lambda: fit_transformers(tmp_path, sets=sets, best=best))
+    assert (receipt.loss is not None, receipt.test_rows or 0) == ((True, 6) if best else (False, 0))
+    asked = 'metric_for_best_model="eval_train_loss" or "eval_val_loss" or "eval_val_hard_loss"'
+    assert caplog.text.count(asked) == (0 if best else 1)
+
+
+@pytest.mark.parametrize("logs", ["val/loss", "valid_loss"])
+def test_a_validation_without_a_known_figure_is_named(loops, tmp_path, caplog, logs):
+    pytest.importorskip("lightning", reason="lightning is not installed")
+    is_known = logs == "val/loss"
+    receipt = receipt_of_a(loops, lambda: fit_lightning(tmp_path, logs=logs))
+    assert (receipt.loss is not None) == is_known
+    assert caplog.text.count("logs neither val_loss nor val_acc") == (0 if is_known else 1)
 
 
 @pytest.mark.parametrize("evaluates", [False, True])
