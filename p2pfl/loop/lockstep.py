@@ -343,7 +343,10 @@ class LockstepLoop:
         self._wait()
         text = self._member.describe()["text"]
         if self._member.seal is not None and self._member.seal.is_partial:
-            log.warning("%s", text)
+            # no exception tells of it, so neither `quiet` nor a log in a file may hide it
+            sys.stderr.write(f"warning: {text}\n")
+            if log.hasHandlers():  # else logging would print it once more
+                log.warning("%s", text)
         else:
             self._say(text)
 

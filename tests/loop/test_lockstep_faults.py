@@ -38,7 +38,7 @@ async def kill_after_round(loops, name, number):
     loops.world.kill(loops.host(name))
 
 
-def test_a_killed_member_is_waited_for_by_name_and_the_result_is_partial(loops, caplog):
+def test_a_killed_member_is_waited_for_by_name_and_the_result_is_partial(loops, caplog, capsys):
     async def script():
         a, b = run(loops, "a", EAST, wait_minutes=0.5), run(loops, "b", NORTH)
         await kill_after_round(loops, "b", 4)
@@ -52,6 +52,7 @@ def test_a_killed_member_is_waited_for_by_name_and_the_result_is_partial(loops, 
     assert (
         f"partial, as b did not sign it; it is model {outcome.seal.model_id} of a, b" in caplog.text
     )
+    assert "warning: the result is partial, as b did not sign it" in capsys.readouterr().err
     assert outcome.swarm.status()["progress"]["is_partial"]
     assert loops.world.loop.now_s < 40  # it is waited for once
     assert outcome.signers == ["a"]
