@@ -37,7 +37,12 @@ def check_expectations(trace: Trace) -> list[Verdict]:
 
 
 def passed(trace: Trace) -> bool:
-    """Whether all expectations held and no node died, unless `expect.deaths` allows it."""
+    """Whether all expectations held and no node died, unless `expect.deaths` allows it.
+
+    A node that never finished starting fails the run too, but random churn always leaves some.
+    """
+    if trace.unready and trace.scenario.churn.mode == "none":
+        return False
     verdicts = check_expectations(trace)
     bounds_deaths = any(verdict.name == "deaths" for verdict in verdicts)
     return all(verdict.held for verdict in verdicts) and (bounds_deaths or not trace.deaths)

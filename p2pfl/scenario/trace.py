@@ -74,6 +74,7 @@ class Trace:
         marks: scheduled events and faults, in time order.
         done: how often nodes were killed, started again and so on, by all causes.
         deaths: exit reports of nodes that exited unexpectedly, by name.
+        unready: names of the real nodes that were still starting at the end.
         events, event_hash: how many events the run had and their hash; None with processes.
         byzantine: indices of the byzantine nodes, which count in no figure but `deaths`.
         alone: mean accuracy of the local-only baseline; NaN unless `measure.alone` is set.
@@ -109,6 +110,7 @@ class Trace:
     steps: int
     done: Mapping[str, int] = field(default_factory=dict)
     deaths: Mapping[str, str] = field(default_factory=dict)
+    unready: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     byzantine: tuple[int, ...] = ()
     backdoor: Floats = field(default_factory=lambda: np.zeros(0))

@@ -299,6 +299,8 @@ def print_result(trace: Trace, console: Console, files: list[Path], again: str) 
     why = f"{held} of {len(verdicts)} expectations held" if verdicts else "nothing was expected"
     if count := len(trace.deaths):
         why += f", {count_text(count, 'node')} died"
+    if trace.unready:
+        why += f"; {len(trace.unready)} of {trace.scenario.nodes} nodes had not finished starting"
     console.print(head.append(f"  {why}", "default not bold"))
     # never wrapped, so that they can be copied
     for path in files:

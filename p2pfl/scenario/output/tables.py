@@ -135,6 +135,7 @@ def summary(trace: Trace, command: str) -> dict[str, Any]:
             for mark in trace.marks
         ],
         "deaths": dict(trace.deaths),
+        "unready": list(trace.unready),
         "notes": list(trace.notes),
         "seconds": json_number(trace.seconds),
         "wall_s": round(trace.wall_s, 3),

@@ -92,6 +92,7 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
             run = Run(scenario, stage, step_s, show)
             try:
                 await run.play()
+                unready = tuple(stage.unready())
             finally:
                 await stage.end()
     except BaseExceptionGroup as group:
@@ -108,6 +109,7 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
         engine="processes",
         wall_s=time.monotonic() - began,
         deaths=stage.deaths,
+        unready=unready,
         epsilon=max(node.status.get("epsilon_spent") or 0 for node in stage.nodes) or None,
         notes=(*stage.notes, *run.notes, *stage.device_notes(events)),
     )
@@ -429,10 +431,31 @@ class ProcessStage(Stage):
         if self._scenario.churn.mode != "none":
             return []  # random churn always has some
         now = time.monotonic()
+        unready = self.unready()
+
+        def deadline(node: NodeProcess) -> float:
+            if node.name in unready or node.up_since is None:
+                return node.began + STARTING_S
+            return node.up_since + CATCH_UP_S
+
         return [
             node.name
-            for node in (self.nodes[index] for index in self._recovering if self.is_up(index))
-            if now < (node.up_since + CATCH_UP_S if node.up_since else node.began + STARTING_S)
+            for index, node in enumerate(self.nodes)
+            if index in self._restarting
+            or (index in self._recovering and self.is_up(index) and now < deadline(node))
+        ]
+
+    def unready(self) -> list[str]:
+        """Nodes that were started during the run, and have not yet begun to train."""
+        return [
+            node.name
+            for index, node in enumerate(self.nodes)
+            if index in self._restarting
+            or (
+                index in self._recovering
+                and self.is_up(index)
+                and (node.status_at <= node.began or node.status["state"] == "starting")
+            )
         ]
 
     async def end(self) -> None:

@@ -206,6 +206,13 @@ def test_a_run_that_failed_is_shown_with_the_command_in_one_line() -> None:
     assert long.rstrip() in text
 
 
+def test_the_verdict_tells_of_nodes_that_were_still_starting() -> None:
+    for mode, verdict in (("none", "FAILED"), ("on-off", "PASSED")):
+        scenario = made_scenario(expect={}, churn={"mode": mode})
+        text = result_text(made(scenario=scenario, unready=("n01", "n02")))
+        assert f"{verdict}  nothing was expected; 2 of 20 nodes had not finished starting" in text
+
+
 def test_deaths_are_shown_with_their_exit_reports_as_they_are() -> None:
     deaths = {f"n{i:02d}": "[red]line\n" * 40 + "ValueError: [x]" for i in range(1, 6)}
     text = result_text(made(deaths=deaths))

@@ -389,7 +389,8 @@ async def test_a_restarted_node_is_waited_for_until_it_has_caught_up(tmp_path: P
         stage.kill(1)
         assert stage.starting() == []
         stage.start(1)
-        await come_true(lambda: stage.starting() == ["n2"])
+        assert stage.starting() == ["n2"]
+        await come_true(lambda: stage.is_up(1))
         stage.nodes[1].update_status(time.monotonic(), status_reply(measured_ago_s=0.0))
         stage.sample()
         assert stage.starting() == []
@@ -403,10 +404,29 @@ async def test_a_node_that_is_paused_while_it_starts_is_still_starting_afterward
         await begin(stage, [])
         stage.kill(1)
         stage.start(1)
-        await come_true(lambda: stage.starting() == ["n2"])
+        assert stage.starting() == ["n2"]
+        await come_true(lambda: stage.is_up(1))
         resume = stage.pause(1)
         resume()
         assert (stage.starting(), stage.state(1)) == (["n2"], "starting")
+
+
+async def test_a_node_that_answers_is_waited_for_until_it_trains_and_else_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stage_processes, "CATCH_UP_S", 0.0)
+    async with running_stage(tmp_path, scenario()) as stage:
+        await begin(stage, [])
+        stage.kill(1)
+        stage.start(1)
+        await come_true(lambda: stage.is_up(1))
+        stage.nodes[1].update_status(time.monotonic(), status_reply(state="starting", cycles=0))
+        stage.sample()
+        assert stage.starting() == ["n2"]
+        monkeypatch.setattr(stage_processes, "STARTING_S", 0.0)
+        assert (stage.starting(), stage.unready()) == ([], ["n2"])
+        stage.nodes[1].update_status(time.monotonic(), status_reply())
+        assert stage.unready() == []
 
 
 async def test_a_missing_trace_leaves_no_guard_process(tmp_path: Path) -> None:
