@@ -50,6 +50,8 @@ from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.task.samples import CLINICS, LABEL, sample_files
 
 MEDIA = ("waste", "ultrasound", "reviews", "banking", "banking-hashed")
+MINUTES = 1.0
+"""Ends a table's run. Without the factor, the loss on the digits falls for many minutes."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +99,7 @@ def of_table(make: Callable[[np.random.Generator], cases.Case], seed: int) -> Tr
     inputs = pd.get_dummies(rows, dtype=float).to_numpy()
     end = len(rows) - len(case.test)
     return Trial(
-        seal=lambda: tables.train(case.sites, seed, None)[0],
+        seal=lambda: tables.train(case.sites, seed, None, minutes=MINUTES)[0],
         sites=[Site(one, TableConfig(label="y")) for one in case.sites],
         new_rows=case.test.drop(columns="y"),
         new_labels=labels[end:],

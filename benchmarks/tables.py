@@ -80,15 +80,19 @@ def train(
     *,
     holdout: float | None = None,
     epsilon: float | None = None,
+    minutes: float | None = None,
 ) -> list[Predictor]:
     """Train one simulated node per table, with the spec that they would agree on.
 
-    Without `seconds`, they end by themselves, and their sealed result is returned.
+    Without `seconds`, they end by themselves or after `minutes`, and their sealed result is
+    returned.
     """
     options = TableConfig(label="y", holdout=holdout)
     sites = [Site(frame, options, is_private=epsilon is not None) for frame in frames]
     spec = fit_spec(site.summary for site in sites)
-    config = NodeConfig() if seconds else NodeConfig(stop={"members": len(sites)})
+    config = (
+        NodeConfig() if seconds else NodeConfig(stop={"members": len(sites), "minutes": minutes})
+    )
     if epsilon is not None:
         spec = spec.for_privacy()
         config = NodeConfig(privacy={"epsilon": epsilon, "hours": 0})
