@@ -50,8 +50,8 @@ def participants(report: Report) -> Element | None:
         rows += _column_rows(report.subject.columns[place], place, list(sides.values()))
     remarks = [
         "The table covers the training and the test records. Numbers are means ± standard "
-        f"deviations. A site leaves out what fewer than {CELL_ROWS} of its records have, so totals "
-        "can be slightly off."
+        "deviations; these, and shares of 1, leave out missing values. A site does not count what "
+        f"fewer than {CELL_ROWS} of its records have, so totals can be slightly off."
     ]
     if len(places) < len(report.subject.columns) - len(report.subject.embedded):
         remarks.append("Only the columns that matter most are shown.")
@@ -100,7 +100,14 @@ def _class_text(number: int, sites: Sequence[Description]) -> Content:
     if sum(counts) == FEW:
         return f"under {CELL_ROWS}"
     share = percent(sum(counts) / sum(site.rows for site in sites))
-    return tag("span", f"{'about ' if FEW in counts else ''}{sum(counts):,} ({share})")
+    is_rough = any(_is_rough(number, site) for site in sites)
+    return tag("span", f"{'about ' if is_rough else ''}{sum(counts):,} ({share})")
+
+
+def _is_rough(number: int, site: Description) -> bool:
+    """Whether a class is given as `FEW`, or is the largest and has taken up the difference."""
+    counts = site.classes
+    return FEW in counts.values() and counts.get(number) in (FEW, max(counts.values()))
 
 
 def _column_rows(name: str, place: int, sides: list[list[Description]]) -> list[list[Content]]:
@@ -111,8 +118,8 @@ def _column_rows(name: str, place: int, sides: list[list[Description]]) -> list[
     if any(values.days for values, _ in parts[0]):
         return [[f"{name} (middle 90%)", *map(_period_text, parts)]]
     if numbers := [values for values, _ in parts[0] if values.mean is not None]:
-        if all(map(_is_flag, numbers)):
-            return [[f"{name}: 1", *(_mean_text(one, as_share=True) for one in parts)]]
+        if all(values.is_flag for values in numbers):
+            return [[f"{name}: 1", *map(_flag_text, parts)]]
         return [[name, *map(_mean_text, parts)]]
     spellings = {level_key(level): level for values, _ in parts[0] for level in values.levels}
     commonest = _level_rows(parts[0]).most_common(1 if len(spellings) == 2 else _LEVELS_SHOWN)
@@ -122,12 +129,6 @@ def _column_rows(name: str, place: int, sides: list[list[Description]]) -> list[
     return [
         [f"{name}: {spellings[key]}", *(_level_text(key, one) for one in parts)] for key in keys
     ]
-
-
-def _is_flag(values: Values) -> bool:
-    """Whether the mean and the deviation are those of a column that has only 0 and 1."""
-    mean, deviation = values.mean or 0.0, values.deviation or 0.0
-    return 0 <= mean <= 1 and math.isclose(deviation**2, mean * (1 - mean), rel_tol=0.01)
 
 
 def _level_rows(parts: Sequence[_Part]) -> Counter[str]:
@@ -146,23 +147,45 @@ def _level_text(key: str, parts: Sequence[_Part]) -> str:
     return share if all(key in _level_rows([one]) for one in parts) else f"at least {share}"
 
 
-def _mean_text(parts: Sequence[_Part], *, as_share: bool = False) -> str:
-    known = [
+def _moments(parts: Sequence[_Part]) -> list[tuple[float, float, int]]:
+    """The mean, the deviation and the number of values at each site that gives them."""
+    return [
         (values.mean, values.deviation or 0.0, rows - values.missing)
         for values, rows in parts
         if values.mean is not None and rows > values.missing
     ]
-    if not known:
+
+
+def _covered(parts: Sequence[_Part]) -> str:
+    """Say of how many records a mean is, if a site with many values has withheld its own."""
+    if any(values.mean is None and rows - values.missing >= CELL_ROWS for values, rows in parts):
+        return f" (of {sum(rows for _, _, rows in _moments(parts)):,} records)"
+    return ""
+
+
+def _flag_text(parts: Sequence[_Part]) -> str:
+    """The share of ones; a site gives a few ones, or a few zeros, as `FEW`."""
+    if not (known := _moments(parts)):
+        return ""
+    share = weighted_mean((own, rows) for own, _, rows in known)
+    is_rough = any(round(min(own, 1 - own) * rows) == FEW for own, _, rows in known)
+    text = f"{'about ' if is_rough else ''}{percent(share)}"
+    if is_rough and len(known) == 1:
+        bound = math.ceil(100 * CELL_ROWS / known[0][2])
+        text = f"under {bound}%" if share < 0.5 else f"over {100 - bound}%"
+    return text + _covered(parts)
+
+
+def _mean_text(parts: Sequence[_Part]) -> str:
+    if not (known := _moments(parts)):
         return ""
     mean = weighted_mean((own, rows) for own, _, rows in known)
     variance = weighted_mean((spread**2 + (own - mean) ** 2, rows) for own, spread, rows in known)
-    if as_share:
-        return percent(mean)
     deviation = math.sqrt(variance)
     if not 1e-3 < deviation < 1e9 or abs(mean) > 1e12:
-        return f"{amount(mean)} ± {amount(deviation)}"
+        return f"{amount(mean)} ± {amount(deviation)}{_covered(parts)}"
     decimals = max(1 - math.floor(math.log10(deviation / 3)), 0)
-    return f"{mean:,.{decimals}f} ± {deviation:,.{decimals}f}"
+    return f"{mean:,.{decimals}f} ± {deviation:,.{decimals}f}{_covered(parts)}"
 
 
 def _period_text(parts: Sequence[_Part]) -> str:
@@ -194,19 +217,29 @@ def _events(report: Report, sites: Sequence[Description]) -> str:
     )
 
 
+def _gap_text(sites: Sequence[tuple[int, int]]) -> str:
+    """The share of missing values, from each site's count of them and of its rows."""
+    counts = [count for count, _ in sites if count]
+    if set(counts) == {FEW}:
+        return f"under {CELL_ROWS * len(counts)} records"
+    is_rough = any(FEW in (count, rows - count) for count, rows in sites)
+    share = sum(counts) / sum(rows for _, rows in sites)
+    return f"{'about ' if is_rough else ''}{percent(share)}"
+
+
 def _missing(report: Report, sites: Sequence[Description]) -> str:
     columns = report.subject.columns
     gaps = []
     for place, name in enumerate(columns):
         known = [(one.columns[place].missing, one.rows) for one in sites if place in one.columns]
         if missing := sum(count for count, _ in known):
-            gaps.append((missing / sum(rows for _, rows in known), name))
+            gaps.append((missing / sum(rows for _, rows in known), name, _gap_text(known)))
     described = max(len(site.columns) for site in sites)
     among = "" if described >= len(columns) else f" in the first {described} columns"
     unlabelled = f"Records without a {quoted(report.subject.label)} were not used."
     if not gaps:
         return f"No value is missing{among}. {unlabelled}"
-    listed = [f"{name} ({percent(share)})" for share, name in sorted(gaps, reverse=True)]
+    listed = [f"{name} ({text})" for _, name, text in sorted(gaps, reverse=True)]
     return (
         f"Values are missing{among} for {names(listed, _NAMES_MAX)}. Such records were kept, and "
         f"nothing was filled in: the model is told that the value is missing. {unlabelled}"

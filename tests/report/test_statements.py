@@ -95,6 +95,48 @@ def test_a_description_does_not_tell_how_few_rows_have_a_class_or_lack_a_value()
     assert told == {(5, 95, 5)}
 
 
+def described(rows):
+    one = site(rows, ignore=())
+    return describe_rows(one.summary, fit_spec([one.summary]))
+
+
+@pytest.mark.parametrize(("usual", "rare"), [(1, 0), (0, 1), (1, 2), (0, 37.5)])
+def test_a_mean_does_not_count_the_few_rows_that_differ(usual, rare):
+    def told(few):
+        values = [rare] * few + [usual] * (200 - few)
+        return described([{"state": "ab"[at % 2], "x": x} for at, x in enumerate(values)]).columns
+
+    assert told(1) == told(6) == told(9)
+    assert told(10)[0].mean == pytest.approx(0.05 * rare + 0.95 * usual)
+
+
+def test_a_rare_level_cannot_be_counted_beside_many_missing_values():
+    wards = ["a"] * 100 + ["b"] * 80 + ["c"] * 2 + [""] * 18
+    found = described([{"state": "ab"[at % 2], "ward": one} for at, one in enumerate(wards)])
+    assert found.columns[0].levels == {"a": 100}
+
+
+def test_a_count_that_a_site_has_blurred_is_not_printed_as_exact(tmp_path):
+    def rows(well, women, gaps):
+        return [
+            {
+                "state": "well" if at < well else "ill",
+                "male": int(at >= women),
+                "sex": 1 + (at < women),
+                "pulse": "" if at < gaps else 60 + at % 30,
+            }
+            for at in range(200)
+        ]
+
+    tables = {"north": rows(100, 100, 0), "south": rows(8, 8, 1)}
+    swarm = swarm_of({name: site(one, ignore=()) for name, one in tables.items()})
+    text = page_of(model_of(tmp_path, swarm)).text
+    assert "state: illabout 295 (74%)100 (50%)about 195 (97.5%)" in text
+    assert "male: 1about 74%50%over 95%" in text
+    assert "sex1.50 ± 0.50 (of 200 records)1.50 ± 0.50" in text
+    assert "missing for pulse (under 10 records)" in text
+
+
 @pytest.mark.parametrize(
     ("share", "words"),
     [

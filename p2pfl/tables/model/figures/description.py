@@ -6,6 +6,7 @@ The summary stays among the members, but these figures go into every export. So 
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 
 from p2pfl.tables.columns.limits import CELL_ROWS
@@ -62,7 +63,8 @@ def _values(column: ColumnSummary, rows: int) -> Values:
         missing = rows - FEW
     if isinstance(column, CategorySummary):
         levels = Counter(column.levels).most_common(LEVELS_MAX)
-        if 0 < rows - sum(count for _, count in levels) < CELL_ROWS or missing == FEW:
+        others = rows - column.missing - sum(count for _, count in levels)
+        if 0 < others < CELL_ROWS or missing == FEW:
             levels = levels[:-1]  # or the few other rows could be counted
         return Values(missing=missing, levels={name[:_LEVEL_MAX]: n for name, n in levels})
     if not (isinstance(column, NumberSummary) and column.groups):
@@ -70,8 +72,24 @@ def _values(column: ColumnSummary, rows: int) -> Values:
     if isinstance(column, DateSummary):
         first, last = column.quantiles([0.05, 0.95]).round()
         return Values(missing=missing, days=(first, last))
+    if len(column.groups) == 1 and not column.groups[0].is_constant:
+        return _nearly_constant(column, rows, missing)
     return Values(missing=missing, mean=_short(column.mean), deviation=_short(column.deviation))
 
 
-def _short(value: float) -> float:
-    return max(min(float(f"{value:.4g}"), NUMBER_MAX), -NUMBER_MAX)
+def _nearly_constant(column: NumberSummary, rows: int, missing: int) -> Values:
+    """Describe numbers of which too few differ from the rest to form a group of their own.
+
+    Their mean would count those few, as it does the 6 women among 200 patients. So a column of 0
+    and 1 is given as if `FEW` rows differed, and any other has no mean.
+    """
+    exact = Values(mean=_short(column.mean, 15), deviation=_short(column.deviation, 15))
+    if not exact.is_flag or column.rows < 2 * CELL_ROWS:
+        return Values(missing=missing)
+    rare = FEW / (rows - missing)
+    mean = rare if column.mean < 0.5 else 1 - rare
+    return Values(missing=missing, mean=mean, deviation=math.sqrt(rare * (1 - rare)))
+
+
+def _short(value: float, digits: int = 4) -> float:
+    return max(min(float(f"{value:.{digits}g}"), NUMBER_MAX), -NUMBER_MAX)

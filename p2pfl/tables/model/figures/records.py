@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Annotated, Literal, NamedTuple, TypeAlias
 
 from pydantic import Field
@@ -145,6 +146,13 @@ class Values(Record):
     deviation: Size | None = None
     days: tuple[Number, Number] | None = None
     levels: Annotated[dict[Text, Count], Field(max_length=LEVELS_MAX)] = Field({})
+
+    @property
+    def is_flag(self) -> bool:
+        """Whether the mean and the deviation are those of a column that has only 0 and 1."""
+        if self.mean is None or not 0 <= self.mean <= 1:
+            return False
+        return math.isclose((self.deviation or 0) ** 2, self.mean * (1 - self.mean), rel_tol=0.01)
 
 
 class Description(Record):
