@@ -76,7 +76,7 @@ class Alone:
             predicted = self._learner.network.predict(self._weights, own.encoder, rows)
         return predicted if np.isfinite(predicted).all() else None
 
-    def score(self, swarm: Vector) -> Scores | None:
+    def score(self, swarm: Vector, *, is_interim: bool = False) -> Scores | None:
         """Compare with the swarm's weights; None if the file changed meanwhile, or one diverged."""
         examples = self.examples
         own = self._learner.examples
@@ -87,7 +87,8 @@ class Alone:
             alone = self._learner.predict_held_out(self._weights)
             if not (np.isfinite(together).all() and np.isfinite(alone).all()):
                 return None
-            return compare(examples.truth, together, alone, self._shared.spec.classes)
+            classes = self._shared.spec.classes
+            return compare(examples.truth, together, alone, classes, is_interim=is_interim)
 
 
 def _own_spec(shared: TableLearner) -> Spec:

@@ -26,6 +26,9 @@ Verdict: TypeAlias = Literal["better", "worse", "no better", "unclear", "too few
 
 _Z = 2.0
 """Standard errors in a 95 % interval; a little over 1.96, since the rows may be few."""
+_INTERIM_Z = 3.0
+"""A model in training is compared again and again, and would cross `_Z` by chance sooner or later.
+This is the usual bound for interim looks (Haybittle, British Journal of Radiology 44, 1971)."""
 _NEGLIGIBLE = 0.005
 """A smaller difference of AUC or R² counts as none."""
 _WORTHWHILE = 0.02
@@ -33,9 +36,19 @@ _WORTHWHILE = 0.02
 
 
 def compare(
-    truth: NDArray[Any], swarm: Predictions, alone: Predictions, classes: Sequence[str]
+    truth: NDArray[Any],
+    swarm: Predictions,
+    alone: Predictions,
+    classes: Sequence[str],
+    *,
+    is_interim: bool = False,
 ) -> Scores:
-    """Score both models' finite predictions; `classes` is empty for a quantity."""
+    """Score both models' finite predictions.
+
+    Args:
+        classes: empty for a quantity.
+        is_interim: this is one of many comparisons during training, so its margin is wider.
+    """
     measure = _class_metrics if classes else _quantity_metrics
     scores = Scores(
         task="classification" if classes else "regression",
@@ -50,7 +63,7 @@ def compare(
     influence = auc_influence if classes else _r2_influence
     differences = influence(truth, swarm) - influence(truth, alone)
     gain = _rounded(scores.swarm.main - scores.alone.main)
-    margin = _Z * math.hypot(*differences)
+    margin = (_INTERIM_Z if is_interim else _Z) * math.hypot(*differences)
     if classes:
         # two perfect scores show no variance, yet one more row could cost either of them this much
         margin = max(margin, fmean(0.5 / _minority(truth == one) for one in rankable(truth)))

@@ -66,6 +66,17 @@ def test_equally_good_models_are_told_apart_in_about_one_case_of_twenty(classes)
     assert 0.015 < np.isin(verdicts, ["better", "worse"]).mean() < 0.08
 
 
+def test_twenty_looks_during_training_seldom_tell_equally_good_models_apart():
+    rng = np.random.default_rng(3)
+    truth = np.arange(200) % 2
+
+    def is_told_apart():
+        models = classified(rng, truth, 1), classified(rng, truth, 1)
+        return verdict(compare(truth, *models, CLASSES, is_interim=True)) in ("better", "worse")
+
+    assert np.mean([any(is_told_apart() for _ in range(20)) for _ in range(30)]) < 0.15
+
+
 def test_a_quantity_gets_rmse_in_its_own_unit_and_r2():
     truth = np.tile([0.0, 20.0], 20)
     scores = compare(truth, truth + 5, np.full(40, 10.0), ())
