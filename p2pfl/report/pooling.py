@@ -6,6 +6,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import NormalDist
 from typing import TypeVar
 
 import numpy as np
@@ -183,6 +184,21 @@ def comparison(sites: Sequence[Site]) -> Comparison | None:
     alone = weighted_mean((gain.alone, rows) for gain, rows in gains.values())
     margin = math.hypot(*(gain.margin * rows / total for gain, rows in gains.values()))
     return Comparison(tuple(gains), together, alone, margin, verdict_of(together - alone, margin))
+
+
+def site_comparisons(sites: Sequence[Site]) -> dict[str, Comparison]:
+    """Each site's own comparison, by name, with margins that hold for all of them at once.
+
+    Among many sites, some would seem better alone by chance. So the 5% of error are divided among
+    the sites (Bonferroni's correction).
+    """
+    own = {site.name: one for site in sites if (one := comparison([site]))}
+    widening = NormalDist().inv_cdf(1 - 0.025 / max(len(own), 1)) / Z
+    for name, one in own.items():
+        margin = one.margin * widening
+        verdict = verdict_of(one.together - one.alone, margin)
+        own[name] = replace(one, margin=margin, verdict=verdict)
+    return own
 
 
 def _narrow_sites(

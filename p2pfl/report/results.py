@@ -12,7 +12,7 @@ from p2pfl.report.content import Report
 from p2pfl.report.estimates import Estimate, share
 from p2pfl.report.markup import Content, note, paragraph, section, table, tag, with_span
 from p2pfl.report.notation import amount, error, names, percent, quoted, score
-from p2pfl.report.pooling import Comparison, Matrix, comparison
+from p2pfl.report.pooling import Comparison, Matrix, site_comparisons
 from p2pfl.report.sites import Site
 from p2pfl.report.subgroups import subgroups
 from p2pfl.tables.columns.limits import CELL_ROWS
@@ -136,16 +136,20 @@ def _by_gain(report: Report) -> Element | None:
             )
         return [name, score(found.alone), score(found.together), verdict]
 
-    rows = [row(site.name, comparison([site])) for site in report.sites]
+    own = site_comparisons(report.sites)
+    rows = [row(site.name, own.get(site.name)) for site in report.sites]
     has_totals = len(overall.sites) > 1 and not narrow
     if has_totals:
         rows.append(row("Mean", overall))
     name = wording.main_score(report)
     header = ["Site", f"{name} alone", f"{name} together", "Difference"]
+    remark = "A difference that is smaller than the figure after ± may be chance."
+    if len(own) > 1:
+        remark += f" At each site, that figure allows for the fact that {len(own)} are compared."
     return section(
         "Together or alone",
         table(header, rows, "totals" if has_totals else ""),
-        note("A difference that is smaller than the figure after ± may be chance."),
+        note(remark),
     )
 
 

@@ -13,7 +13,7 @@ from p2pfl.media import HASHED
 from p2pfl.report import calibration, method, study
 from p2pfl.report.content import Embedded, Report, Subject
 from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
-from p2pfl.report.pooling import Comparison, comparison
+from p2pfl.report.pooling import Comparison, site_comparisons
 from p2pfl.report.sites import Site
 from p2pfl.support.units import count_text
 from p2pfl.tables.columns.limits import CELL_ROWS
@@ -332,7 +332,7 @@ def _gain(report: Report) -> str:
     )
     if left_out := [site.name for site in report.sites if site.name not in found.sites]:
         text += f" No comparison comes from {names(left_out)}."
-    own = [one for site in report.sites if (one := comparison([site]))]
+    own = site_comparisons(report.sites).values()
     better = [one.sites[0] for one in own if one.verdict == "better"]
     if better and len(better) < len(own):
         text += f" The gain is clear at {names(better)}."

@@ -165,6 +165,18 @@ def test_sites_that_each_have_some_of_the_classes_are_better_together(tmp_path):
     assert json_output("report", file)["overall"]["comparison"]["verdict"] == "better"
 
 
+@pytest.mark.parametrize(("together", "is_named"), [(0.889, False), (0.88, True)])
+def test_the_verdict_on_one_site_allows_for_the_others(tmp_path, clinics, together, is_named):
+    gains = {"north": together, "south": 0.9}
+    stated = {
+        name: with_figures(one, gain=Gain(together=gains[name], alone=0.9, margin=0.01))
+        for name, one in clinics.stated.items()
+    }
+    text = page_of(model_of(tmp_path, clinics, stated)).text
+    assert ("At north, the site's own model is the better one" in text) == is_named
+    assert f"{together - 0.9:+.3f} ± 0.011" in text
+
+
 def test_no_class_is_called_the_hardest_if_all_are_recognised_alike(tmp_path):
     swarm = swarm_of({"north": site(patients(300, severe=True))})
     matrix = tuple(Confusion(at, {at: 20}) for at in range(3))
