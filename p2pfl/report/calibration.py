@@ -78,7 +78,8 @@ def _slope(report: Report) -> Iterator[str]:
         interval = f" (likely {text})" if (text := span(slope, "{:.2f}".format)) else ""
         yield (
             f"The calibration slope is {slope.value:.2f}{interval}. It is 1 in the ideal case, "
-            "higher if the model is too cautious, and lower if it is too confident."
+            "higher if the model is too cautious, and lower if it is too confident. It is "
+            "estimated from groups of records."
         )
     if report.run.is_calibrated:
         yield (

@@ -82,7 +82,6 @@ def _only(sites: tuple[str, ...], among: tuple[str, ...]) -> Element | None:
 
 
 def _findings(grouping: Grouping, focus: str) -> Iterator[str]:
-    yield from _gap(grouping, focus)
     if grouping.withheld_rows:
         total = grouping.withheld_rows + sum(group.rows for group in grouping.groups)
         yield (
@@ -90,6 +89,7 @@ def _findings(grouping: Grouping, focus: str) -> Iterator[str]:
             f"no figures for a group of fewer than {CELL_ROWS}, nor for one that would give so few "
             "away when it is compared with the site's other figures."
         )
+    yield from _gap(grouping, focus)
 
 
 def _gap(grouping: Grouping, focus: str) -> Iterator[str]:
@@ -116,9 +116,12 @@ def _gap(grouping: Grouping, focus: str) -> Iterator[str]:
             f"explains ({stated})."
         )
     else:
+        hiding = "small groups"
+        if grouping.withheld_rows:
+            what = f"In the records shown, {what[0].lower()}{what[1:]}"
+            hiding = "small groups and the withheld records"
         yield (
-            f"{what} differs no more than chance explains ({stated}); small groups can hide real "
-            "gaps."
+            f"{what} differs no more than chance explains ({stated}); {hiding} can hide real gaps."
         )
     if len({sites for _, _, sites in known.values()}) > 1:
         yield "These shares come from different sites, which can itself cause or hide a gap."

@@ -4,12 +4,14 @@ import numpy as np
 import pytest
 
 from p2pfl.core.results.seal import TRAINED, Unsigned, Why
+from p2pfl.node.results.run_status import score_text
 from p2pfl.report.estimates import calibration_slope, chi_square_p
 from p2pfl.tables.model.figures.description import describe_rows
 from p2pfl.tables.model.figures.measuring import of_two_classes
 from p2pfl.tables.model.figures.records import Confusion, Gain, Subgroup, Subgroups
 from p2pfl.tables.spec.fitting import fit_spec
 from tests.cli.commands import json_output, output
+from tests.report.sealed import seal_of
 from tests.report.test_command import model_of, page_of, swarm_of, with_figures
 from tests.tables.made_up import patients, site
 
@@ -198,7 +200,20 @@ def test_subgroups_name_their_sites_and_what_is_withheld(tmp_path, clinics):
     text = page_of(model_of(tmp_path, clinics, stated)).text
     assert f"{total - 60} of {total} test records are withheld" in text
     assert "m20 only north" in text
+    assert text.index("are withheld here") < text.index("In the records shown, its share of")
     assert "These shares come from different sites" in text
+
+
+def test_a_score_of_some_sites_counts_only_their_rows(clinics):
+    def told(stated):
+        return score_text(seal_of(clinics.layout, clinics.weights, stated))
+
+    north, south = clinics.stated["north"], clinics.stated["south"]
+    total = north["test_rows"] + south["test_rows"]
+    assert told(clinics.stated).endswith(f"the sites' mean on {total} held-out rows")
+    text = told({"north": north, "south": south | {"scores": {"accuracy": 0.9}}})
+    auc = north["scores"]["auc"]
+    assert text == f"AUC {auc:.3f}, on {north['test_rows']} held-out rows of north"
 
 
 def test_a_partial_end_is_the_first_thing_that_a_report_says(tmp_path, clinics):

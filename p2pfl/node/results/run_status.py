@@ -8,7 +8,7 @@ from typing import Any
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import name_of_run
 from p2pfl.core.results.roster import Roster, is_behind_old_host
-from p2pfl.core.results.seal import SITES_MAX, Seal
+from p2pfl.core.results.seal import SITES_MAX, Receipt, Seal
 from p2pfl.core.results.sealing import Phase
 from p2pfl.node.results.sealer import Sealer
 from p2pfl.support.units import count_text, list_text
@@ -53,11 +53,21 @@ def describe_result(seal: Seal) -> dict[str, Any]:
 
 def score_text(seal: Seal) -> str:
     """The main score of a seal over all sites that tell theirs; empty if none does."""
-    rows = count_text(sum(receipt.test_rows for receipt in seal.receipts), "held-out row")
     for name, title in _MAIN_SCORES.items():
         if (value := seal.mean_score(name)) is not None:
-            return f"{title} {value:.3f}, the sites' mean on {rows}"
-    return "" if seal.loss is None else f"loss {seal.loss:.3g}, the sites' mean on {rows}"
+            scored = [one for one in seal.receipts if any(m.name == name for m in one.scores)]
+            return f"{title} {value:.3f}, {_whose_mean(seal, scored)}"
+    scored = [one for one in seal.receipts if one.loss is not None]
+    return "" if seal.loss is None else f"loss {seal.loss:.3g}, {_whose_mean(seal, scored)}"
+
+
+def _whose_mean(seal: Seal, scored: list[Receipt]) -> str:
+    """Name the rows behind a score; a site with few rows of a class, for one, gives no AUC."""
+    rows = count_text(sum(one.test_rows for one in scored), "held-out row")
+    if len(scored) == len(seal.receipts):
+        return f"the sites' mean on {rows}"
+    mean = "the mean " if len(scored) > 1 else ""
+    return f"{mean}on {rows} of {list_text(sorted(one.name for one in scored))}"
 
 
 def _state(sealer: Sealer) -> tuple[str, str]:
