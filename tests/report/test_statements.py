@@ -10,6 +10,7 @@ from p2pfl.tables.model.figures.description import describe_rows
 from p2pfl.tables.model.figures.measuring import of_two_classes
 from p2pfl.tables.model.figures.records import Confusion, Gain, Subgroup, Subgroups
 from p2pfl.tables.spec.fitting import fit_spec
+from p2pfl.tables.spec.outline import outlined_summary
 from tests.cli.commands import json_output, output
 from tests.report.sealed import seal_of
 from tests.report.test_command import model_of, page_of, swarm_of, with_figures
@@ -116,6 +117,14 @@ def test_a_rare_level_cannot_be_counted_beside_many_missing_values():
     wards = ["a"] * 100 + ["b"] * 80 + ["c"] * 2 + [""] * 18
     found = described([{"state": "ab"[at % 2], "ward": one} for at, one in enumerate(wards)])
     assert found.columns[0].levels == {"a": 100}
+
+
+def test_a_class_of_the_study_that_a_site_lacks_gets_no_rows():
+    spec = fit_spec([site(patients(300, severe=True)).summary])
+    summary = site(patients(200)).summary
+    found = describe_rows(outlined_summary(spec, summary), spec)
+    assert len(spec.classes) == 3
+    assert {spec.classes[at]: rows for at, rows in found.classes.items()} == summary.label.levels
 
 
 def test_a_count_that_a_site_has_blurred_is_not_printed_as_exact(tmp_path):

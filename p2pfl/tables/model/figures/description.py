@@ -49,7 +49,10 @@ def describe_rows(summary: Summary, spec: Spec) -> Description | None:
 
 def _classes(label: CategorySummary, spec: Spec) -> dict[int, int]:
     numbers = {level_key(name): at for at, name in enumerate(spec.classes)}
-    counts = {level_key(name): rows or FEW for name, rows in label.levels.items()}
+    # A small class stands in a summary with 0 rows, and so does one of a study that is not here.
+    counts = {
+        level_key(name): rows or FEW for name, rows in label.levels.items() if rows or label.others
+    }
     largest = max(counts, key=counts.__getitem__)
     counts[largest] = max(counts[largest] + label.rows - sum(counts.values()), FEW)
     return {numbers[key]: rows for key, rows in counts.items() if key in numbers}
