@@ -25,9 +25,10 @@ def subgroups(report: Report) -> Element | None:
     if groupings:
         return section(_TITLE, *(part for one in groupings for part in _grouping(report, one)))
     text = "That was not measured. To get scores for each sex or age group, for example, "
-    options = "--subgroup COLUMN"
     if report.run.study:
-        return section(_TITLE, paragraph(text, "a study needs ", tag("code", options), "."))
+        line = tag("code", 'subgroups = ["COLUMN"]')
+        return section(_TITLE, paragraph(text, "a study needs the line ", line, "."))
+    options = "--subgroup COLUMN"
     if report.run.ending:
         text += "begin the next run: "
         options += f" --run-number {report.run.number + 1}"

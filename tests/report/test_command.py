@@ -93,6 +93,14 @@ def failed(file):
     return "; ".join(found["verification"]["problems"])
 
 
+def test_the_report_of_a_study_advises_the_key_and_not_the_option(tmp_path, clinics):
+    digest = "8d" * 16
+    stated = {name: one | {"facts": {"study": digest}} for name, one in clinics.stated.items()}
+    text = page_of(model_of(tmp_path, clinics, stated, swarm=f"lesions-{digest}")).text
+    assert 'a study needs the line subgroups = ["COLUMN"].' in text
+    assert "--subgroup" not in text
+
+
 @pytest.mark.parametrize("name", ["model.safetensors", "model.npz"])
 def test_an_exported_file_alone_gives_a_page_that_needs_nothing_else(tmp_path, clinics, name):
     file = model_of(tmp_path, clinics, name=name)
