@@ -204,6 +204,12 @@ def test_a_start_that_cannot_work_is_one_sentence(clinics, changes, text):
         clinics.prepare(**changes)
 
 
+@pytest.mark.parametrize(("fault_model", "warnings"), [("byzantine", 1), ("crash", 0)])
+def test_robust_mode_warns_that_it_does_not_guard_sums(clinics, caplog, fault_model, warnings):
+    clinics.prepare(fault_model=fault_model)
+    assert caplog.text.count("--fault-model byzantine does not guard secure sums") == warnings
+
+
 async def test_a_node_that_is_not_listed_is_told_its_id(clinics):
     with pytest.raises(ConfigError, match=f"does not list this node, {clinics.id_of('west')[:4]}"):
         await clinics.start_once(state_dir=clinics.folder / "west")
