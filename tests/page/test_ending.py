@@ -29,7 +29,9 @@ def test_the_page_keeps_the_result_and_its_report_when_the_node_has_gone(browser
         words = f"a model that predicts diagnosis, trained by n1 and {EVIL}."
         assert words in page.text_content("#ending")
         assert texts(page, "#members-body [data-key=state]") == ["finished"] * 3
-        assert "0.937" in page.text_content("#headline")
+        assert page.text_content("#ending-score") == "AUC 0.91."
+        assert "0.937" not in page.text_content("#headline")
+        assert "0.970" in page.text_content("#members-body")
         assert page.locator("img").count() == 0
         assert page.evaluate(CONTRASTS)[1] == []
         assert page.evaluate("document.documentElement.scrollWidth") <= width

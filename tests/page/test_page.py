@@ -66,6 +66,13 @@ def test_the_page_of_a_table_compares_each_site_with_itself_alone(browser: Any) 
         wait(page, "headline", "together is clearly better at 1 of 1")
         assert page.text_content("#purpose") == "Predicts state"
         assert texts(page, "#members-body tr") == ["n1training2000.8000.900", "n2training–––"]
+        assert "AUC together0.900mean of 1 live model" in page.text_content("#headline")
+        result = {"id": "3fa91c0b22de", "sites": ["n1"], "score": "AUC 0.91", "ago_s": 4.0}
+        node.publish(progress={"state": "ended", "text": "ended", "members": 1, "result": result})
+        wait(page, "ending", "AUC 0.91")
+        wait(page, "headline", "at 1 of 1 site")
+        assert "AUC" not in page.text_content("#headline"), "the result has one score"
+        assert "live model" in page.text_content("#members-note")
 
 
 def test_the_page_shows_nodes_exchanges_and_unknown_fields(browser: Any) -> None:

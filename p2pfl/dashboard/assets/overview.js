@@ -113,11 +113,14 @@ export class Overview {
     const is_told = Boolean(finalOf(view)); // by `Ending`
     const company = is_told ? ["trained by", counted((result.trained_by ?? result.sites).length, "site")] : ["taking part", counted(there.length, "node")];
     const facts = [[...company, members ? `the run is for ${counted(members, "site")}` : ""]];
-    if (scores.length) {
+    const better = compared.filter(({ verdict }) => verdict === "better").length;
+    // The result has its own score, and one of the live models beside it would read as a second.
+    if (is_told && result.score) {
+      if (compared.length) facts.push(["clearly better together", `at ${better} of ${counted(compared.length, "site")}`, "in training, against each site's model alone"]);
+    } else if (scores.length) {
       const over = compared.length ? compared : scores;
       const [together, alone] = ["together", "alone"].map((key) => write.ratio(meanOf(over.map((one) => one[key]))));
-      facts.push([`${title} together`, together, `mean of ${counted(over.length, "site")}, each on its held-out rows`]);
-      const better = compared.filter(({ verdict }) => verdict === "better").length;
+      facts.push([`${title} together`, together, `mean of ${counted(over.length, "live model")}, each on its site's held-out rows`]);
       if (compared.length) facts.push([`${title} alone`, alone, `together is clearly better at ${better} of ${compared.length}`]);
     } else {
       const [, mean] = overall.at(-1) ?? [];
@@ -158,7 +161,7 @@ export class Overview {
     });
     const notes = [
       met.length > MEMBERS && `And ${write.count(met.length - MEMBERS)} more, listed in the details below.`,
-      scores.length && `${title} on each site's held-out rows; 1 is perfect. The ${swarm.stopped_at === null ? "Data view" : "report"} has the intervals.`,
+      scores.length && `${title} of each site's live model, on its held-out rows; 1 is perfect. The ${swarm.stopped_at === null ? "Data view" : "report"} has the intervals.`,
     ];
     setText(byId("members-note"), notes.filter(Boolean).join(" "));
     byId("no-nodes").hidden = met.length > 1 || swarm.view.is_keyed || Boolean(finalOf(swarm.view));
