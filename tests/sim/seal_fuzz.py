@@ -145,7 +145,9 @@ class Search:
         await asyncio.sleep(self.rng.uniform(0, 2))
         self._tell("an earlier study is given up")
         await self.world.stop(site)
-        await asyncio.sleep(self.rng.uniform(2, 30))  # who comes at once is a later comer of it
+        # A site that comes while the host takes that one for present is a later comer of its run.
+        await self._until(lambda: not self.hosts[-1].node.peers.is_member(site.disk.node), BOUND_S)
+        await asyncio.sleep(self.rng.uniform(1, 30))
 
     async def _first_study(self):
         faults = [self._crash, self._crash_at_a_moment, self._partition, self._freeze]
