@@ -76,7 +76,8 @@ def is_published(base: Any) -> bool:
     if not name:
         return False
     try:
-        config = AutoConfig.from_pretrained(name, trust_remote_code=False)
+        # No revision is pinned, since the question is what the bare name loads today.
+        config = AutoConfig.from_pretrained(name, trust_remote_code=False)  # nosec B615
         if type(base).__name__ not in (config.architectures or ()):
             return False
         with _quiet():

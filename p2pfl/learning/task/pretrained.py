@@ -169,12 +169,13 @@ def _save_of_base(config: Any, revisions: Sequence[str], folder: Path, out: Path
     from transformers import AutoConfig, AutoProcessor
 
     name = config.name_or_path
-    options = {"revision": revisions[0] if revisions else "main", "trust_remote_code": False}
+    revision = revisions[0] if revisions else "main"
     loader: Any = AutoProcessor
     found = None
     with suppress(*UNAVAILABLE):
-        if name and _vocabulary(AutoConfig.from_pretrained(name, **options)) == _vocabulary(config):
-            found = loader.from_pretrained(name, **options)
+        base = name and AutoConfig.from_pretrained(name, revision=revision, trust_remote_code=False)
+        if base and _vocabulary(base) == _vocabulary(config):
+            found = loader.from_pretrained(name, revision=revision, trust_remote_code=False)
     if found is None:
         log.warning("%s has no tokenizer or processor, which pipeline() needs; %s", out, fix)
     else:
