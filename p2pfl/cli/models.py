@@ -123,10 +123,13 @@ def _seal_entry(sealed: Sealed) -> dict[str, Any]:
 
 def _row(model: Listed, listing: Listing) -> dict[str, str]:
     provenance = model.provenance
-    is_partial = provenance.sealed is not None and provenance.sealed.shortfall
+    names, results = _names(model, listing), listing.results()
+    result = next((name for name in names if name in results), "")
+    is_partial = result and provenance.sealed is not None and provenance.sealed.shortfall
     return {
         "id": model.id,
-        "name": ", ".join(_names(model, listing)) + (" (partial)" if is_partial else ""),
+        "name": ", ".join(name for name in names if name not in results),
+        "result": f"{result} (partial)" if is_partial else result,
         "run": str(provenance.run),
         "time": f"{datetime.fromtimestamp(provenance.at, UTC).astimezone():%Y-%m-%d %H:%M:%S}",
         "age": f"{steps_of(provenance.age):,}",
