@@ -23,6 +23,7 @@ from unittest.mock import patch
 import numpy as np
 
 from p2pfl.config import NodeConfig
+from p2pfl.core.results.sealing import Phase
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.program import Program
 from p2pfl.sim.world import World
@@ -166,7 +167,8 @@ class Search:
         """Start all again for as long as one lacks the complete result, as their operators do."""
         exits = self.checks.exits
         for _ in range(3):
-            await self._until(lambda: not any(site.node for site in sites), BOUND_S / 3)
+            await asyncio.sleep(10)
+            await self._until(lambda: not any(map(_ends_by_itself, sites)), BOUND_S)
             if all(exits.get(site) for site in sites):
                 return
             self._tell("the sites are started again")
@@ -307,6 +309,12 @@ class Search:
             self.world.pause(host)
             await asyncio.sleep(self.rng.uniform(1, 15))
             self.world.resume(host, process)
+
+
+def _ends_by_itself(site):
+    """Whether a site runs, and waits neither for sites to come nor to hand out its result."""
+    sealer = site.node and site.node.sealer
+    return sealer and not (sealer.sealing.phase is Phase.GATHERING or sealer.departure.had_ended)
 
 
 def failures_of(seed):

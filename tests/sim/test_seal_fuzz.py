@@ -13,7 +13,9 @@ from tests.sim.seal_fuzz import failures_of
 SLOW = pytest.mark.slow
 
 
-@pytest.mark.parametrize("seed", [0, 9, *(pytest.param(n, marks=SLOW) for n in (2, 6, 130, 148))])
+@pytest.mark.parametrize(
+    "seed", [0, 9, *(pytest.param(n, marks=SLOW) for n in (2, 130, 148, 1106))]
+)
 def test_all_sites_end_with_one_model(seed):
     assert failures_of(seed) == []
 

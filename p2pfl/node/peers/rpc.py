@@ -221,10 +221,11 @@ class Rpc:
             extensions = {**self.peers.reachability.extensions_for(to), **extensions}
             for rider in self.riders:
                 extensions |= rider.extensions_for(to)
-            if self.weights_rider is not None:
-                extensions |= self.weights_rider.extensions(to, body)
         else:
             extensions = {}
+        # also after an unanswered request, since weights must never arrive without their trainers
+        if to and self.weights_rider is not None and self.peers.supports(to, Capability.TRAINERS):
+            extensions |= self.weights_rider.extensions(to, body)
         opened, trust = self.state.open_exchanges, self.trust
         limit = self.config.membership.rumours_per_message
         if is_metered := self.throttle.plan is not None:

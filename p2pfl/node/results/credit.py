@@ -63,7 +63,8 @@ class Credit:
             return {}
         keys = self.keys()
         if isinstance(body, Flow):  # a lost one is sent again, and is of the weights of that time
-            keys = self._of_flows.get(flow := f"{peer} {body.seq}", keys)
+            flow = f"{peer} {self._peers.incarnation_of(peer)} {body.seq}"
+            keys = self._of_flows.get(flow, keys)
             put_bounded(self._of_flows, flow, keys, _FLOWS_REMEMBERED)
         return {_EXTENSION: pack_keys(keys)}
 
@@ -91,7 +92,6 @@ class Credit:
         if (data := packet.extensions.get(_EXTENSION)) is not None:
             return unpack_keys(data)
         if packet.capabilities & Capability.TRAINERS.value:
-            # It sends no extensions until it has heard from this node; its next weights will tell.
-            return frozenset({key_of(packet.sender)} if packet.own_steps else ())
+            return frozenset()  # it has not heard from this node yet; its next weights will tell
         # An earlier release or a training loop does not tell, so all who train now are credited.
         return frozenset(map(key_of, self._peers.trainers()))
