@@ -157,19 +157,21 @@ class SharedModel:
         self._changes_at_update = self._changes()
 
     async def _give_up_if_outdated(self) -> None:
-        """Make the latest model the result if the node trains on a day after the others left.
+        """Make the latest model the result if a loop trains on a day after the others left.
 
         Time alone changes no result. It takes two updates, since the first may hold only steps
-        that a loop took before it paused.
-        Where there is a seal, the run's rules say what the result is.
+        that the loop took before it paused. A task or a table trains whenever its node is on, which
+        is no sign that its user wants to do without what only the absent sites knew.
         """
+        if not self._learner.is_loop:
+            return
         shared = self.model
         is_alone = self._clock() - self.contributors.peer_updated_at > DAY_S
         if shared is None or not (is_alone and self._is_overdue(shared)):
             self._late_updates = 0
             return
         self._late_updates += 1
-        if self._late_updates > 1 and (self._learner.is_loop or self._results.sealed is None):
+        if self._late_updates > 1:
             await self.write()
             self.outdated, self.model = shared.provenance, None
             self.contributors.regroup()

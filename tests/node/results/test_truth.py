@@ -251,3 +251,23 @@ def test_a_study_that_was_given_up_has_no_part_in_the_next_through_its_host(tmp_
     seal = run.play(script)
     assert seal.is_complete
     assert names(seal.candidate.named) == ["next"]
+
+
+def test_a_site_that_runs_alone_days_later_keeps_the_model_of_both_even_without_a_seal(tmp_path):
+    run = Run(tmp_path, seal=False)
+    east, north = run.add_sites(2)
+
+    async def script():
+        run.start()
+        await until(run.have_mixed)
+        await asyncio.sleep(2)
+        await run.stop()
+        run.pass_days(3)
+        run.start(east)
+        await asyncio.sleep(2)
+        await run.stop(east)
+
+    run.play(script)
+    result = east.disk.choose().saved.provenance
+    assert result.is_shared
+    assert north.disk.node in result.contributors
