@@ -17,6 +17,7 @@ class Checks:
         marks: the mark of each site's id, and `studies` the study of each mark.
         exits: for each site that has stopped by itself since its last start, the id of the
             model if its exit status would be 0, and otherwise None.
+        stranded: the sites that have said that a new spec keeps the final model from them.
     """
 
     def __init__(self, tell):
@@ -25,6 +26,7 @@ class Checks:
         self.marks = {}
         self.studies = {}
         self.exits = {}
+        self.stranded = set()
         self._tell = tell
         self._ends = {}
         self._seen = {}
@@ -42,6 +44,8 @@ class Checks:
         self._tell(f"{host.name} exits: {event.reason}")
         self.look_at(host)
         self.exits[host] = None
+        if "its spec is another now" in event.reason:
+            self.stranded.add(host)
         if not host.node.sealer.departure.is_partial:
             self._check_good_exit(host, event.reason)
 

@@ -171,6 +171,9 @@ class Search:
             await self._until(lambda: not any(map(_ends_by_itself, sites)), BOUND_S)
             if all(exits.get(site) for site in sites):
                 return
+            if self.checks.stranded and any(self.specs.values()):
+                self.is_whole = False  # a limit that the manual states: they need an export
+                return
             self._tell("the sites are started again")
             for site in sites:
                 self.options[site].pop("minutes", None)
