@@ -417,7 +417,9 @@ class StopConfig(Frozen):
     """Stop conditions; without any, the node runs until it is interrupted."""
 
     cycles: Count | None = Field(
-        None, description="stop after so many training cycles, counted from this start"
+        None,
+        description="stop after so many training cycles, counted from this start; with `members`, "
+        "from when the sites have met or `wait_minutes` are over",
     )
     minutes: Positive | None = Field(None, description="stop after so many minutes")
     target_accuracy: float | None = Field(

@@ -145,6 +145,8 @@ class GossipMode:
     def _before_update(self) -> None:
         if self.sealer is not None:
             self.sealer.before_update()
+            if self.sealer.is_early:  # or it might end the run before the others have trained
+                self._node.progress.cycles_of_run = 0
 
     def _is_halted(self) -> bool:
         return self.sealer is not None and self.sealer.departure.halts_training

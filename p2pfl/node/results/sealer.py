@@ -102,10 +102,12 @@ class Sealer:
     _evaluated: tuple[bytes, Evaluation] | None = None
     _misleading: Proposal | None = None
     _write_due: float = -math.inf
+    _started_at: float = field(init=False)
 
     def __post_init__(self) -> None:
         config, learner, signer = self.config, self.learner, self.signer
         self._answers = Answers(me=self.me, config=config, learner=learner, signer=signer)
+        self._started_at = self.clock()
         result = self._stored_result()
         run, generation = result.candidate.epoch if result else (1, 0)
         first = Statement(
@@ -148,6 +150,14 @@ class Sealer:
     def final(self) -> Seal | None:
         """The seal with which the node's run has ended."""
         return self.sealing.final or (self.hosting.end if self.hosting else None)
+
+    @property
+    def is_early(self) -> bool:
+        """Whether the run's sites have not met yet, and this one is still willing to wait."""
+        waited_s = self.clock() - self._started_at
+        return (
+            self.sealing.phase is Phase.GATHERING and waited_s < 60 * self.config.stop.wait_minutes
+        )
 
     def is_of_other_run(self, peer: str) -> bool:
         """Return whether a member must not mix with this node; after the end, no site does."""

@@ -271,3 +271,18 @@ def test_a_site_that_runs_alone_days_later_keeps_the_model_of_both_even_without_
     result = east.disk.choose().saved.provenance
     assert result.is_shared
     assert north.disk.node in result.contributors
+
+
+@pytest.mark.slow
+def test_the_cycles_of_an_early_site_count_from_when_all_have_met(tmp_path):
+    run = Run(tmp_path, members=2, cycles=12)
+    early, late = run.site("early"), run.site("late", 1)
+
+    async def script():
+        run.start(early)
+        await asyncio.sleep(5)
+        assert early.node.progress.cycles > 12
+        run.start(late)
+        return await until_ended(early, late)
+
+    assert run.play(script).is_complete
