@@ -180,7 +180,7 @@ class TableTask:
         if self._shares and self.site.is_embedded:
             what = f"the mean embedding, {what}"
         if self.latest.spec.classes:
-            what = f"the names of classes, {what}"
+            what = f"class names, {what}"
         return lines | {"shares:": f"{what} and scores, without noise; --verbose lists all"}
 
     def _exposure(self, readers: str) -> dict[str, str]:
