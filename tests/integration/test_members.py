@@ -104,9 +104,10 @@ async def test_members_mix_a_large_model_and_their_sum_stays(fault_model: str) -
     """In robust mode it is judged as a whole, at both ends, though it arrives in pieces."""
     x = model(LARGE)
     apart = 1e-3 * model(LARGE, seed=2)
+    exact = {"codec": "float32"}  # a busy machine looks like a slow link, which gets int8
     async with (
-        running_node(x, fault_model=fault_model) as anna,
-        running_node(x + apart, fault_model=fault_model) as boris,
+        running_node(x, fault_model=fault_model, gossip=exact) as anna,
+        running_node(x + apart, fault_model=fault_model, gossip=exact) as boris,
     ):
         anna.members.on_message(boris.id, (boris.transport.address,), 1, 0, 100, anna.clock())
         before = anna.state.x.astype(np.float64) + boris.state.x
