@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,11 @@ settings.load_profile("p2pfl")
 
 # tests start many nodes: each would compile p2pfl anew where Python is told to keep no bytecode
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+
+# A shell script ignores Ctrl-C in its background jobs, and every process that a test starts would
+# inherit that. A handler is not inherited, so they get the default.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 gc.disable()  # importing torch and collecting make a million objects, and hardly any garbage
 

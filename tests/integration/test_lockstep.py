@@ -84,14 +84,10 @@ def test_ctrl_c_ends_a_wait_and_the_node_with_it(tmp_path, caplog):
         return True
 
     caplog.handler.addFilter(interrupt)
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
     model = Point()
     optimizer = torch.optim.SGD(model.parameters())
     options = {"members": 2, "steps": 5, "wait_minutes": 1, "state_dir": tmp_path, **LOCAL}
-    try:
-        with pytest.raises(KeyboardInterrupt):
-            p2pfl.join("lockstep", model, optimizer, **options)
-    finally:
-        signal.signal(signal.SIGINT, before)
+    with pytest.raises(KeyboardInterrupt):
+        p2pfl.join("lockstep", model, optimizer, **options)
     assert "p2pfl-node" not in [thread.name for thread in threading.enumerate()]
     assert not optimizer._optimizer_step_pre_hooks

@@ -195,7 +195,7 @@ async def test_a_signalled_node_saves_and_announces_that_it_leaves(
     nodes: Nodes, number: signal.Signals, code: int
 ) -> None:
     if signal.getsignal(number) is signal.SIG_IGN:
-        pytest.skip("needs a parent that does not ignore the signal")
+        pytest.skip("needs a run without nohup, under which nodes ignore a hangup")
     anna, boris = start(nodes, 2)
     await nodes.ready()
     await boris.until(lambda now: belief(now, anna.id) == "alive")
@@ -366,10 +366,15 @@ async def test_ctrl_c_while_the_task_is_being_loaded_ends_it_at_once(tmp_path: P
     )
     assert process.stdout is not None
     assert process.stderr is not None
-    assert await process.stdout.readline() == b"loading\n"
-    process.send_signal(signal.SIGINT)
-    async with asyncio.timeout(PATIENCE_S):
-        assert await process.wait() == 130
+    try:
+        assert await process.stdout.readline() == b"loading\n"
+        process.send_signal(signal.SIGINT)
+        async with asyncio.timeout(PATIENCE_S):
+            assert await process.wait() == 130
+    finally:
+        if process.returncode is None:  # it would wait for ever
+            process.kill()
+            await process.wait()
     assert b"nothing was written" in await process.stderr.read()
     await process.stdout.read()
     assert not state.exists()

@@ -254,7 +254,6 @@ def test_a_mistake_is_one_sentence(join, mistake, message):
 )
 def test_however_a_script_ends_all_its_steps_are_saved(tmp_path, end, code):
     script = f"""import numpy, p2pfl, signal, sys
-signal.signal(2, signal.default_int_handler)
 swarm = p2pfl.join("loop", w := numpy.zeros(2), state_dir=sys.argv[1], **{LOCAL})
 for _ in range(50): w = swarm.mix(w + 1, steps=2)
 assert "torch" not in sys.modules
