@@ -82,9 +82,12 @@ test-lowest:  ## the quick tests that need no torch, with the lowest versions th
 
 test-extended: install  ## before a release, about an hour: all scenarios, JAX, Keras, pretrained models
 	@$(PIP_INSTALL) -c constraints.txt -e '.[frameworks]'
-	$(BIN)/pytest -n 2 -m extended
-	$(BIN)/pytest -n 2 tests/extended
-	$(BIN)/python benchmarks/result.py
+	@# a part that fails does not hide the others
+	failed=0; \
+		$(BIN)/pytest -n 2 --dist worksteal --durations=$(SLOWEST) -m extended || failed=1; \
+		$(BIN)/pytest -n 2 --dist worksteal --durations=$(SLOWEST) tests/extended || failed=1; \
+		$(BIN)/python benchmarks/result.py || failed=1; \
+		exit $$failed
 
 check: install  ## format, lint, import rules, security, types; two at a time
 	@$(MAKE) --no-print-directory -j 2 check-lint check-types check-types-windows check-security
