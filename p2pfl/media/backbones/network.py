@@ -153,7 +153,7 @@ def _accelerator() -> torch.device | None:
 
 
 def _load_model(folder: Path, kind: str, name: str) -> Any:
-    model, report = _model_class(folder).from_pretrained(  # nosec B615
+    model, report = _model_class(folder).from_pretrained(
         folder,
         local_files_only=True,
         trust_remote_code=False,
