@@ -120,6 +120,7 @@ plugins:
               warn_unknown_params: false
               warn_missing_types: false
             docstring_section_style: list
+            heading_level: 3
             members_order: source
             separate_signature: true
             show_root_heading: true

@@ -1,7 +1,8 @@
-"""Writes the pages that list keys from the models' own descriptions.
+"""Writes the pages that list keys and commands, from their own descriptions.
 
     docs/configuration.md     of a node, from p2pfl.config
     docs/scenario-keys.md     of a scenario, from p2pfl.scenario.spec
+    docs/reference/cli.md     the commands, from p2pfl.cli
 
 python docs/generate.py            write them
 python docs/generate.py --check    exit 1 if one is not what would be written
@@ -9,27 +10,32 @@ python docs/generate.py --check    exit 1 if one is not what would be written
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from typing import Any, get_args
 
-from annotated_types import Ge, Gt, Le, Lt, MaxLen
+import click
+from annotated_types import Ge, Gt, Le, Lt
 from pydantic import BaseModel, BeforeValidator
 from pydantic.fields import FieldInfo
 
+from p2pfl.cli import cli
 from p2pfl.config import DeviceConfig, NodeConfig
 from p2pfl.config.auto import AUTO, WithAuto
 from p2pfl.scenario import spec
 from p2pfl.scenario.spec import FAULTS
 
 FOLDER = Path(__file__).parent
+_COMMAND = re.compile(r"^  ([a-z][a-z-]*)  +(.+)$", re.M)
+_RANGE_MAX = 100
+"""A larger upper bound only guards against absurd values."""
 HEAD = """# Configuration
 
-Every key of `p2pfl node --config FILE.toml`, with its bounds and its default. A key's name
-ends in its unit; `_s` is seconds. `--set KEY=VALUE` sets any of them on the command line
-(`--set gossip.codec=int8`); options win over `--set`, which wins over the file. An unknown key or a
-value out of bounds is an error that names the key and what is allowed. Where the default is
-`"auto"`, the node adapts the value as the table says; any value that you give holds as it is.
+These are the keys of `p2pfl node --config FILE.toml`. `--set gossip.codec=int8` sets one on the
+command line. Options win over `--set`, which wins over the file. An unknown key or a value out of
+bounds is an error that says what is allowed. A name that ends in `_s` is in seconds. Where the
+default is `"auto"`, the node adapts the value, while a value that you give holds as it is.
 
 ```toml
 task = "digits"
@@ -43,9 +49,14 @@ codec = "int8"
 
 SCENARIO_HEAD = """# Scenario keys
 
-Every key of a [scenario](scenarios.md). *who* [selects nodes](scenarios.md#selecting-nodes), and
-`none` stands for a key that is left out. Times are in seconds. `--set KEY=VALUE` changes any
-key (`--set churn.offline=0.5`); keys of `[node]` may omit `node.` (`--set gossip.codec=int8`).
+These are the keys of a [scenario](scenarios.md). Those marked *who*
+[select nodes](scenarios.md#selecting-nodes), and times are in seconds. `--set churn.offline=0.5`
+changes a key, and keys of `[node]` may omit `node.` there.
+"""
+
+COMMANDS_HEAD = """# The command line
+
+Each command explains its options, as in `p2pfl join --help`.
 """
 
 # (table as TOML writes it, its model, what is to be said of it)
@@ -81,17 +92,17 @@ DEFAULTS_AT_START = {"name": "the host name"}
 """Of keys whose default in the model is replaced when a node starts."""
 
 WORDS = {
-    "name": "of the scenario and its run; default: the file's",
+    "name": "the scenario's name; by default that of its file",
     "description": "a sentence for people",
     "nodes": "how many; they are called n1 .. nN, padded to equal length",
-    "who": "whose connection it is",
-    "from": "who sends",
-    "to": "who receives",
+    "who": "the nodes that have this connection",
+    "from": "the senders",
+    "to": "the receivers",
     "at": "when it happens",
-    "latency_s": "one way, median; none: as for all",
-    "loss_probability": "of each message; none: as for all",
-    "up_bytes_per_s": "none: as for all",
-    "down_bytes_per_s": "none: as for all",
+    "latency_s": "one way, median",
+    "loss_probability": "chance that a message is lost",
+    "up_bytes_per_s": "bandwidth for sending",
+    "down_bytes_per_s": "bandwidth for receiving",
 }
 """Of keys that do not describe themselves."""
 
@@ -118,9 +129,17 @@ def scenario_page() -> str:
     return "\n".join([*found, "", EXPECT])
 
 
+def commands_page() -> str:
+    """Return the page on the commands as Markdown, in the order of `p2pfl --help`."""
+    listed = cli.get_help(click.Context(cli, terminal_width=200))
+    lines = [COMMANDS_HEAD, "| command | what it does |", "|---|---|"]
+    lines += [f"| `{name}` | {what} |" for name, what in _COMMAND.findall(listed)]
+    return "\n".join([*lines, "", "<!-- commands -->", ""])
+
+
 def rows(model: type[BaseModel]) -> list[str]:
     """One table: a row for each key that is not a table itself."""
-    lines = ["| key | default | bounds | what it does |", "|---|---|---|---|"]
+    lines = ["| key | default | what it does |", "|---|---|---|"]
     for name, field in model.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
             continue
@@ -128,33 +147,25 @@ def rows(model: type[BaseModel]) -> list[str]:
         default = DEFAULTS_AT_START.get(name, default)
         if issubclass(model, WithAuto) and name in model.AUTO_KEYS:
             default = f"`{shown(AUTO)}`"
-        lines.append(f"| `{name}` | {default} | {bounds(field)} | {field.description} |")
+        what = described(field, field.description or "")
+        lines.append(f"| `{name}` | {default} | {what} |")
     return lines
 
 
 def scenario_rows(model: type[BaseModel]) -> list[str]:
     """One table of a scenario: a row for each key that has no section of its own."""
-    lines = ["| key | default | bounds | what it does |", "|---|---|---|---|"]
+    lines = ["| key | default | what it does |", "|---|---|---|"]
     for name, field in model.model_fields.items():
         if classes(field.annotation) & WITH_A_SECTION:
             continue
         key = field.alias or name
         default = "required" if field.is_required() else f"`{shown(field.default)}`"
         what = (field.description or WORDS[key]).replace("None:", "none:")
-        lines.append(f"| `{key}` | {default} | {scenario_bounds(field)} | {what} |")
+        who = "*who*: " if means_nodes(field) else ""
+        lines.append(f"| `{key}` | {default} | {who}{described(field, what)} |")
     if model is spec.FaultEvent:
-        lines += [f"| `{key}` | `none` | *who* | {kind.about} |" for key, kind in FAULTS.items()]
+        lines += [f"| `{key}` | `none` | *who*: {kind.about} |" for key, kind in FAULTS.items()]
     return lines
-
-
-def scenario_bounds(field: FieldInfo) -> str:
-    """As `bounds`; nodes are *who*."""
-    found = [bounds(field)] if bounds(field) else []
-    patterns = [item.pattern for item in field.metadata if getattr(item, "pattern", None)]
-    found += [f"`{pattern}`" for pattern in patterns]
-    if means_nodes(field):
-        found.append("*who*")
-    return ", ".join(found)
 
 
 def classes(annotation: Any) -> set[type]:
@@ -183,26 +194,24 @@ def shown(value: Any) -> str:
     return f'"{value}"' if isinstance(value, str) else str(list(value) if value == () else value)
 
 
-def bounds(field: FieldInfo) -> str:
-    """What the field's constraints say."""
-    signs = {Ge: ("≥", "ge"), Gt: (">", "gt"), Le: ("≤", "le"), Lt: ("<", "lt")}
-    found = []
-    for item in field.metadata:
-        if type(item) in signs:
-            sign, name = signs[type(item)]
-            found.append(f"{sign} {getattr(item, name):g}")
-        elif isinstance(item, MaxLen):
-            found.append(f"at most {item.max_length} characters")
+def described(field: FieldInfo, what: str) -> str:
+    """Add the choices that a description does not name, and a range that limits real use."""
     choices = field.examples or getattr(field.annotation, "__args__", ())
-    if choices and all(isinstance(choice, str) for choice in choices):
-        found.append(", ".join(f"`{choice}`" for choice in choices))
-    for choice in choices:
-        inner = getattr(choice, "__metadata__", ())
-        found += [bounds(item) for item in inner if isinstance(item, FieldInfo)]
-    return ", ".join(found)
+    is_choice = all(isinstance(choice, str) for choice in choices)
+    if is_choice and not all(choice in what for choice in choices):
+        return f"{what} ({', '.join(f'`{choice}`' for choice in choices)})"
+    names = {Ge: "ge", Gt: "gt", Le: "le", Lt: "lt"}
+    ends = [getattr(one, names[type(one)]) for one in field.metadata if type(one) in names]
+    if len(ends) == 2 and 1 < max(ends) <= _RANGE_MAX:
+        return f"{what} ({min(ends):g} to {max(ends):g})"
+    return what
 
 
-PAGES = {"configuration.md": page, "scenario-keys.md": scenario_page}
+PAGES = {
+    "configuration.md": page,
+    "scenario-keys.md": scenario_page,
+    "reference/cli.md": commands_page,
+}
 
 if __name__ == "__main__":
     stale = [

@@ -394,7 +394,7 @@ class PrivacyConfig(Frozen):
     directory: str | None = Field(
         None,
         min_length=1,
-        description="of the budgets and their reports; by default `privacy` in the user's state "
+        description="folder of the budgets; by default `privacy` in the user's state "
         "directory, whatever `state_dir` is. It must outlive containers",
     )
 

@@ -6,9 +6,11 @@ import ast
 import re
 import runpy
 
+import click
 import pytest
 from pydantic import BaseModel
 
+from p2pfl.cli import cli
 from p2pfl.config import DeviceConfig
 from p2pfl.scenario import spec
 from tests.docs.reading import DOCUMENTS, ROOT
@@ -17,14 +19,16 @@ GENERATED = runpy.run_path(str(ROOT / "docs" / "generate.py"))
 
 
 def test_generated_pages_are_up_to_date() -> None:
-    for name, make in (("configuration.md", "page"), ("scenario-keys.md", "scenario_page")):
+    for name, make in GENERATED["PAGES"].items():
         written = (ROOT / "docs" / name).read_text(encoding="utf-8")
-        assert written == GENERATED[make](), "run: python docs/generate.py"
+        assert written == make(), "run: python docs/generate.py"
 
 
 def test_the_page_on_configuration_names_every_key_with_a_description() -> None:
     page = GENERATED["page"]()
-    assert "| `reply_cache_bytes` | `67108864` | ≥ 0 |" in page
+    assert "| `reply_cache_bytes` | `67108864` | size of" in page
+    assert re.search(r"^\| `epsilon` .*\(0\.1 to 10\) \|$", page, re.M)
+    assert re.search(r"^\| `precision` .*`bfloat16`", page, re.M)
     assert "| `name` | the host name |" in page
     assert "None |" not in page.replace("None: chance |", "")
 
@@ -36,9 +40,14 @@ def test_the_page_on_scenarios_names_every_key_of_every_table() -> None:
         for key, field in model.model_fields.items():
             is_table = f"[[{name.strip('[]')}.{key}]]" in page
             assert is_table or f"| `{field.alias or key}` |" in table, f"{name} {key}"
-    assert "| `offline` | `0.3` | ≥ 0, < 1 |" in page
-    assert "| `kill` | `none` | *who* |" in page
+    assert "| `offline` | `0.3` | share" in page
+    assert "| `kill` | `none` | *who*: " in page
     assert "None" not in page
+
+
+def test_the_page_on_the_command_line_names_every_command() -> None:
+    named = re.findall(r"^\| `([\w-]+)` \| \w", GENERATED["commands_page"](), re.M)
+    assert sorted(named) == sorted(cli.list_commands(click.Context(cli)))
 
 
 def test_every_table_of_a_scenario_has_its_place_on_the_page() -> None:

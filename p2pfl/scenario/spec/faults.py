@@ -208,7 +208,7 @@ class Adversary(Table):
         0.2, description="the byzantine nodes; a share or a number is spread evenly over the names"
     )
     strength: NonNegative | None = Field(
-        None, description="of the attack, in its own unit; None: the attack's default"
+        None, description="how strong the attack is, in its own unit; None: its default"
     )
     begins_s: NonNegative = Field(0.0, description="start of the attack")
     ends_s: Positive | None = Field(None, description="end of the attack; None: never")

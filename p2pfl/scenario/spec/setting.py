@@ -47,12 +47,16 @@ class TaskSpec(Table):
     )
     no_data: Names = Field((), description="members without data; the others share all of it")
     minimum: Count = Field(10, description="samples every node has at least")
-    learning_rate: Positive | None = Field(None, description="of plain SGD; None: the task's own")
+    learning_rate: Positive | None = Field(
+        None, description="learning rate of plain SGD; None: the task's own"
+    )
     batch_size: Count | None = Field(None, description="samples a step; None: the task's own")
     size: int = Field(
         100, ge=1, le=10**8, description="values of the model of averaging and quadratic"
     )
-    spread: Positive = Field(3.0, description="of the nodes' optima in averaging and quadratic")
+    spread: Positive = Field(
+        3.0, description="spread of the nodes' optima in the tasks averaging and quadratic"
+    )
     tables: tuple[str, ...] = Field((), description="one table per node, in place of `name`")
     split_by: str | None = Field(
         None,
@@ -117,7 +121,9 @@ class Compute(Table):
     distribution: Literal["fixed", "lognormal", "factors", "trace"] = Field(
         "fixed", description="step times of nodes: equal, or by `sigma`, `factors` or `trace`"
     )
-    sigma: NonNegative = Field(0.8, le=10, description="of the lognormal distribution over nodes")
+    sigma: NonNegative = Field(
+        0.8, le=10, description="lognormal spread of the step time between nodes"
+    )
     factors: tuple[Positive, ...] = Field(
         (), description="step times as multiples of step_s, node by node, repeated as needed"
     )
@@ -165,12 +171,18 @@ class NetworkSpec(Table):
     """The network between the nodes."""
 
     latency_s: NonNegative = Field(0.002, le=1e6, description="one way, median")
-    latency_sigma: NonNegative = Field(0.0, le=10, description="of its lognormal spread by message")
-    loss_probability: Probability = Field(
-        0.0, description="of each message, request or reply; the initiator times out"
+    latency_sigma: NonNegative = Field(
+        0.0, le=10, description="lognormal spread of the latency between messages"
     )
-    up_bytes_per_s: Positive | None = Field(None, description="of each node; None: no limit")
-    down_bytes_per_s: Positive | None = Field(None, description="of each node; None: no limit")
+    loss_probability: Probability = Field(
+        0.0, description="chance that a request or a reply is lost"
+    )
+    up_bytes_per_s: Positive | None = Field(
+        None, description="bandwidth for sending; None: no limit"
+    )
+    down_bytes_per_s: Positive | None = Field(
+        None, description="bandwidth for receiving; None: no limit"
+    )
     fifo: bool = Field(True, description="messages between two nodes do not overtake each other")
     sees: Count | None = Field(
         None, description="maximum peers that a node finds by discovery; None: all"
