@@ -6,9 +6,9 @@
     seal      whoever sees all receipts has a seal; the highest is the result (`Seal.rank`)
     end       once a member asks for it, the result is proposed again, as final
 
-Which of these may happen depends on the `Phase`; docs/protocol.md has the table. Training goes on
-meanwhile, and waits for nothing. Nobody is elected: when the proposer dies, the next id proposes,
-and two proposers at once only cost a round.
+Which of these may happen depends on the `Phase`. Training goes on meanwhile, and waits for nothing.
+Nobody is elected: when the proposer dies, the next id proposes, and two proposers at once only cost
+a round.
 """
 
 from __future__ import annotations
