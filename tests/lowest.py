@@ -5,6 +5,8 @@ import tomllib
 from pathlib import Path
 
 EXTRAS = ("all", "demo", "watch")
+OF_THEIR_TIME = ("pyparsing<3.3",)
+"""Later releases warn about how the oldest matplotlib calls them, and warnings fail a test."""
 
 
 def lowest(requirement: str) -> str:
@@ -18,5 +20,5 @@ def lowest(requirement: str) -> str:
 if __name__ == "__main__":
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
     optional = [one for extra in EXTRAS for one in project["optional-dependencies"][extra]]
-    pins = {lowest(one) for one in (*project["dependencies"], *optional)}
+    pins = {lowest(one) for one in (*project["dependencies"], *optional)} | {*OF_THEIR_TIME}
     print(*sorted(pin for pin in pins if not pin.startswith("torch==")), sep="\n")  # noqa: T201

@@ -20,16 +20,22 @@ from p2pfl.core.wire import wire
 from p2pfl.node.status import describe
 from p2pfl.sim.network import MemoryTransport
 from p2pfl.sim.world import World
-from tests.loop import lockstep_fuzz
 from tests.node.test_sums import crashing
 from tests.sim import loop_fuzz, seal_fuzz, site_fuzz, swarm_fuzz
+
+
+def play_lockstep(seed):
+    from tests.loop import lockstep_fuzz  # only this play needs torch
+
+    lockstep_fuzz.play(seed)
+
 
 PLAYS = {
     "seal": seal_fuzz.failures_of,
     "sites": site_fuzz.play,
     "loops": loop_fuzz.play,
     "swarm": lambda seed: swarm_fuzz.play(swarm_fuzz.scenario_of(seed)),
-    "lockstep": lockstep_fuzz.play,
+    "lockstep": play_lockstep,
     "sums": lambda seed: crashing(4, seed),
 }
 SEEDS = range(3)
