@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -29,6 +30,13 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 gc.disable()  # importing torch and collecting make a million objects, and hardly any garbage
 
+if sys.platform == "win32":  # which has no sweeps, no engine of real processes and no root
+    collect_ignore = [
+        "cli/test_sweep.py",
+        "lan/storage/test_owners.py",
+        "scenario/process_engine",
+        "scenario/sweep",
+    ]
 
 _SLOW_FOLDERS = [Path(__file__).with_name(name) for name in ("integration", "page")]
 

@@ -43,8 +43,10 @@ jobs:
         with:
           python-version: "3.11"
       - name: Install
+        # The extra `all` without torch, as in `make test-lowest`.
         run: >-
-          python -m pip install -c constraints.txt -e .
+          python -m pip install -c constraints.txt -e '.[demo,watch]'
+          loky mlxtend psutil pyarrow scikit-learn scipy
           hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
       - name: Run the quick tests that need no torch
         # The folders come from the Makefile, which itself needs a POSIX environment.

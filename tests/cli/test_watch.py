@@ -3,7 +3,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import pty
 import re
 import shutil
 import signal
@@ -272,12 +271,13 @@ async def test_a_closed_pipe_ends_it_quietly() -> None:
 # --- on a terminal --------------------------------------------------------------------------------
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="needs a pseudo-terminal")
 async def test_without_textual_the_error_says_what_to_install() -> None:
     script = (
         "import sys\nsys.modules['textual'] = None\nfrom p2pfl.cli import main\n"
         "main(['watch', '127.0.0.1:1'])"
     )
-    ours, theirs = pty.openpty()
+    ours, theirs = os.openpty()
     try:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", script),

@@ -5,8 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import pwd
-import resource
 import stat
 from collections.abc import Callable
 from pathlib import Path
@@ -247,6 +245,7 @@ def test_a_file_in_place_of_the_directory_or_a_link_in_place_of_the_lock_harms_n
     assert file.read_text() == "ten years"
 
 
+@pytest.mark.skipif(not hasattr(os, "seteuid"), reason="needs the users of POSIX")
 def test_a_directory_without_permission_is_one_clear_sentence(tmp_path: Path) -> None:
     locked = tmp_path / "locked"
     locked.mkdir(mode=0o555)
@@ -262,6 +261,7 @@ def test_a_directory_without_permission_is_one_clear_sentence(tmp_path: Path) ->
 
 
 def test_a_directory_that_cannot_grow_keeps_its_incarnation(tmp_path: Path) -> None:
+    resource = pytest.importorskip("resource", reason="needs POSIX, to limit the size of files")
     opened(tmp_path)
     bounds = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (64, bounds[1]))
@@ -280,6 +280,7 @@ def test_a_directory_that_cannot_grow_keeps_its_incarnation(tmp_path: Path) -> N
 def test_a_missing_home_directory_is_an_error_that_names_the_option(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    pwd = pytest.importorskip("pwd", reason="needs the user database of POSIX")
     for name in ("HOME", "XDG_STATE_HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(pwd, "getpwuid", {}.__getitem__)
