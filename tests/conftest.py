@@ -39,17 +39,25 @@ if sys.platform == "win32":  # which has no sweeps, no engine of real processes 
     ]
 
 _SLOW_FOLDERS = [Path(__file__).with_name(name) for name in ("integration", "page")]
+_EXTENDED = Path(__file__).with_name("extended")
+_EXTENDED_TIMEOUT_S = 6 * 3600
+"""Only a test that hangs should meet this; some take many minutes on an idle machine."""
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark what needs real processes or a browser as `slow`, unless it is a `smoke` test."""
+    """Mark what needs real processes or a browser as `slow`, unless it is a `smoke` test.
+
+    The tests of `make test-extended` also get more time than the others.
+    """
     for item in items:
         is_costly = any(folder in item.path.parents for folder in _SLOW_FOLDERS)
         is_costly |= "chromium" in getattr(item, "fixturenames", ())
         is_costly |= item.get_closest_marker("extended") is not None
         if is_costly and not item.get_closest_marker("smoke"):
             item.add_marker(pytest.mark.slow)
+        if item.get_closest_marker("extended") or _EXTENDED in item.path.parents:
+            item.add_marker(pytest.mark.timeout(_EXTENDED_TIMEOUT_S))
 
 
 def pytest_collection_finish() -> None:

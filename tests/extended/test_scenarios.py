@@ -5,7 +5,6 @@ import pytest
 from tests.scenario.test_shipped import SHIPPED, holds
 
 
-@pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", SHIPPED)
 def test_a_shipped_scenario_holds_as_it_stands(name):
     holds(name, samples=None)
