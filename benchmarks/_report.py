@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import json
 import os
 import platform
 import sys
-import time
 from collections.abc import Mapping, Sequence
 from importlib.metadata import version
+from statistics import fmean
 from typing import Any
 
 
@@ -28,6 +27,11 @@ def table(rows: Sequence[Mapping[str, Any]]) -> str:
         "  ".join(text.rjust(width) for text, width in zip(line, widths, strict=True))
         for line in cells
     )
+
+
+def spread(values: Sequence[float]) -> str:
+    """The mean of the seeds' figures, with the lowest and the highest."""
+    return f"{fmean(values):.1f} ({min(values):.1f} to {max(values):.1f})"
 
 
 def _shown(value: Any) -> str:
@@ -68,19 +72,3 @@ def run_parts(about: str, functions: Sequence[Any], packages: Sequence[str]) -> 
         if not arguments.json:
             print(f"{name}\n{table(figures[name])}\n", flush=True)
     finish(figures, as_json=arguments.json, packages=packages)
-
-
-def time_loop_steps() -> list[float]:
-    """Return a list that receives the CPU milliseconds of every event loop callback from now on.
-
-    Unlike a timer's lateness, this leaves out the time in which other threads had the core.
-    """
-    steps_ms, run = [], asyncio.Handle._run
-
-    def timed(handle: asyncio.Handle) -> None:
-        began = time.thread_time()
-        run(handle)
-        steps_ms.append(1000 * (time.thread_time() - began))
-
-    asyncio.Handle._run = timed
-    return steps_ms

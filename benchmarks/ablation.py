@@ -35,7 +35,6 @@ ON_OFF = "churn={mode='on-off', offline=0.3, session_s=2}"
 LONG_SLEEP = "duration.seconds=10", "faults.events=[{at=0.5, until=7.5, pause=['n1-n2']}]"
 LONG_SPLIT = "duration.seconds=12", "faults.events=[{at=1, until=7, partition=0.4}]"
 DEPARTURE = "duration.seconds=16", "churn.events=[{at=3, kill=['n1-n2']}]"
-LONG_RUN = "nodes=8", "duration.seconds=60", "network.latency_s=0.5"
 CASES = {
     "AdamW": ("adamw", []),
     "SGD": ("sgd", [SHORT_CYCLES]),
@@ -45,11 +44,6 @@ CASES = {
     "split": ("sgd", [SHORT_CYCLES, "faults.events=[{at=2, until=6, partition=0.4}]"]),
     "parts": ("sgd", [SHORT_CYCLES, "gossip.codec=near", "gossip.part=0.1"]),
     "round trips": ("sgd", [SHORT_CYCLES, "duration.seconds=14", "network.latency_s=0.3"]),
-    "long trips": (
-        "sgd",
-        [SHORT_CYCLES, "nodes=10", "duration.seconds=25", "network.latency_s=0.5"],
-    ),
-    "long run": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.1", *LONG_RUN]),
     "departure": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.1", *DEPARTURE]),
     "long split": ("sgd", LONG_SPLIT),
     "jitter": ("sgd", [SHORT_CYCLES, "network.latency_s=0.05", "network.latency_sigma=1.5"]),
@@ -87,7 +81,7 @@ def score(case: str, seed: int, switch: Switch) -> Score:
     optimizer, changes = CASES[case]
     with TemporaryDirectory() as folder, ExitStack() as patches:
         task = Path(folder, f"digits_{optimizer}.py")
-        task.write_text(TASK.format(data="digits", inputs=64) + OPTIMIZERS[optimizer])
+        task.write_text(TASK + OPTIMIZERS[optimizer])
         path = Path(folder, "skewed.toml")
         path.write_text(SCENARIO.format(task=task.name))
         for name, value in switch.names.items():
@@ -135,7 +129,7 @@ def stages() -> list[dict[str, Any]]:
 
 
 def momentum() -> list[dict[str, Any]]:
-    """What is added to quasi-global momentum."""
+    """What is added to quasi-global momentum; `beta.py` has the lower beta."""
     bridge = UPDATE + "delay.Delay.is_between_flows"
     return rows(
         {
@@ -143,10 +137,6 @@ def momentum() -> list[dict[str, Any]]:
             "gate": Switch("split", names={bridge: True}),
             "clip": Switch("sleep", names={UPDATE + "momentum.JUMP": math.inf}),
             "bridge": Switch("round trips", names={bridge: False}),
-            "damping": Switch(
-                "round trips, long trips, long run",
-                names={UPDATE + "delay.DAMPING": 0.0},
-            ),
         }
     )
 

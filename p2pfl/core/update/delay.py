@@ -5,7 +5,7 @@ A node's *delay* is the median round trip of its exchanges, in its own cycles.
 - Flows then arrive less often than cycles end. Momentum, which is otherwise on only in a cycle
   that follows a flow, stays on for one delay after it.
 - Momentum then acts on old information, and a long memory would make the models oscillate. So
-  beta is lowered.
+  beta is lowered, although that slows down the start (`benchmarks/beta.py`).
 """
 
 from __future__ import annotations
