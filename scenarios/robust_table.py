@@ -1,13 +1,13 @@
-"""The table of docs/benchmarks.md: every rule against every attack, with and without churn.
+"""The tables of attacks in docs/benchmarks.md, which take about a quarter of an hour of one core.
 
-    python scenarios/robust_table.py                 three seeds for four rows, one for the others
-    python scenarios/robust_table.py --seeds 3       three for every row; finished runs are kept
+    python scenarios/robust_table.py                 what the page shows
+    python scenarios/robust_table.py --seeds 3       more seeds; finished runs are kept
     python scenarios/robust_table.py --only clip --only median
-    python scenarios/robust_table.py --set task.name=digits-numpy --set duration.cycles=150
+    python scenarios/robust_table.py --set duration.cycles=600
 
-Runs one resumable `p2pfl sweep` of the scenario adversary-none per rule, and writes the table
-between two markers in the page. Every cell is the mean over the honest nodes and the seeds; the
-backdoor's cells also give its success rate.
+Runs resumable sweeps of the scenario adversary-none, made smaller by `SMALL`, and writes the tables
+between two markers in the page. Every cell is the mean accuracy over the honest nodes and the
+seeds; the backdoor's cells also give its success rate.
 """
 
 from __future__ import annotations
@@ -16,18 +16,25 @@ import argparse
 import json
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 BASE = Path(__file__).with_name("adversary-none.toml")
 PAGE = Path(__file__).parent.parent / "docs" / "benchmarks.md"
 FOLDER = Path("sweeps", "robust-table")
 BEGIN, END = "<!-- table: scenarios/robust_table.py -->", "<!-- end of table -->"
 
-COOPERATIVE = "crash"
-SEEDS: Mapping[str, int] = {COOPERATIVE: 3, "clip": 3, "median": 3, "trimmed-mean": 3}
-"""Seeds for the rows behind documented claims and for the best-known rules; others get one."""
+SMALL = (
+    "nodes=10",
+    "task.name=digits-numpy",
+    "duration.cycles=200",
+    "measure.samples=40",
+    "seed=8600",
+    "node.checkpoint_every_s=2",
+)
+CHURN = 'churn={mode="on-off",offline=0.3,session_s=10}'
+COOPERATIVE, DEFAULT = "crash", "clip"
 RULES: Mapping[str, str] = {
     "clip": '{rule="clip"}',
     "median": '{rule="median"}',
@@ -39,84 +46,107 @@ RULES: Mapping[str, str] = {
     "clipped-gossip": '{rule="clipped-gossip"}',
     "nearest, then trimmed-mean": '{rule="trimmed-mean",nnm=true}',
 }
-ATTACKS: Mapping[str, str] = {
-    "nobody": '{attack="none"}',
-    "sign-flip": '{attack="sign-flip",who=4,adaptive="never"}',
-    "adaptive": '{attack="sign-flip",who=4,adaptive="reach"}',
-    "gaussian": '{attack="gaussian",who=4,adaptive="never"}',
-    "ipm": '{attack="ipm",who=4,adaptive="never"}',
-    "alie": '{attack="alie",who=4}',
-    "label-flip": '{attack="label-flip",who=4}',
-    "dissensus": '{attack="dissensus",who=4}',
-    "mimic": '{attack="mimic",who=4}',
-    "backdoor": '{attack="backdoor",who=4}',
+POISONING: Mapping[str, str] = {
+    "none": '{attack="none"}',
+    "sign-flip": '{attack="sign-flip",adaptive="never"}',
+    "gaussian": '{attack="gaussian",adaptive="never"}',
+    "old-age": '{attack="old-age"}',
+    "ipm": '{attack="ipm",adaptive="never"}',
+    "alie": '{attack="alie"}',
+    "dissensus": '{attack="dissensus"}',
+    "mimic": '{attack="mimic"}',
+    "replay": '{attack="replay",adaptive="never",begins_s=4}',
+    "label-flip": '{attack="label-flip"}',
+    "backdoor": '{attack="backdoor"}',
 }
-CHURN: Mapping[str, str] = {
-    "Nobody leaves": '{mode="none"}',
-    "30 % are away": '{mode="on-off",offline=0.3,session_s=10}',
+BEYOND_ROBUST_MODE: Mapping[str, str] = {
+    "sign-flip, scaled to the limit": '{attack="sign-flip",adaptive="reach"}',
+    "sign-flip by a majority": '{attack="sign-flip",who=0.6}',
 }
+ON_THE_PROTOCOL: Mapping[str, str] = {
+    name: f'{{attack="{name}"}}'
+    for name in ("non-finite", "wrong-shape", "equivocation", "flooding")
+}
+ATTACKS: Mapping[str, str] = {**POISONING, **BEYOND_ROBUST_MODE, **ON_THE_PROTOCOL}
+
+Figures = Mapping[str, Any]
+
+
+class Defence(NamedTuple):
+    """A rule, and the attacks that one sweep tries on it."""
+
+    rule: str
+    attacks: tuple[str, ...]
+    has_churn: bool = False
+
+    @property
+    def settings(self) -> list[str]:
+        """The changes of the scenario that all its runs share."""
+        rule = f"node.robust={RULES[self.rule]}" if self.rule in RULES else "fault_model=crash"
+        return [*SMALL, rule, *([CHURN] if self.has_churn else [])]
+
+
+COLUMNS: Mapping[str, Defence] = {
+    "no defence": Defence(COOPERATIVE, (*POISONING, *ON_THE_PROTOCOL)),
+    "robust mode": Defence(DEFAULT, (*POISONING, *BEYOND_ROBUST_MODE)),
+    "with 30 % away": Defence(DEFAULT, ("none", "sign-flip", "ipm", "alie"), has_churn=True),
+}
+COMPARED = ("none", "sign-flip")
+OTHER_RULES = tuple(Defence(rule, COMPARED) for rule in RULES if rule != DEFAULT)
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Run what is not done yet and write the table."""
+    """Run what is not done yet and write the tables."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--seeds", type=int, help="number of seeds for every row")
+    parser.add_argument("--seeds", type=int, default=1, help="number of seeds for every cell")
     parser.add_argument("--jobs", type=int)
     parser.add_argument("--only", action="append", choices=[COOPERATIVE, *RULES], default=[])
     parser.add_argument("--set", action="append", default=[], help="KEY=VALUE, for every run")
     given = parser.parse_args(words)
-    chosen = given.only or [COOPERATIVE, *RULES]
-    cells: list[Mapping[str, Any]] = []
-    for rule in chosen:
-        seeds = given.seeds or SEEDS.get(rule, 1)
-        answer = swept(rule, seeds, given.jobs, given.set)
-        if answer is None:
+    found = {}
+    for defence in (*COLUMNS.values(), *OTHER_RULES):
+        if given.only and defence.rule not in given.only:
+            continue
+        cells = swept(defence, given.seeds, given.jobs, given.set)
+        if cells is None:
             return 1
-        cells += [{**cell, "rule": rule, "seeds": seeds} for cell in answer["cells"]]
+        for attack, cell in zip(defence.attacks, cells, strict=True):
+            found[defence, attack] = cell["figures"]
     text = PAGE.read_text(encoding="utf-8")
-    PAGE.write_text(filled(text, tables(cells, chosen)), encoding="utf-8")
+    PAGE.write_text(filled(text, tables(found)), encoding="utf-8")
     return 0
 
 
 def swept(
-    rule: str, seeds: int, jobs: int | None, settings: Sequence[str] = ()
-) -> Mapping[str, Any] | None:
-    """Return the output of `p2pfl sweep --json` for one rule; None if it was interrupted."""
-    out = FOLDER / rule.replace(", ", "-").replace(" ", "-")
-    asked = [sys.executable, "-m", "p2pfl", "sweep", str(BASE), "--json", "--out", str(out)]
-    asked += ["--seeds", str(seeds)] + (["--jobs", str(jobs)] if jobs else [])
-    asked += ["--over", "adversary=" + ",".join(ATTACKS.values())]
-    asked += ["--over", "churn=" + ",".join(CHURN.values()), "--set", "node.checkpoint_every_s=2"]
-    changes = RULES.get(rule)
-    asked += ["--set", f"node.robust={changes}" if changes else "fault_model=crash"]
-    for setting in settings:
+    defence: Defence, seeds: int, jobs: int | None, settings: Sequence[str] = ()
+) -> Sequence[Mapping[str, Any]] | None:
+    """Return the cells of `p2pfl sweep --json`, one for each attack; None if it did not succeed."""
+    name = defence.rule.replace(", ", "-").replace(" ", "-") + "-churn" * defence.has_churn
+    asked = [sys.executable, "-m", "p2pfl", "sweep", str(BASE), "--json"]
+    asked += ["--out", str(FOLDER / name), "--seeds", str(seeds)]
+    asked += ["--jobs", str(jobs)] if jobs else []
+    asked += ["--over", "adversary=" + ",".join(ATTACKS[attack] for attack in defence.attacks)]
+    for setting in (*defence.settings, *settings):
         asked += ["--set", setting]
     done = subprocess.run(asked, stdout=subprocess.PIPE, check=False)  # noqa: S603
-    if not done.stdout.strip():
+    if done.returncode:
         return None
-    answer: Mapping[str, Any] = json.loads(done.stdout)
-    return answer
+    cells: Sequence[Mapping[str, Any]] = json.loads(done.stdout)["cells"]
+    return cells
 
 
-def tables(cells: Iterable[Mapping[str, Any]], rules: Sequence[str]) -> str:
-    """The tables as Markdown: mean accuracy, and the worst tenth's in brackets."""
-    known: dict[tuple[str, str, str], Mapping[str, Any]] = {}
-    seeds: dict[str, int] = {}
-    for cell in cells:
-        seeds[cell["rule"]] = cell["seeds"]
-        values = cell["values"]
-        attack, churn = _name(values["adversary"]), values["churn"]["mode"]
-        known[cell["rule"], attack, churn] = cell["figures"]
-    lines = []
-    for title, mode in zip(CHURN, ("none", "on-off"), strict=True):
-        lines += [f"**{title}**", ""]
-        lines.append(f"| rule | seeds | {' | '.join(ATTACKS)} |")
-        lines.append(f"|---|---:|{'---:|' * len(ATTACKS)}")
-        for rule in rules:
-            row = [_cell(known.get((rule, attack, mode))) for attack in ATTACKS]
-            lines.append(f"| `{rule}` | {seeds.get(rule, 0)} | {' | '.join(row)} |")
-        lines.append("")
-    return "\n".join(lines)
+def tables(found: Mapping[tuple[Defence, str], Figures]) -> str:
+    """The tables as Markdown; a cell that was not run stays empty."""
+    by_attack = {
+        attack: [found.get((defence, attack)) for defence in COLUMNS.values()] for attack in ATTACKS
+    }
+    by_rule = {
+        defence.rule: [found.get((defence, attack)) for attack in COMPARED]
+        for defence in OTHER_RULES
+    }
+    return "\n".join(
+        [_table(["attack", *COLUMNS], by_attack), _table(["other rule", *COMPARED], by_rule)]
+    )
 
 
 def filled(page: str, table: str) -> str:
@@ -132,25 +162,18 @@ def filled(page: str, table: str) -> str:
     return f"{before}{BEGIN}\n\n{table}\n{END}{after}"
 
 
-def _name(adversary: Mapping[str, Any]) -> str:
-    if adversary.get("adaptive") == "reach":
-        return "adaptive"
-    return "nobody" if adversary["attack"] == "none" else str(adversary["attack"])
+def _table(heads: Sequence[str], rows: Mapping[str, Sequence[Figures | None]]) -> str:
+    lines = [f"| {' | '.join(heads)} |", f"|---|{'---:|' * (len(heads) - 1)}"]
+    lines += [f"| {name} | {' | '.join(map(_cell, cells))} |" for name, cells in rows.items()]
+    return "\n".join(lines) + "\n"
 
 
-def _cell(figures: Mapping[str, Any] | None) -> str:
-    mean, worst = (_mean(figures, name) for name in ("mean_accuracy", "worst_tenth_accuracy"))
-    if mean is None or worst is None:
-        return "-"
-    text = f"{mean:.3f} ({worst:.2f})"
-    success = _mean(figures, "backdoor_success")
-    return text if success is None else f"{text}, succeeds {success:.2f}"
-
-
-def _mean(figures: Mapping[str, Any] | None, name: str) -> float | None:
-    if figures is None or figures.get(name) is None:
-        return None
-    return float(figures[name]["mean"])
+def _cell(figures: Figures | None) -> str:
+    if figures is None:
+        return ""
+    text = f"{figures['mean_accuracy']['mean']:.2f}"
+    success = figures.get("backdoor_success")
+    return text if success is None else f"{text}, succeeds {success['mean']:.2f}"
 
 
 if __name__ == "__main__":

@@ -144,30 +144,24 @@ def table_tool() -> Any:
 
 def test_every_cell_of_the_table_is_a_scenario() -> None:
     tool = table_tool()
-    for rule in tool.RULES.values():
-        assert load(str(tool.BASE), [f"node.robust={rule}"]).node.fault_model == "byzantine"
-    for attack in tool.ATTACKS.values():
-        for churn in tool.CHURN.values():
-            changes = [f"adversary={attack}", f"churn={churn}", "fault_model=crash"]
-            assert load(str(tool.BASE), changes).node.fault_model == "crash"
+    for defence in (*tool.COLUMNS.values(), *tool.OTHER_RULES):
+        for attack in defence.attacks:
+            cell = load(str(tool.BASE), [*defence.settings, f"adversary={tool.ATTACKS[attack]}"])
+            assert (cell.node.fault_model == "crash") is (defence.rule == "crash")
+            assert bool(cell.byzantine) is (attack != "none")
 
 
 def test_the_table_shows_what_a_sweep_found() -> None:
     tool = table_tool()
-    result = {
-        "mean_accuracy": {"mean": 0.9512},
-        "worst_tenth_accuracy": {"mean": 0.9},
-        "backdoor_success": {"mean": 0.25},
-    }
-    cell = {
-        "rule": "clip",
-        "values": {"adversary": {"attack": "backdoor", "who": 4}, "churn": {"mode": "none"}},
-        "figures": result,
-    }
-    text = tool.tables([{**cell, "seeds": 1}], ["crash", "clip"])
-    assert "0.951 (0.90), succeeds 0.25" in text
-    assert text.count("| `crash` |") == 2
-    assert "| `clip` | 1 | - |" in text
+    backdoor = {"mean_accuracy": {"mean": 0.9512}, "backdoor_success": {"mean": 0.25}}
+    text = tool.tables(
+        {
+            (tool.COLUMNS["robust mode"], "backdoor"): backdoor,
+            (tool.OTHER_RULES[0], "none"): {"mean_accuracy": {"mean": 0.5}},
+        }
+    )
+    assert "| backdoor |  | 0.95, succeeds 0.25 |  |" in text
+    assert "| median | 0.50 |  |" in text
     page = f"before\n{tool.BEGIN}\nold\n{tool.END}\nafter\n"
     assert tool.filled(page, "new") == f"before\n{tool.BEGIN}\n\nnew\n{tool.END}\nafter\n"
     with pytest.raises(ValueError, match="has no"):
