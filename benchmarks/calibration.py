@@ -12,7 +12,7 @@ the logits. Losses are log losses, as means over the seeds:
     slope       the factor that the new rows would still ask for, with the bias refitted; the
                 lowest and the highest of the seeds. It is 1 for true probabilities.
 
-The directories are those of `tables.py` and `media.py`. Without `--media`, images and texts are
+`_table_cases.py` and `media.py` describe the directories. Without `--media`, images and texts are
 left out. Needs pandas and scikit-learn.
 """
 
@@ -38,7 +38,6 @@ import tables
 from _report import finish, progress, table
 from scipy.optimize import minimize
 from scipy.special import softmax
-from sklearn import datasets
 from sklearn.linear_model import LogisticRegressionCV
 
 from p2pfl.config import TableConfig
@@ -49,9 +48,9 @@ from p2pfl.tables.model.site import Site
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.task.samples import CLINICS, LABEL, sample_files
 
-MEDIA = ("waste", "ultrasound", "reviews", "banking", "banking-hashed")
+MEDIA = ("waste", "banking-hashed")
 MINUTES = 1.0
-"""Ends a table's run. Without the factor, the loss on the digits falls for many minutes."""
+"""Ends a table's run, since without the factor the loss can go on falling for long."""
 
 
 @dataclass(frozen=True)
@@ -74,17 +73,11 @@ def clinics(rng: np.random.Generator) -> cases.Case:
     return cases._split(parts, rng)
 
 
-def cancer(rng: np.random.Generator) -> cases.Case:
-    """Breast cancer, Wisconsin."""
-    rows = datasets.load_breast_cancer(as_frame=True).frame.rename(columns={"target": "y"})
-    return cases._split(cases._dealt(rows, 3, rng), rng)
-
-
-def parts(log_odds: list[float], rng: np.random.Generator) -> cases.Case:
-    """Made up: each of 300 parts is seen about eight times, and has these classes' usual odds."""
-    logits = rng.normal(0, 2.5, (300, len(log_odds))) + log_odds
+def parts(rng: np.random.Generator) -> cases.Case:
+    """Made up: each of 300 parts is seen about eight times, and has its own odds."""
+    logits = rng.normal(0, 2.5, (300, 2))
     part = rng.integers(300, size=12_000)
-    y = (logits[part] + rng.gumbel(size=(len(part), len(log_odds)))).argmax(axis=1)
+    y = (logits[part] + rng.gumbel(size=(len(part), 2))).argmax(axis=1)
     load = rng.normal(50, 9, len(part)).round(1)
     rows = pd.DataFrame({"part": [f"K{one}" for one in part], "load": load, "y": y})
     return cases._split(cases._dealt(rows, 3, rng), rng, share=0.8)
@@ -99,7 +92,7 @@ def of_table(make: Callable[[np.random.Generator], cases.Case], seed: int) -> Tr
     inputs = pd.get_dummies(rows, dtype=float).to_numpy()
     end = len(rows) - len(case.test)
     return Trial(
-        seal=lambda: tables.train(case.sites, seed, None, minutes=MINUTES)[0],
+        seal=lambda: tables.train(case.sites, seed, MINUTES),
         sites=[Site(one, TableConfig(label="y")) for one in case.sites],
         new_rows=case.test.drop(columns="y"),
         new_labels=labels[end:],
@@ -188,13 +181,7 @@ def main() -> None:
     makers = {
         "clinics": clinics,
         "heart": partial(cases.heart, arguments.data),
-        "adult": partial(cases.adult, arguments.data),
-        "cancer": cancer,
-        "wine": cases.tiny_sites,
-        "digits": cases.many_classes,
-        "parts": partial(parts, [0, 0]),
-        "parts-rare": partial(parts, [5, 0]),
-        "parts-four": partial(parts, [4, 0, -1, -2]),
+        "parts": parts,
     }
     trials = {name: partial(of_table, make) for name, make in makers.items()}
     if arguments.media is not None:

@@ -1,23 +1,17 @@
-"""Time and memory of embedding images and texts, against a plain batched transformers loop.
+"""CPU time of embedding images and texts, against a plain batched transformers loop.
 
-    python benchmarks/embedding.py [speed] [restart] [memory] [--json]
+    python benchmarks/embedding.py [--json]
 
-`speed` and `restart` download the two default backbones. `memory` uses hashed n-grams and random
-backbones of one layer, since the real ones would take an hour. The inputs are made up. Times are
-CPU seconds on one thread; each case of `restart` and `memory` runs in a process of its own.
+It downloads the two default backbones. The inputs are made up, and times are CPU seconds on one
+thread.
 """
 
 from __future__ import annotations
 
-import json
-import multiprocessing
 import os
-import string
-import sys
 import tempfile
 import time
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +21,7 @@ import numpy as np
 from _report import run_parts
 from PIL import Image
 
-from p2pfl.media import Embedder, Places, known, named, scan_folder
+from p2pfl.media import Embedder, Places, known, named
 from p2pfl.media.samples import sample_tickets
 
 ROUNDS = 4
@@ -117,87 +111,5 @@ def speed() -> list[dict[str, Any]]:
     return rows
 
 
-def apart(function: Callable[..., Any], *arguments: Any) -> Any:
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-        return process.submit(function, *arguments).result()
-
-
-def start(kind: str, name: str | None, items: list[Any], cache: Path) -> dict[str, Any]:
-    places = Places(cache=cache, quiet=True)
-    seconds, found = timed(lambda: embed(named(kind, name, places), items))
-    return {"embedded": found.fresh, "s": seconds, "torch loaded": "torch" in sys.modules}
-
-
-def restart() -> list[dict[str, Any]]:
-    rows = []
-    for kind, count in ROUND_ITEMS.items():
-        with tempfile.TemporaryDirectory() as folder:
-            items = made_up(kind, count, Path(folder))
-            for turn in ("first", "second"):
-                figures = apart(start, kind, None, items, Path(folder))
-                rows.append({"kind": kind, "items": count, "start": turn, **figures})
-    return rows
-
-
-def save_small_backbones(folder: Path) -> None:
-    """They are as wide as the defaults, but take 32 pixels or 4 tokens, and have one layer."""
-    import tokenizers
-    import transformers
-
-    transformers.utils.logging.disable_progress_bar()
-    small = {"hidden_size": 384, "num_hidden_layers": 1, "num_attention_heads": 1}
-    config = transformers.Dinov2Config(image_size=32, patch_size=32, mlp_ratio=1, **small)
-    transformers.Dinov2Model(config).save_pretrained(folder / "image")
-    (folder / "image/preprocessor_config.json").write_text(json.dumps({"size": 32}))
-    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", *string.ascii_lowercase]
-    config = transformers.BertConfig(
-        vocab_size=len(words), intermediate_size=8, max_position_embeddings=6, **small
-    )
-    transformers.BertModel(config).save_pretrained(folder / "text")
-    tokenizer = tokenizers.BertWordPieceTokenizer({word: at for at, word in enumerate(words)})
-    tokenizer.save(str(folder / "text/tokenizer.json"))
-
-
-def status_mb(field: str) -> float:
-    return int(Path("/proc/self/status").read_text().split(f"{field}:")[1].split()[0]) * 1024 / 1e6
-
-
-def growth(kind: str, name: str, count: int) -> dict[str, Any]:
-    """What the peak of memory is above that of a process with its inputs and a used backbone."""
-    with tempfile.TemporaryDirectory() as temporary:
-        folder = Path(temporary)
-        embedder = named(kind, name, Places(cache=folder / ".cache", quiet=True))
-        embed(embedder, made_up(kind, 64, folder, seed=1))
-        (folder / "class").mkdir()
-        items = made_up(kind, count, folder / "class")
-        before_mb = status_mb("VmRSS")
-        if kind == "image":
-            items = [file.path for file in scan_folder(folder / "class").files]
-        seconds, found = timed(embed, embedder, items)
-        figures = {
-            "embeddings MB": found.vectors.nbytes / 1e6,
-            "growth MB": status_mb("VmHWM") - before_mb,
-            "s": seconds,
-        }
-        del found
-        return figures | {"s again": timed(embed, embedder, items)[0]}
-
-
-def memory() -> list[dict[str, Any]]:
-    with tempfile.TemporaryDirectory() as folder:
-        apart(save_small_backbones, Path(folder))
-        cases = [
-            ("text", "hashed", 100_000),
-            ("text", f"{folder}/text", 100_000),
-            ("image", f"{folder}/image", 10_000),
-        ]
-        return [
-            {"backbone": name if name == "hashed" else f"small, {kind}", "items": items}
-            | apart(growth, kind, name, items)
-            for kind, name, count in cases
-            for items in (count // 10, count)
-        ]
-
-
 if __name__ == "__main__":
-    run_parts(__doc__, [speed, restart, memory], ["torch", "transformers", "pillow"])
+    run_parts(__doc__, [speed], ["torch", "transformers", "pillow"])

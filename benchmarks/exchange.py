@@ -1,20 +1,13 @@
-"""Throughput of an exchange of 1M, 10M and 100M weights between two processes on loopback.
+"""Throughput and memory of exchanges of large models between two processes on loopback.
 
-Both ends are complete nodes (HTTP, validation, arithmetic, bookkeeping). The reference is a
-plain-socket echo of the float32 model, timed after each exchange.
+    python benchmarks/exchange.py [--sizes 1M 10M 100M] [--json]
+
+Both ends are complete nodes, with HTTP, validation, arithmetic and bookkeeping. Each size runs in
+an open swarm, and in one with a key, where mutual TLS carries signed snapshots.
 
     mb_per_s      throughput in float32 bytes, both directions added
-    ratio         relative to an echo that allocates a receive buffer for each message
-    ratio_warm    relative to an echo that reuses its buffers, which is the limit of loopback
-    *_extra       peak memory growth since before the first exchange, in multiples of the model
-    *_lag_ms      the longest delay of a timer on the event loop
-
-With --tls the two processes also run a pair of nodes with a swarm key: mutual TLS 1.3, with every
-snapshot signed and verified. The reference is then a bare aiohttp echo over the same TLS, which
-reuses its buffer and writes chunks of 1 MiB.
-
-    of_open       throughput with a key, relative to that without
-    of_bare       throughput with a key, relative to the TLS echo
+    ratio         relative to an echo of the model over a plain socket, timed after each exchange
+    extra_mb      peak growth of memory since before the first exchange, at the end that needs more
 """
 
 from __future__ import annotations
@@ -29,15 +22,11 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-import aiohttp
 import numpy as np
 from _report import finish, progress, table
-from aiohttp import payload, web
 
 from p2pfl.config import LimitsConfig, NodeConfig, TrainConfig
 from p2pfl.core.parameters import Entry, Layout
@@ -50,8 +39,7 @@ from p2pfl.node import Node
 from p2pfl.ports import Evaluation, Learner, Update
 
 SIZES = {"1M": 1_000_000, "10M": 10_000_000, "100M": 100_000_000}
-REPEATS = {"1M": 60, "10M": 20, "100M": 6}
-_PIECE_BYTES = 1 << 20
+REPEATS = {"1M": 40, "10M": 10, "100M": 3}
 
 
 class IdleLearner(Learner):
@@ -80,28 +68,19 @@ class NullJournal:
         pass
 
 
-class Process:
-    """Memory and event-loop lag of this process since `reset`."""
+class Memory:
+    """The peak growth of this process's memory."""
 
     def __init__(self) -> None:
-        self.longest_s = 0.0
         self.before_bytes = 0
 
-    async def watch(self) -> None:
-        while True:
-            started = time.perf_counter()
-            await asyncio.sleep(0.002)
-            self.longest_s = max(self.longest_s, time.perf_counter() - started - 0.002)
-
     def reset(self) -> None:
-        """Start a measurement; the memory baseline is that of the first call."""
+        """Forget the peak; growth is counted from the first call."""
         Path("/proc/self/clear_refs").write_text("5")
         self.before_bytes = self.before_bytes or _status("VmRSS")
-        self.longest_s = 0.0
 
-    def read(self) -> dict[str, float]:
-        extra = _status("VmHWM") - self.before_bytes
-        return {"extra_bytes": extra, "lag_ms": 1000 * self.longest_s}
+    def extra_bytes(self) -> int:
+        return _status("VmHWM") - self.before_bytes
 
 
 def _status(key: str) -> int:
@@ -111,15 +90,10 @@ def _status(key: str) -> int:
     raise KeyError(key)
 
 
-def _node(
-    size: int,
-    seed: int,
-    codec: str,
-    peers: tuple[str, ...],
-    credentials: Credentials | None = None,
-) -> Node:
+def _node(size: int, seed: int, key: str, peers: tuple[str, ...]) -> Node:
+    credentials = Credentials.member(NodeKey.new(), SwarmKey.parse(key)) if key else None
     config = NodeConfig.model_validate(
-        {"swarm": "bench", "train": TrainConfig(momentum=0), "gossip": {"codec": codec}}
+        {"swarm": "bench", "train": TrainConfig(momentum=0), "gossip": {"codec": "float32"}}
     )
     return Node(
         node_id=f"{seed:032x}" if credentials is None else credentials.node,
@@ -143,27 +117,25 @@ async def _exchange_whole(node: Node, peer: str) -> bool:
     return bool(await node.initiator.exchange(peer))
 
 
-async def responder(size: int, codec: str) -> None:
-    """Run a node and an echo socket, and print measurements on request from stdin."""
-    node, process = _node(size, 2, codec, ()), Process()
+async def responder(size: int, key: str) -> None:
+    """Run a node and an echo socket, and print the growth of memory on request from stdin."""
+    node, memory = _node(size, 2, key, ()), Memory()
     listener = socket.create_server(("127.0.0.1", 0))
     threading.Thread(target=_echo, args=(listener, 4 * size), daemon=True).start()
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(node.run())
-        tasks.create_task(process.watch())
         _print_json({"address": node.transport.address, "echo": listener.getsockname()[1]})
-        loop = asyncio.get_running_loop()
-        while line := await loop.run_in_executor(None, sys.stdin.readline):
+        while line := await asyncio.to_thread(sys.stdin.readline):
             if line.strip() == "reset":
-                process.reset()
-            _print_json(process.read())
+                memory.reset()
+            _print_json({"extra_bytes": memory.extra_bytes()})
         _exit()
 
 
-async def initiator(size: int, codec: str, repeats: int) -> None:
+async def initiator(size: int, key: str, repeats: int) -> None:
     """Start the responder's process, then time exchanges and echoes alternately."""
     other = subprocess.Popen(
-        [sys.executable, __file__, "--role=responder", f"--size={size}", f"--codec={codec}"],
+        [sys.executable, __file__, "--role=responder", f"--size={size}", f"--key={key}"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -171,193 +143,43 @@ async def initiator(size: int, codec: str, repeats: int) -> None:
     assert other.stdin is not None and other.stdout is not None
     hello = json.loads(other.stdout.readline())
 
-    async def ask(command: str) -> dict[str, float]:
+    async def ask(command: str) -> int:
         print(command, file=other.stdin, flush=True)
-        answer: dict[str, float] = json.loads(await asyncio.to_thread(other.stdout.readline))
-        return answer
+        return int(json.loads(await asyncio.to_thread(other.stdout.readline))["extra_bytes"])
 
-    node, process = _node(size, 1, codec, (hello["address"],)), Process()
-    peer, model = f"{2:032x}", 4 * size
+    node, memory = _node(size, 1, key, (hello["address"],)), Memory()
     echo = socket.create_connection(("127.0.0.1", hello["echo"]))
-    sent, back = np.ones(model, np.uint8), bytearray(model)
-    back[:] = sent.data
+    sent, back = np.ones(4 * size, np.uint8), bytearray(4 * size)
+    await asyncio.to_thread(_round, echo, sent, back)  # so that its buffers count as memory before
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(node.run())
-        tasks.create_task(process.watch())
-        while peer not in node.members.alive():
+        while not node.members.alive():
             await asyncio.sleep(0.01)
+        (peer,) = node.members.alive()
         # let the node take its training snapshot first, so that it is not measured
         await asyncio.sleep(2)
-        exchanges, fresh, warm, mine, theirs = [], [], [], [], []
+        exchanges, echoes, extra_bytes = [], [], 0
         for _ in range(1 + repeats):
             await ask("reset")
-            process.reset()
+            memory.reset()
             started = time.perf_counter()
             assert await _exchange_whole(node, peer), node.recorder.counters
             exchanges.append(time.perf_counter() - started)
-            mine.append(process.read())
-            theirs.append(await ask("read"))
-            fresh.append(await asyncio.to_thread(_round, echo, sent, None))
-            warm.append(await asyncio.to_thread(_round, echo, sent, back))
+            extra_bytes = max(extra_bytes, memory.extra_bytes(), await ask("read"))
+            echoes.append(await asyncio.to_thread(_round, echo, sent, back))
+        seconds = statistics.median(exchanges[1:])
         _print_json(
             {
                 "weights": size,
-                "codec": codec,
-                "mb_per_s": 2 * model / 1e6 / statistics.median(exchanges[1:]),
-                "echo_mb_per_s": 2 * model / 1e6 / statistics.median(fresh),
-                "ratio": statistics.median(fresh) / statistics.median(exchanges[1:]),
-                "ratio_warm": statistics.median(warm) / statistics.median(exchanges[1:]),
-                "initiator_extra": max(f["extra_bytes"] for f in mine) / model,
-                "responder_extra": max(f["extra_bytes"] for f in theirs) / model,
-                "initiator_lag_ms": max(f["lag_ms"] for f in mine),
-                "responder_lag_ms": max(f["lag_ms"] for f in theirs),
+                "swarm": "with a key" if key else "open",
+                "mb_per_s": 2 * sent.nbytes / 1e6 / seconds,
+                "ratio": statistics.median(echoes) / seconds,
+                "extra_mb": extra_bytes / 1e6,
             }
         )
         other.stdin.close()
         other.wait()
         _exit()
-
-
-# --- the same under TLS --------------------------------------------------------------------------
-
-
-async def keyed_responder(size: int, codec: str, key: str) -> None:
-    """Run an open node, a node with a key, and a bare TLS echo server."""
-    credentials = _member(key)
-    nodes = _node(size, 2, codec, ()), _node(size, 2, codec, (), credentials)
-    async with asyncio.TaskGroup() as tasks, _bare(4 * size, credentials) as port:
-        for node in nodes:
-            tasks.create_task(node.run())
-        addresses = [node.transport.address for node in nodes]
-        _print_json({"addresses": addresses, "id": credentials.node, "bare": port})
-        await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
-        _exit()
-
-
-async def keyed_initiator(size: int, codec: str, repeats: int) -> None:
-    """Start the responder's process, then time open exchanges, keyed ones and TLS echoes."""
-    key = SwarmKey.new().text
-    other = subprocess.Popen(
-        [
-            *(sys.executable, __file__, "--role=responder", f"--size={size}", f"--codec={codec}"),
-            f"--key={key}",
-        ],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    assert other.stdin is not None and other.stdout is not None
-    hello = json.loads(other.stdout.readline())
-    credentials = _member(key)
-    plain = _node(size, 1, codec, (hello["addresses"][0],))
-    keyed = _node(size, 1, codec, (hello["addresses"][1],), credentials)
-    connector = aiohttp.TCPConnector(ssl=credentials.client_context())
-    async with (
-        asyncio.TaskGroup() as tasks,
-        aiohttp.ClientSession(connector=connector, read_bufsize=_PIECE_BYTES) as session,
-    ):
-        for node, peer in (plain, f"{2:032x}"), (keyed, hello["id"]):
-            tasks.create_task(node.run())
-            while peer not in node.members.alive():
-                await asyncio.sleep(0.01)
-        # let the nodes take their training snapshots first, so that these are not measured
-        await asyncio.sleep(2)
-        sent, back = np.ones(4 * size, np.uint8), bytearray(4 * size)
-        kinds: dict[str, Callable[[], Awaitable[bool]]] = {
-            "open": lambda: _exchange_whole(plain, f"{2:032x}"),
-            "keyed": lambda: _exchange_whole(keyed, hello["id"]),
-            "bare": lambda: _bare_round(session, hello["bare"], sent, back),
-        }
-        seconds: dict[str, list[float]] = {kind: [] for kind in kinds}
-        for _ in range(1 + repeats):
-            for kind, once in kinds.items():
-                started = time.perf_counter()
-                assert await once(), kind
-                seconds[kind].append(time.perf_counter() - started)
-        rates = {
-            kind: 2 * 4 * size / 1e6 / statistics.median(taken[1:])
-            for kind, taken in seconds.items()
-        }
-        _print_json(
-            {
-                "weights": size,
-                "codec": codec,
-                "open_mb_per_s": rates["open"],
-                "keyed_mb_per_s": rates["keyed"],
-                "bare_tls_mb_per_s": rates["bare"],
-                "of_open": rates["keyed"] / rates["open"],
-                "of_bare": rates["keyed"] / rates["bare"],
-            }
-        )
-        other.stdin.close()
-        other.wait()
-        _exit()
-
-
-def _member(key: str) -> Credentials:
-    return Credentials.member(NodeKey.new(), SwarmKey.parse(key))
-
-
-@asynccontextmanager
-async def _bare(nbytes: int, credentials: Credentials) -> AsyncIterator[int]:
-    """Run an aiohttp echo server and yield its port."""
-    buffer = memoryview(bytearray(nbytes))
-
-    async def echo(request: web.Request) -> web.StreamResponse:
-        await _fill(request.content, buffer)
-        response = web.StreamResponse()
-        response.content_length = nbytes
-        await response.prepare(request)
-        await _write(response, buffer)
-        await response.write_eof()
-        return response
-
-    app = web.Application(client_max_size=0)
-    app.router.add_post("/", echo)
-    runner = web.AppRunner(app, access_log=None, read_bufsize=_PIECE_BYTES)
-    await runner.setup()
-    try:
-        context = credentials.server_context()
-        await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=context).start()
-        yield int(runner.addresses[0][1])
-    finally:
-        await runner.cleanup()
-
-
-class _Pieces(payload.Payload):
-    """A request body that is written in chunks, without copying."""
-
-    def __init__(self, data: np.ndarray) -> None:
-        super().__init__(data.data)
-        self._size = data.nbytes
-
-    def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
-        raise TypeError("no text")
-
-    async def write(self, writer: Any) -> None:
-        await _write(writer, self._value)
-
-
-async def _bare_round(
-    session: aiohttp.ClientSession, port: int, sent: np.ndarray, back: bytearray
-) -> bool:
-    url, length = f"https://127.0.0.1:{port}/", {"Content-Length": str(sent.nbytes)}
-    async with session.post(url, data=_Pieces(sent), headers=length) as response:
-        await _fill(response.content, memoryview(back))
-    return True
-
-
-async def _write(writer: Any, data: memoryview) -> None:
-    for start in range(0, data.nbytes, _PIECE_BYTES):
-        await writer.write(data[start : start + _PIECE_BYTES])
-
-
-async def _fill(content: aiohttp.StreamReader, buffer: memoryview) -> None:
-    filled = 0
-    while filled < buffer.nbytes:
-        chunk = await content.readany()
-        buffer[filled : filled + len(chunk)] = chunk
-        filled += len(chunk)
 
 
 # --- plain sockets -------------------------------------------------------------------------------
@@ -365,18 +187,17 @@ async def _fill(content: aiohttp.StreamReader, buffer: memoryview) -> None:
 
 def _echo(listener: socket.socket, nbytes: int) -> None:
     connection, _ = listener.accept()
-    warm = bytearray(nbytes)
-    while kind := connection.recv(1):
-        buffer = warm if kind == b"w" else bytearray(nbytes)
+    buffer = bytearray(nbytes)
+    while connection.recv(1):
         _receive(connection, buffer)
         connection.sendall(buffer)
 
 
-def _round(connection: socket.socket, sent: np.ndarray, back: bytearray | None) -> float:
+def _round(connection: socket.socket, sent: np.ndarray, back: bytearray) -> float:
     started = time.perf_counter()
-    connection.sendall(b"w" if back is not None else b"f")
+    connection.sendall(b"!")
     connection.sendall(sent.data)
-    _receive(connection, bytearray(sent.size) if back is None else back)
+    _receive(connection, back)
     return time.perf_counter() - started
 
 
@@ -399,34 +220,23 @@ def _exit() -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--sizes", nargs="+", choices=SIZES, default=list(SIZES))
-    parser.add_argument("--codec", default="float32")
-    parser.add_argument("--tls", action="store_true", help="compare exchanges with and without TLS")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     parser.add_argument("--role", choices=["initiator", "responder"], help=argparse.SUPPRESS)
     parser.add_argument("--size", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--repeats", type=int, help=argparse.SUPPRESS)
-    parser.add_argument("--key", help=argparse.SUPPRESS)
+    parser.add_argument("--key", default="", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.role == "responder":
-        if args.key:
-            asyncio.run(keyed_responder(args.size, args.codec, args.key))
-        asyncio.run(responder(args.size, args.codec))
+        asyncio.run(responder(args.size, args.key))
     if args.role == "initiator":
-        measure = keyed_initiator if args.tls else initiator
-        asyncio.run(measure(args.size, args.codec, args.repeats))
+        asyncio.run(initiator(args.size, args.key, args.repeats))
     rows = []
     for name in args.sizes:
         progress(f"exchanges of {name} weights")
-        child = subprocess.run(
-            [
-                *(sys.executable, __file__, "--role=initiator", f"--size={SIZES[name]}"),
-                *(f"--codec={args.codec}", f"--repeats={REPEATS[name]}"),
-                *(["--tls"] if args.tls else []),
-            ],
-            stdout=subprocess.PIPE,
-            check=True,
-        )
-        rows.append(json.loads(child.stdout))
+        for key in ("", SwarmKey.new().text):
+            options = f"--size={SIZES[name]}", f"--repeats={REPEATS[name]}", f"--key={key}"
+            command = [sys.executable, __file__, "--role=initiator", *options]
+            rows.append(json.loads(subprocess.check_output(command)))
     print(table(rows))
     finish({"exchanges": rows}, as_json=args.json, packages=["aiohttp", "numpy", "msgpack"])
 

@@ -1,8 +1,10 @@
-"""Resource use of a node: import time, memory, start-up time, and idling with ten neighbours.
+"""What a node needs: the time until it first exchanges, its memory, and its traffic while idle.
 
-The references, measured in the same run, are a bare interpreter, `import numpy` and `import torch`.
-Idle nodes train one cycle and then wait. Their background traffic (TCP, HTTP and mDNS included)
-is counted on the loopback of a separate network namespace, which needs root.
+    python benchmarks/footprint.py [--repeats 3] [--json]
+
+A node with and one without torch join a running peer by mDNS. Then eleven nodes train one cycle and
+wait. Their background traffic, with TCP, HTTP and mDNS, is counted on the loopback of a separate
+network namespace, which needs root.
 """
 
 from __future__ import annotations
@@ -12,7 +14,6 @@ import os
 import shutil
 import statistics
 import subprocess
-import sys
 from pathlib import Path
 from threading import Event
 from typing import Any
@@ -20,29 +21,10 @@ from typing import Any
 from _nodes import nodes
 from _report import finish, progress, table
 
-_PROBE = """
-import time
-started = time.perf_counter()
-{code}
-seconds = time.perf_counter() - started
-peak = [line.split()[1] for line in open("/proc/self/status") if line.startswith("VmHWM")]
-print(seconds, int(peak[0]) * 1024)
-"""
 _IDLE = ("--set", "train.cycle_min_s=1e9", "--set", "train.evaluate_every_s=1e9")
 _NEIGHBOURS = 10
-_SETTLE_S, _WATCH_S = 15.0, 30.0
+_SETTLE_S, _WATCH_S = 15.0, 20.0
 _pause = Event().wait
-
-
-def imports(code: str, repeats: int = 7) -> dict[str, float]:
-    """Median seconds and memory of a fresh interpreter that runs `code`."""
-    progress(code)
-    found = []
-    for _ in range(repeats):
-        out = subprocess.check_output([sys.executable, "-c", _PROBE.format(code=code)], text=True)
-        found.append([float(word) for word in out.split()])
-    seconds, memory = zip(*found, strict=True)
-    return {"seconds": statistics.median(seconds), "mb": statistics.median(memory) / 1e6}
 
 
 def start(task: str, repeats: int) -> dict[str, float]:
@@ -107,15 +89,11 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=3, help="starts of each kind of node")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     args = parser.parse_args()
-    codes = {"pass": "pass", "numpy": "import numpy", "p2pfl": "import p2pfl"}
-    codes |= {"p2pfl.node": "import p2pfl.node", "torch": "import torch"}
-    found = {name: imports(code) for name, code in codes.items()}
-    print(table([{"import": name, **figures} for name, figures in found.items()]))
     kinds = {"numpy": start("digits-numpy", args.repeats), "torch": start("digits", args.repeats)}
     print(table([{"node": name, **figures} for name, figures in kinds.items()]))
     resting = idle()
     print(table([resting]) if resting else "idle: not measured, needs root and iproute2")
-    figures = {"imports": found, "nodes": kinds, "idle": resting, "neighbours": _NEIGHBOURS}
+    figures = {"nodes": kinds, "idle": resting, "neighbours": _NEIGHBOURS}
     finish(figures, as_json=args.json, packages=["numpy", "torch", "aiohttp", "zeroconf"])
 
 

@@ -3,9 +3,7 @@
     python benchmarks/media.py --data DIR [PART ...] [--seeds 3] [--from 10] [--only SET] [--json]
 
 skewed      sites with disjoint classes, and with Dirichlet 0.1 shares of them
-changes     the only site of some classes leaves after the first seal, or joins after it
-private     epsilon 3 and 1 with Dirichlet 1, beside each site alone without noise
-processes   three real nodes on folders of waste, then `report` and `predict`
+private     epsilon 3 with Dirichlet 1, beside each site alone without noise
 
 Three simulated sites read their own files, agree on a spec and run until they end by themselves, in
 `skewed` for `MINUTES` at most. The sealed result is scored on rows that no site has: a fifth, or
@@ -27,13 +25,10 @@ from __future__ import annotations
 import argparse
 import asyncio
 import csv
-import json
 import logging
-import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -41,7 +36,6 @@ from statistics import fmean
 from typing import Any
 
 import numpy as np
-from _nodes import nodes
 from _report import finish, progress, table
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import roc_auc_score
@@ -168,12 +162,13 @@ class Swarm:
             mechanism = Mechanism(Budget(config.privacy), noise)
         return Program(task.first_learner(mechanism), config, task.follower)
 
-    def run(self, story: Callable[[World], Awaitable[None]] | None = None) -> Predictor:
+    def run(self) -> Predictor:
         """The result at the first site, once all have ended."""
         world = self.world
 
         async def script() -> None:
-            await (story or _all_start)(world)
+            for host in world.hosts:
+                world.start(host)
             async with asyncio.timeout(RUN_MAX_S):
                 while any(host.process for host in world.hosts):
                     await asyncio.sleep(1)
@@ -192,31 +187,6 @@ class Swarm:
 def swarm(data: DataSet, parts: Sequence[list[Row]], seed: int, **options: Any) -> Iterator[Swarm]:
     with tempfile.TemporaryDirectory() as folder:
         yield Swarm(Path(folder), data, parts, seed, **options)
-
-
-async def _all_start(world: World) -> None:
-    for host in world.hosts:
-        world.start(host)
-
-
-async def _first_seal(world: World) -> None:
-    async with asyncio.timeout(RUN_MAX_S):
-        while not world.hosts[0].disk.listing().find("sealed"):
-            await asyncio.sleep(0.25)
-
-
-async def _last_leaves(world: World) -> None:
-    await _all_start(world)
-    await _first_seal(world)
-    world.kill(world.hosts[-1])
-
-
-async def _last_is_late(world: World) -> None:
-    for host in world.hosts[:-1]:
-        world.start(host)
-    await _first_seal(world)
-    await asyncio.sleep(10)
-    world.start(world.hosts[-1])
 
 
 def _written(path: Path, rows: Sequence[Row]) -> Path:
@@ -281,27 +251,6 @@ def skewed(sets: dict[str, DataSet], seeds: Sequence[int]) -> Iterator[dict[str,
             }
 
 
-def changes(sets: dict[str, DataSet], seeds: Sequence[int]) -> Iterator[dict[str, Any]]:
-    stories = {"all stay": None, "leaves": _last_leaves, "late": _last_is_late}
-    for name in ("waste", "german", "banking"):
-        if (data := sets.get(name)) is None:
-            continue
-        progress(name)
-        found: dict[str, list[float]] = {}
-        for seed in seeds:
-            parts, rows = data.split("disjoint", seed)
-            test = _site(data, rows).table
-            theirs = np.isin(_labels(test), [row[LABEL] for row in parts[-1]])
-            for title, story in stories.items():
-                with swarm(data, parts, seed, wait_minutes=0.5) as sites:
-                    model = sites.run(story)
-                chosen = np.array(model.spec.classes)[model.outputs(test).argmax(axis=1)]
-                found.setdefault(title, []).append(scored(model, test))
-                recall = float(np.mean((chosen == _labels(test))[theirs]))
-                found.setdefault(f"its classes, {title}", []).append(recall)
-        yield {"set": name, **{title: fmean(scores) for title, scores in found.items()}}
-
-
 def private(sets: dict[str, DataSet], seeds: Sequence[int]) -> Iterator[dict[str, Any]]:
     for name, epsilon in (("waste", 3), ("ultrasound", 3), ("german", 3), ("banking", 3)):
         if (data := sets.get(name)) is None:
@@ -329,44 +278,7 @@ def private(sets: dict[str, DataSet], seeds: Sequence[int]) -> Iterator[dict[str
         }
 
 
-def processes(sets: dict[str, DataSet], seeds: Sequence[int]) -> Iterator[dict[str, Any]]:
-    data = sets["waste"]
-    parts, test = data.split("disjoint", seeds[0])
-    cache = "--embedding-cache", data.options["embedding_cache"]
-    with nodes() as group:
-        for name, rows in (*enumerate(parts), ("new", test)):
-            for row in rows:
-                link = group.folder / f"scans-{name}" / row["image"]
-                link.parent.mkdir(parents=True, exist_ok=True)
-                link.symlink_to(Path(data.options["image_folder"], row["image"]))
-        began = time.monotonic()
-        for at in range(len(parts)):
-            peers = [f"--peer=127.0.0.1:{node.port}" for node in group.running]
-            options = "--name", f"site-{at}", "--members", str(len(parts)), *cache, *peers
-            group.start(str(group.folder / f"scans-{at}"), *options)
-        codes = [node.process.wait(RUN_MAX_S) for node in group.running]
-        seconds = time.monotonic() - began
-        assert not any(codes), codes
-        state = group.running[0].state_dir
-        reports = [json.loads(_p2pfl("report", node.state_dir, "--json")) for node in group.running]
-        lines = _p2pfl("predict", state, group.folder / "scans-new", *cache).splitlines()
-    predicted = list(csv.DictReader(lines))
-    assert len(predicted) == len(test)
-    yield {
-        "sites": len(parts),
-        "sealed models": len({report["model_id"] for report in reports}),
-        "seconds": seconds,
-        "predict": fmean(row["prediction"] == row[LABEL] for row in predicted),
-        "pooled": regression([_site(data, part) for part in parts], _site(data, test).table),
-    }
-
-
-def _p2pfl(*arguments: object) -> str:
-    command = [sys.executable, "-m", "p2pfl", *map(str, arguments)]
-    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
-
-
-PARTS = {part.__name__: part for part in (skewed, changes, private, processes)}
+PARTS = {part.__name__: part for part in (skewed, private)}
 
 
 def main() -> None:
@@ -379,7 +291,6 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--from", type=int, default=10, dest="first", help="the first seed")
     parser.add_argument("--only", action="append", metavar="SET", help="repeatable")
-    parser.add_argument("--holdout", type=float, metavar="SHARE", help="as for `p2pfl node`")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     arguments = parser.parse_args()
     if unknown := set(arguments.parts) - PARTS.keys():
@@ -388,8 +299,6 @@ def main() -> None:
     data = arguments.data.absolute()
     sets = data_sets(data, arguments.cache or data / "embeddings")
     sets = {name: one for name, one in sets.items() if name in (arguments.only or sets)}
-    for one in sets.values():
-        one.options["holdout"] = arguments.holdout
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     figures = {}
     for name in arguments.parts or PARTS:

@@ -1,15 +1,11 @@
-"""Pretrained models under `Trainer`: alone, in a swarm, and with the data pooled.
+"""MiniLM under `Trainer`: alone, in a swarm, and with the data pooled.
 
 python benchmarks/pretrained.py                          minilm; downloads the model
 python benchmarks/pretrained.py --lockstep --runs swarm late early killed returns
 python benchmarks/pretrained.py minilm2 --lockstep --members 4 --dirichlet 0.3
-python benchmarks/pretrained.py gpt2 resnet --json
-python benchmarks/pretrained.py minilm --runs alone swarm before --before ../p2pfl-0.2
 
 minilm   all-MiniLM-L6-v2 tells four packages of Python by their docstrings; a node knows two
 minilm2  its first two layers, on frozen embeddings: a quarter of the CPU time
-gpt2     distilgpt2 with LoRA continues those docstrings; a node knows two packages
-resnet   a head on a frozen resnet-50 reads digits; a node knows five
 
 alone    two processes with the plain `Trainer`, each on a node's data: the reference for CPU time
 pooled   the plain `Trainer` on all data, with the steps of all nodes
@@ -19,7 +15,6 @@ late     the same, but the second begins when the first has taken a third of its
 early    as swarm, but the second takes only two thirds of the steps
 killed   in lockstep, the second is killed after two thirds; the first waits half a minute for it
 returns  as killed, but it is started again, and resumes from its trainer's checkpoint
-before   as swarm, with the source tree that --before names
 
 CPU time is that of `Trainer.train`, all threads, with joining and leaving. `cpu / trainer` divides
 it by the part that the trainer's thread spent outside the callback. Unlike `cpu / alone`, that does
@@ -51,10 +46,7 @@ from typing import Any
 import numpy as np
 import torch
 from _report import finish, progress, table
-from sklearn.datasets import load_digits
 from transformers import (
-    AutoModelForCausalLM,
-    AutoModelForImageClassification,
     AutoModelForSequenceClassification,
     AutoTokenizer,
     PrinterCallback,
@@ -65,13 +57,13 @@ from transformers import (
 )
 from transformers.utils import logging
 
+from p2pfl.integrations.transformers import SwarmCallback
+
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
-GPT2 = "distilbert/distilgpt2"
-RESNET = "microsoft/resnet-50"
 PACKAGES = ("email", "asyncio", "tkinter", "unittest")
 TOKENS = 20
 TEST_EVERY = 4
-RUNS = ("alone", "pooled", "swarm", "late", "early", "killed", "returns", "before")
+RUNS = ("alone", "pooled", "swarm", "late", "early", "killed", "returns")
 WAIT_S = 600.0
 LATE_S = 15.0
 
@@ -110,26 +102,6 @@ def labelled_sentences() -> list[Samples]:
     ]
 
 
-def running_text() -> list[Samples]:
-    tokenizer = AutoTokenizer.from_pretrained(GPT2)
-    classes = []
-    for package in PACKAGES:
-        tokens = tokenizer(" ".join(sentences(package)))["input_ids"][: 120 * TOKENS]
-        rows = np.reshape(tokens, (-1, TOKENS)).tolist()
-        classes.append([{"input_ids": row, "labels": row} for row in rows])
-    return classes
-
-
-def digit_images() -> list[Samples]:
-    pixels, labels = load_digits(return_X_y=True)
-    small = torch.tensor(pixels, dtype=torch.float32).view(-1, 1, 8, 8) / 4 - 2
-    images = torch.nn.functional.interpolate(small, 32, mode="bilinear").expand(-1, 3, -1, -1)
-    return [
-        [{"pixel_values": image, "labels": digit} for image in images[labels == digit]]
-        for digit in range(10)
-    ]
-
-
 def minilm() -> Any:
     return AutoModelForSequenceClassification.from_pretrained(MINILM, num_labels=len(PACKAGES))
 
@@ -142,28 +114,9 @@ def minilm2() -> Any:
     return model
 
 
-def gpt2() -> Any:
-    from peft import LoraConfig, get_peft_model
-
-    adapter = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, fan_in_fan_out=True)
-    return get_peft_model(AutoModelForCausalLM.from_pretrained(GPT2), adapter)
-
-
-def resnet() -> Any:
-    model = AutoModelForImageClassification.from_pretrained(
-        RESNET, num_labels=10, ignore_mismatched_sizes=True
-    )
-    model.resnet.requires_grad_(False)
-    # a joined model's frozen norm layers stay in eval mode; so must those of the references
-    model.resnet.eval().train = lambda *_: model.resnet
-    return model
-
-
 CASES = {
     "minilm": Case(minilm, labelled_sentences, 1e-4, 8, 60),
     "minilm2": Case(minilm2, labelled_sentences, 1e-4, 8, 300),
-    "gpt2": Case(gpt2, running_text, 2e-3, 4, 40),
-    "resnet": Case(resnet, digit_images, 5e-3, 16, 80),
 }
 
 
@@ -219,14 +172,14 @@ def wait_until(holds: Callable[[], bool]) -> None:
 
 @torch.no_grad()
 def evaluate(model: Any, samples: Samples) -> dict[str, float]:
-    """The loss, and the accuracy per sample or per token."""
+    """The loss and the accuracy."""
     loss = accuracy = 0.0
     for at in range(0, len(samples), 32):
         batch = default_data_collator(samples[at : at + 32])
         labels = batch["labels"]
         output = model.eval()(**batch)
         guesses = output.logits.argmax(-1)
-        hits = guesses == labels if labels.ndim == 1 else guesses[:, :-1] == labels[:, 1:]
+        hits = guesses == labels
         loss += float(output.loss) * len(labels) / len(samples)
         accuracy += float(hits.float().mean()) * len(labels) / len(samples)
     return {"accuracy": accuracy, "loss": loss}
@@ -258,7 +211,7 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
     """One process of a run; returns its figures."""
     case = CASES[name]
     seed = options.members * options.seed + node
-    torch.manual_seed(seed if options.own_seeds else options.seed)
+    torch.manual_seed(options.seed)
     classes = case.classes()
     parts = shards(classes, options)
     data = [row for part in parts for row in part] if run == "pooled" else parts[node]
@@ -282,10 +235,6 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
     checkpoint = next(Path(arguments.output_dir).glob("checkpoint-*"), None)
     stopwatch = Stopwatch()
     if run not in ("alone", "pooled"):
-        if run == "before":
-            sys.path.insert(0, options.before)
-        from p2pfl.integrations.transformers import SwarmCallback
-
         local = {"interfaces": ["lo"], "bind": "127.0.0.1", "quiet": True}
         if options.lockstep:
             local |= {"members": options.members, "wait_minutes": 0.5 if run == "killed" else 10}
@@ -351,17 +300,13 @@ def main() -> None:
     )
     parser.add_argument("models", nargs="*", metavar="MODEL", help="minilm by default")
     parser.add_argument("--runs", nargs="+", choices=RUNS, default=RUNS[:3])
-    parser.add_argument("--before", metavar="FOLDER", help="a checkout of another release")
     parser.add_argument("--steps", type=int, help="of each node")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--own-seeds", action="store_true", help="nodes draw different new layers")
     parser.add_argument("--lockstep", action="store_true", help="in place of gossip")
     parser.add_argument("--members", type=int, default=2, help="the number of nodes")
     parser.add_argument("--dirichlet", type=float, metavar="ALPHA", help="for disjoint classes")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     options = parser.parse_args()
-    if "before" in options.runs and not Path(options.before or "", "p2pfl", "loop.py").exists():
-        parser.error("the run 'before' needs --before with a checkout of p2pfl 0.2 or later")
     if unknown := set(options.models) - CASES.keys():
         parser.error(f"there is no model '{min(unknown)}'; choose from {', '.join(CASES)}")
     if not options.lockstep and {"killed", "returns"} & set(options.runs):

@@ -61,7 +61,7 @@ def _rate(before: Any, after: Any) -> float:
 def main() -> None:
     """Measure both runs and report."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=30.0, help="duration of each run")
+    parser.add_argument("--seconds", type=float, default=15.0, help="duration of each run")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     args = parser.parse_args()
     progress(f"five fast nodes for {args.seconds:g} s")

@@ -5,9 +5,8 @@
     digits   20 sites with skewed classes at epsilon 1 and 3, and one trusted place; needs no DIR
     fits     regressions of heart, adult and housing beside statsmodels on the pooled rows
     models   `train` on those tables, without noise and at epsilon 1
-    media    `train` on images and texts at three sites, without noise and at epsilon 3 and 1
 
-DIR is that of tables.py; for `media`, which runs only if it is named, that of media.py.
+_table_cases.py describes DIR.
 
 All sites run in this process, through the real masks and noise. Models train on all rows of the
 sites, and are scored on rows that were set aside from all of them. A trusted place has all rows,
@@ -19,7 +18,6 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -50,12 +48,6 @@ Rows = list[dict[str, Any]]
 OPTIONS = TableConfig(label="y", holdout=0)
 DIGIT_SITES = 20
 DIGIT_SEEDS = 5
-MEDIA = {
-    "waste": {"name": "image", "kind": "image"},
-    "german": {"name": "text", "kind": "text"},
-    "reviews": {"name": "Review Text", "kind": "text"},
-}
-MEDIA_SEEDS = 3
 FITS = {
     cases.heart: (
         ("age", "trestbps", "thalach", "oldpeak"),
@@ -199,29 +191,6 @@ def models(data: Path, first_seed: int) -> Rows:
     return rows
 
 
-def media(data: Path, first_seed: int, cache: Path) -> Rows:
-    """The spec names the classes and the column, and holds no figure of the data."""
-    from media import LABEL, data_sets
-
-    rows = []
-    for name, column in MEDIA.items():
-        data_set = data_sets(data, cache)[name]
-        options = TableConfig(**data_set.options, holdout=0)
-        classes = sorted({row[LABEL] for row in data_set.rows})
-        label = {"kind": "category", "name": LABEL, "classes": classes}
-        spec = Spec.model_validate({"version": 2, "label": label, "columns": [column]})
-        found: dict[str, list[float]] = {}
-        for seed in range(first_seed, first_seed + MEDIA_SEEDS):
-            parts, tested = data_set.split("dirichlet:1", seed)
-            *sites, test = (Site(one, options, pinned=spec) for one in (*parts, tested))
-            for epsilon in (None, 3, 1):
-                question = Train(steps=PRIVATE_STEPS if epsilon else EXACT_STEPS, epsilon=epsilon)
-                score = score_of(ask(question, sites, seed)[0].result, test)
-                found.setdefault(f"epsilon {epsilon or 'none'}", []).append(score)
-        rows.append({"data": name} | {key: np.mean(one) for key, one in found.items()})
-    return rows
-
-
 def main() -> None:
     parts = {part.__name__: part for part in (digits, fits, models)}
     parser = argparse.ArgumentParser(
@@ -229,12 +198,10 @@ def main() -> None:
     )
     parser.add_argument("parts", nargs="*", metavar="PART")
     parser.add_argument("--data", type=Path, metavar="DIR")
-    parser.add_argument("--cache", type=Path, default=Path("embeddings"), help="as for media.py")
     parser.add_argument("--from", dest="first_seed", type=int, default=0, metavar="SEED")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     arguments, figures = parser.parse_args(), {}
     chosen = arguments.parts or (list(parts) if arguments.data else ["digits"])
-    parts["media"] = partial(media, cache=arguments.cache)
     if unknown := set(chosen) - parts.keys():
         parser.error(f"no part '{min(unknown)}', there are {', '.join(parts)}")
     if arguments.data is None and set(chosen) != {"digits"}:

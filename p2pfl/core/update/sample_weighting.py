@@ -2,7 +2,7 @@
 
 FedAvg (McMahan et al., arXiv:1602.05629) weights the average itself. Here exchanges stay symmetric,
 so claiming many samples gives a peer no larger step, and slows others by at most `1 / SHARE_MIN`.
-`benchmarks/models.py weighting` compares the rules.
+`benchmarks/weighting.py` compares the rules.
 """
 
 from __future__ import annotations
