@@ -15,6 +15,8 @@ from tests.cli.commands import json_output, output, p2pfl, refusal
 
 @pytest.mark.parametrize("kind", ["--numpy", "--torch"])
 def test_init_writes_a_runnable_task(tmp_path: Path, kind: str) -> None:
+    if kind == "--torch":
+        pytest.importorskip("torch", reason="torch is not installed")
     path = tmp_path / "my_task.py"
     test = tmp_path / "test_my_task.py"
     assert output("init", path, kind) == (

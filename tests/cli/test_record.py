@@ -77,6 +77,7 @@ def test_a_task_with_another_model_is_accepted_with_a_note(states: Path, tmp_pat
 
 
 def test_frozen_values_seeded_by_the_swarm_name_match_the_recorded_model(tmp_path: Path) -> None:
+    pytest.importorskip("torch", reason="torch is not installed")
     task = tmp_path / "frozen.py"
     task.write_text(
         "import numpy as np\nfrom torch.nn import Linear, Sequential\n"
