@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
@@ -23,19 +23,16 @@ from p2pfl.build.run_report import report_page
 from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import DeviceConfig
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
-from p2pfl.dashboard.questions import roster_view
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import NetworkError
 from p2pfl.lan import device
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
-from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.discovery import advertising, host_names
-from p2pfl.lan.discovery.mdns import Mdns
-from p2pfl.lan.storage import state_files, tensorboard
+from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.lan.storage.documents_file import load_documents, save_documents
 from p2pfl.lan.storage.identity import (
@@ -57,6 +54,10 @@ from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Discovery, Transport
 from p2pfl.support import system
 from p2pfl.support.atomic_write import atomic_write
+
+if TYPE_CHECKING:
+    from p2pfl.lan.credentials.certificates import Credentials
+    from p2pfl.lan.storage.tensorboard import Scalars
 
 _PORT_FILE = "port"
 """File in the state directory that holds the most recently used port."""
@@ -139,6 +140,8 @@ async def assemble(
         scalars = _open_scalars(config, state.node, dashboard, lasting)
         mdns: Discovery | None = None
         if config.mdns:
+            from p2pfl.lan.discovery.mdns import Mdns
+
             ours = replace(ready.announcement, node=state.node)
             mdns = Mdns(ours, lambda: transport.listening, interfaces=config.interfaces)
         evidence = EvidenceFiles(path / EVIDENCE, config.swarm)
@@ -178,6 +181,8 @@ async def assemble(
         dashboard.data = DataReport(node)
         dashboard.make_report = partial(report_page, path)
         if config.roster is not None:
+            from p2pfl.dashboard.questions import roster_view
+
             dashboard.roster = lambda: roster_view(role.sums)
         services: dict[str, Job] = {"journal": journal.run}
         if scalars is not None:
@@ -257,11 +262,13 @@ def _open_state_directory(
 
 def _open_scalars(
     config: DeviceConfig, node: str, dashboard: DashboardState, lasting: Lasting
-) -> tensorboard.Scalars | None:
+) -> Scalars | None:
     """Return the writer for TensorBoard, if one is wanted. It passes all events on."""
     if config.tensorboard is None:
         return None
     if lasting.scalars is None:
+        from p2pfl.lan.storage import tensorboard
+
         folder = tensorboard.folder_of(Path(config.tensorboard), config.name, node)
         lasting.scalars = tensorboard.Scalars(dashboard, folder)
         lasting.stack.callback(lasting.scalars.close)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from p2pfl.core.replication.documents import Document
 from p2pfl.lan.transport.cache import TTL_FACTOR
-from p2pfl.tables.spec.published import TABLE_KINDS
 
 if TYPE_CHECKING:
     from p2pfl.node import Node
@@ -29,6 +28,8 @@ class DataReport:
     @property
     def has_sites(self) -> bool:
         """Whether some member has published anything of a table."""
+        from p2pfl.tables.spec.published import TABLE_KINDS
+
         return any(map(self._node.documents.store.named, TABLE_KINDS))
 
     async def json(self) -> bytes:

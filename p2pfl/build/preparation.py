@@ -23,24 +23,21 @@ from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.invitation import Access, Invitation
 from p2pfl.lan.credentials.keys import parse_node
 from p2pfl.lan.discovery import advertising
-from p2pfl.lan.discovery.mdns import Announcement, keyed_name
-from p2pfl.lan.storage import tensorboard
-from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.lan.discovery.announcement import Announcement, keyed_name
 from p2pfl.lan.storage.checkpoint_file import newest
 from p2pfl.lan.storage.documents_file import load_documents
 from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
-from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.slow_device import SlowDevice
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import check_config
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Learner
-from p2pfl.tables.reading.folder import is_folder
-from p2pfl.tables.reading.reading import is_table
+from p2pfl.tables.reading.paths import has_table_ending, is_folder
 
 if TYPE_CHECKING:
     from p2pfl.build.roster_study import StudyTerms
+    from p2pfl.lan.storage.budget_file import BudgetFile
 
 log = logging.getLogger(__name__)
 
@@ -127,6 +124,9 @@ def prepare(
     with ExitStack() as on_error:
         budget = mechanism = None
         if config.privacy.is_on:
+            from p2pfl.lan.storage.budget_file import BudgetFile
+            from p2pfl.learning.private.private import Mechanism
+
             label = config.privacy.data or role.label or config.task
             budget = BudgetFile(config.privacy, label, config.swarm)
             on_error.callback(budget.close)
@@ -168,6 +168,8 @@ def check_options(config: DeviceConfig) -> None:
     if config.advertise is not None:
         advertising.check_advertised(config.advertise)
     if config.tensorboard is not None:
+        from p2pfl.lan.storage import tensorboard
+
         tensorboard.check()
     device.psutil_for(config.throttle)
     if config.shard is None and "partition" in config.model_fields_set:
@@ -203,7 +205,7 @@ def _role(
         if make_learner is not None:
             raise ConfigError("a training loop has data; start a member without data by itself")
         return _without_data(config, invitation)
-    if make_learner is None and (is_table(config.task) or is_folder(config.task)):
+    if make_learner is None and (has_table_ending(config.task) or is_folder(config.task)):
         from p2pfl.build.table_roles import TableRole
 
         return TableRole(config, seed, _likely_state_path(config))

@@ -14,18 +14,18 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from p2pfl.config import DeviceConfig
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.lan.credentials.invitation import Access
-from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.protection import Protected, protect
-from p2pfl.learning.private.private import Mechanism
 from p2pfl.node import Node
 from p2pfl.node.model_change import Follower
 from p2pfl.ports import Learner
 
 if TYPE_CHECKING:
+    from p2pfl.lan.storage.budget_file import BudgetFile
+    from p2pfl.learning.private.private import Mechanism
     from p2pfl.node.sums import Sums
 
 Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
-MakeLearner: TypeAlias = Callable[[Mechanism | None], Learner]
+MakeLearner: TypeAlias = Callable[["Mechanism | None"], Learner]
 
 
 class Role:

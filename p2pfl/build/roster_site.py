@@ -40,7 +40,7 @@ from p2pfl.learning.no_data import NoData, opaque_layout
 from p2pfl.node import Node
 from p2pfl.node.sums import Sums
 from p2pfl.ports import Learner
-from p2pfl.tables.reading.folder import is_folder
+from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.reading.reading import is_table
 
 if TYPE_CHECKING:

@@ -84,7 +84,8 @@ def peers(
     A swarm with a key does not announce its name. If you give a key, nodes with the same key are
     compatible.
     """
-    from p2pfl.lan.discovery.mdns import browse, keyed_name
+    from p2pfl.lan.discovery.announcement import keyed_name
+    from p2pfl.lan.discovery.mdns import browse
 
     layout = None if task is None else layout_of(task, swarm)
     credentials = observer(**keys)
@@ -103,7 +104,7 @@ def peers(
 
 def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict[str, str]:
     from p2pfl.core.wire import wire
-    from p2pfl.lan.discovery.mdns import incompatibility, is_keyed
+    from p2pfl.lan.discovery.announcement import incompatibility, is_keyed
 
     mismatch = incompatibility(seen, swarm, layout, str(wire.VERSION))
     if mismatch is None and swarm is None and is_keyed(seen.swarm):

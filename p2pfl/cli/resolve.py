@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING
 from p2pfl.cli.access import KEY_FIX, observer, saved_credentials
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.lan.addresses import join, numeric_host, parse
-from p2pfl.lan.discovery.mdns import browse, is_keyed, keyed_name
+from p2pfl.lan.discovery.announcement import is_keyed, keyed_name
+from p2pfl.lan.discovery.mdns import browse
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, LOCK, default_path, is_in_use
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.support.text import nfc

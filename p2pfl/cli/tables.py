@@ -210,7 +210,7 @@ def _spec_of(
     from p2pfl.tables.analytics.rehearsal import fit_and_check, private_refusals
     from p2pfl.tables.model.predictor import load
     from p2pfl.tables.model.site import Site
-    from p2pfl.tables.reading.folder import is_folder
+    from p2pfl.tables.reading.paths import is_folder
     from p2pfl.tables.reading.reading import describe, is_table
 
     if len(sources) == 1 and not is_table(sources[0]):

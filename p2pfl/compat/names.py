@@ -186,6 +186,7 @@ NAMES: Mapping[str, Mapping[str, str]] = {
     "p2pfl.config": _from("config", CourtesyConfig="ThrottleConfig", FiguresConfig="StatusConfig"),
     "p2pfl.core.events": _from("core.events", Measured="Evaluated"),
     "p2pfl.core.update.momentum": _from("core.update.gain", "GAIN beside_gain"),
+    "p2pfl.lan.discovery.mdns": _from("lan.discovery.announcement", "incompatibility keyed_name"),
     "p2pfl.core.wire.fields": {
         **_from("core.wire.fields", shown="brief_repr"),
         **_from("compat.adapters", "age"),
@@ -217,7 +218,9 @@ NAMES: Mapping[str, Mapping[str, str]] = {
 }
 """Old names in modules that remain."""
 
-NAMES_OF_0_2 = frozenset({"p2pfl.core.update.momentum", "p2pfl.lan.storage.checkpoint_file"})
+NAMES_OF_0_2 = frozenset(
+    {"p2pfl.core.update.momentum", "p2pfl.lan.discovery.mdns", "p2pfl.lan.storage.checkpoint_file"}
+)
 """The modules of `NAMES` whose old names need no notice."""
 
 _SERVICE = {"needs_whole": "needs_whole_payload", "faulty": "on_malformed"}

@@ -10,7 +10,7 @@ from aiohttp import web
 from p2pfl.errors import ConfigError
 from p2pfl.support.text import printable
 from p2pfl.support.units import size_text
-from p2pfl.tables.reading.sources import ENDINGS
+from p2pfl.tables.reading.paths import has_table_ending
 
 TABLE_BYTES_MAX = 2_000_000_000
 _CHUNK_BYTES = 1 << 20
@@ -31,7 +31,7 @@ async def receive_table(request: web.Request, folder: Path) -> Path:
         ConfigError: it is no table or too large, or the disk refuses it.
     """
     path = folder / name_of(request)
-    if not path.name.lower().endswith(ENDINGS):
+    if not has_table_ending(path):
         raise ConfigError(f"{path.name} is no table; choose an Excel, CSV or Parquet file")
     if request.content_length is None or request.content_length > TABLE_BYTES_MAX:
         raise ConfigError(

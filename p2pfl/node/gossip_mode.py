@@ -13,7 +13,6 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import CopyModel, RoundSync
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.node.lockstep.links import RoundLinks
 from p2pfl.node.mode import Routine
 from p2pfl.node.results.copies import Copies
 from p2pfl.node.results.credit import Credit
@@ -64,6 +63,8 @@ class GossipMode:
         self.handlers: Handlers = {CopyModel: copies}
         loops: dict[str, Routine] = {"checkpoints": node.checkpointer.run}
         if not node.learner.has_data:  # it may be the host through which a lockstep's members meet
+            from p2pfl.node.lockstep.links import RoundLinks
+
             links = RoundLinks(
                 me=node.id, peers=node.peers, rpc=node.rpc, clock=node.clock, spawn=spawn
             )

@@ -12,7 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -38,8 +38,6 @@ from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.gossip_mode import GossipMode
-from p2pfl.node.lockstep.member import Member
-from p2pfl.node.lockstep_mode import LockstepMode
 from p2pfl.node.mode import Mode
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
@@ -72,6 +70,9 @@ from p2pfl.ports import (
     Transport,
     with_defaults,
 )
+
+if TYPE_CHECKING:
+    from p2pfl.node.lockstep.member import Member
 
 _UPKEEP_S = 0.2
 _SETTLING_S = 1.0
@@ -415,6 +416,8 @@ class Node:
 
     def _choose_mode(self, saved: Checkpoint, models: ModelStore | None, queued_s: Clock) -> None:
         if self.config.stop.members and self.learner.is_loop:
+            from p2pfl.node.lockstep_mode import LockstepMode
+
             self.mode = lockstep = LockstepMode(self, swaps=self._swaps, spawn=self._spawn)
             self.trainer, self.sealer, self.lockstep = self.progress, None, lockstep.member
             return

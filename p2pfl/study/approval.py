@@ -26,8 +26,15 @@ from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.keys import NODE_KEY
 from p2pfl.lan.storage import protection
-from p2pfl.lan.storage.identity import IDENTITY, LOCK, STUDY_FOLDER, change_swarm, locked, swarm_of
-from p2pfl.lan.storage.questions_folder import QUESTIONS
+from p2pfl.lan.storage.identity import (
+    IDENTITY,
+    LOCK,
+    QUESTIONS,
+    STUDY_FOLDER,
+    change_swarm,
+    locked,
+    swarm_of,
+)
 from p2pfl.study.own_choices import OwnChoices
 from p2pfl.study.settings import SPEC_FILE, TASK_FOLDER
 from p2pfl.study.study import Study, parse_study

@@ -24,7 +24,7 @@ from p2pfl.study.study import NAME_MAX
 from p2pfl.tables.cells.identifiers import names_identifier
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.reading.description import outline
-from p2pfl.tables.reading.folder import is_folder
+from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.reading.reading import is_table
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import ClassLabel

@@ -17,7 +17,7 @@ from p2pfl.media.extra import require_extra
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.table import Table, name_key
 from p2pfl.tables.model.site import options_under, read_options
-from p2pfl.tables.reading.folder import is_folder
+from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.reading.reading import is_table, read_table
 from p2pfl.tables.spec.outline import check_classes
 from p2pfl.tables.spec.spec import Spec

@@ -31,7 +31,7 @@ from p2pfl.core.events import Started
 from p2pfl.errors import ConfigError, NetworkError, P2pflError, StateError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
-from p2pfl.lan.discovery.mdns import keyed_name
+from p2pfl.lan.discovery.announcement import keyed_name
 from p2pfl.lan.storage.identity import JOURNAL
 from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.ports import PeerAnnouncement

@@ -13,7 +13,7 @@ from p2pfl.cli.resolve import address_of, discover, state_dir_of
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import SwarmKey
-from p2pfl.lan.discovery.mdns import keyed_name
+from p2pfl.lan.discovery.announcement import keyed_name
 from p2pfl.lan.storage.identity import JOURNAL, StateDir, default_path
 from p2pfl.lan.storage.journal import read
 from p2pfl.ports import PeerAnnouncement

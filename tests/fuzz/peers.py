@@ -45,7 +45,7 @@ from p2pfl.core.wire.messages import (
 )
 from p2pfl.errors import NetworkError, PeerUnreachable, WireError
 from p2pfl.lan.addresses import StaticPeers
-from p2pfl.lan.discovery.mdns import SERVICE, Announcement, incompatibility, parse_record
+from p2pfl.lan.discovery.announcement import SERVICE, Announcement, incompatibility, parse_record
 from p2pfl.node import Node
 from p2pfl.node.recorder import BUG
 from p2pfl.ports import Evaluation, Learner, Response, Traffic, Update

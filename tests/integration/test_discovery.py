@@ -24,8 +24,9 @@ from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from p2pfl.errors import NetworkError
 from p2pfl.lan.addresses import join
+from p2pfl.lan.discovery.announcement import SERVICE, Announcement
 from p2pfl.lan.discovery.diagnostics import diagnose, exit_code, render
-from p2pfl.lan.discovery.mdns import SERVICE, Announcement, Mdns, browse
+from p2pfl.lan.discovery.mdns import Mdns, browse
 from p2pfl.lan.worker import background
 from p2pfl.ports import PeerAnnouncement
 from tests.integration.netns import Lan, needs_netns

@@ -22,8 +22,8 @@ from click.testing import CliRunner
 from p2pfl.cli import cli
 from p2pfl.lan.credentials.certificates import Credentials, issue
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
+from p2pfl.lan.discovery.announcement import keyed_name
 from p2pfl.lan.discovery.diagnostics import peer_findings
-from p2pfl.lan.discovery.mdns import keyed_name
 from p2pfl.lan.storage.identity import node_key
 from p2pfl.lan.transport.status_request import request_statuses
 from p2pfl.ports import PeerAnnouncement

@@ -26,7 +26,7 @@ from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import Reason
 from p2pfl.lan.credentials.certificates import Chain, issue
 from p2pfl.lan.credentials.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
-from p2pfl.lan.discovery.mdns import incompatibility, parse_record
+from p2pfl.lan.discovery.announcement import incompatibility, parse_record
 from p2pfl.lan.storage.checkpoint_file import NEWEST
 from p2pfl.lan.storage.export import export
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL

@@ -11,7 +11,7 @@ import re
 import reprlib
 from collections.abc import Callable
 from enum import StrEnum
-from functools import lru_cache
+from functools import cache, lru_cache
 from ipaddress import AddressValueError, IPv4Address, IPv6Address
 from typing import Any, TypeAlias, get_type_hints
 
@@ -220,17 +220,21 @@ def record(
     }
 
 
-def checks_of(kind: type[Any]) -> dict[str, Check]:
-    """Return the validators of a dataclass in field order, skipping fields that have none."""
+@cache  # evaluating annotations is slow, and builds the validators of all nested records
+def _annotations_of(kind: type[Any]) -> dict[str, tuple[Any, ...]]:
     hints = get_type_hints(kind, include_extras=True)
     return {
-        name: hint.__metadata__[0] for name, hint in hints.items() if hasattr(hint, "__metadata__")
+        name: hint.__metadata__ for name, hint in hints.items() if hasattr(hint, "__metadata__")
     }
+
+
+def checks_of(kind: type[Any]) -> dict[str, Check]:
+    """Return the validators of a dataclass in field order, skipping fields that have none."""
+    return {name: found[0] for name, found in _annotations_of(kind).items()}
 
 
 def parsed(kind: type[Any]) -> Check:
     """Accept a list of the fields of dataclass `kind`, as an instance."""
     checks = checks_of(kind)
-    hints = get_type_hints(kind, include_extras=True)
-    required = sum(ADDED not in hints[field].__metadata__ for field in checks)
+    required = sum(ADDED not in found for found in _annotations_of(kind).values())
     return lambda name, value: kind(**record(name, value, checks, required))

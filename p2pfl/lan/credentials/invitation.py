@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import msgpack
 from pydantic import Field, TypeAdapter
@@ -30,7 +30,6 @@ from p2pfl.config import DeviceConfig
 from p2pfl.core.parameters import Layout
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import ConfigError
-from p2pfl.lan.credentials.certificates import Chain, Credentials, read_pem
 from p2pfl.lan.credentials.keys import (
     INVITATION,
     STUDY,
@@ -43,6 +42,9 @@ from p2pfl.lan.credentials.keys import (
 )
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_user_text
+
+if TYPE_CHECKING:
+    from p2pfl.lan.credentials.certificates import Credentials
 
 log = logging.getLogger(__name__)
 
@@ -121,6 +123,8 @@ class Access:
             return cls(swarm_key, tag=swarm_key.tag)
         if cert is None:
             return cls()
+        from p2pfl.lan.credentials.certificates import Chain, read_pem
+
         found = Chain.read(Path(cert))
         if swarm_cert is not None:
             (swarm,) = read_pem(
@@ -143,6 +147,8 @@ class Access:
         Raises:
             ConfigError: the certificate belongs to another node, is read-only, or is not valid now.
         """
+        from p2pfl.lan.credentials.certificates import Credentials
+
         if self.swarm_key is not None:
             return Credentials.member(key, self.swarm_key)
         assert self.cert is not None, "an open swarm has no credentials"

@@ -30,7 +30,8 @@ from p2pfl.errors import NetworkError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.credentials.certificates import Credentials, format_utc
 from p2pfl.lan.discovery import site_diagnostics
-from p2pfl.lan.discovery.mdns import browse, incompatibility, is_keyed, keyed_name
+from p2pfl.lan.discovery.announcement import incompatibility, is_keyed, keyed_name
+from p2pfl.lan.discovery.mdns import browse
 from p2pfl.lan.interfaces import Interface, Verdict, multicast_addresses, scoped, survey, usable
 from p2pfl.lan.transport import status_request
 from p2pfl.lan.transport.status_request import OUTCOME_TEXTS, StatusReply, request_statuses

@@ -1,12 +1,7 @@
 """Peer discovery by multicast DNS (RFC 6762 and RFC 6763), using zeroconf.
 
-Each node is an instance of `_p2pfl._tcp.local.` whose TXT record holds protocol version, node id,
-swarm, layout digest and name. Incompatible nodes are reported too, so that the node can list them
-with the reason (PROTOCOL section 6). A swarm with a key announces its tag instead of its name; a
-peer with our tag is reported without a swarm name, which is compared on first contact.
-
-Records are untrusted and validated. An announcement never proves that a peer is alive. Network
-errors do not end discovery; it retries.
+`announcement.py` has the records that nodes announce. An announcement never proves that a peer is
+alive. Network errors do not end discovery; it retries.
 
 Two choices speed up first contact. Registration skips the one-second probe for name conflicts,
 since the name contains the unique node id. Queries ask for multicast responses, since a unicast
@@ -20,25 +15,29 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
     Awaitable,
     Callable,
     Collection,
-    Mapping,
     Sequence,
 )
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from zeroconf import DNSQuestionType, ServiceStateChange, Zeroconf
 from zeroconf import Error as ZeroconfError
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
-from p2pfl.errors import ConfigError, NetworkError
+from p2pfl.errors import NetworkError
 from p2pfl.lan.addresses import join, parse
+from p2pfl.lan.discovery.announcement import (
+    SERVICE,
+    Announcement,
+    is_keyed,
+    parse_record,
+)
 from p2pfl.lan.interfaces import (
     Interface,
     announced_addresses,
@@ -52,7 +51,6 @@ from p2pfl.ports import PeerAnnouncement
 
 log = logging.getLogger(__name__)
 
-SERVICE = "_p2pfl._tcp.local."
 POLL_S = 2.0
 QUERY_INTERVAL_S = 60.0
 """Interval of repeated queries, as a healed partition raises no event.
@@ -63,135 +61,6 @@ QUERY_WAIT_S = 0.25
 """Long enough for one query: zeroconf sends it after 20-120 ms, and the next a second later."""
 REQUEST_MS, REQUESTS_PER_POLL, INCOMPLETE_MAX = 500, 4, 64
 ADDRESSES_MAX = 8
-
-_LABEL_BYTES = 63
-_TXT_STRING_BYTES = 255
-"""Limit on `key=value` (RFC 6763, section 6.1)."""
-_TEXT = "1 to 64 printable characters in at most 249 bytes"
-_FIELDS = {
-    "v": r"[A-Za-z0-9.]{1,16}",
-    "node": r"[0-9a-f]{8,57}",
-    "layout": r"[0-9a-f]{8,64}",
-    "swarm": _TEXT,
-    "name": _TEXT,
-}
-_KEYED = re.compile(r"key-[0-9a-f]{16}")
-
-
-# --- records -------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Announcement:
-    """The mDNS record of this node.
-
-    Attributes:
-        node: its id: 8 to 57 hex digits, so that `p2pfl-<id>` is a host name of at most 63.
-        name: a display name, not necessarily unique.
-        swarm: name of its swarm, or `keyed_name` if it has a key.
-        layout: digest of its model's layout.
-        version: the protocol version.
-
-    Raises:
-        ConfigError: a value cannot be announced.
-    """
-
-    node: str
-    name: str
-    swarm: str
-    layout: str
-    version: str
-
-    def __post_init__(self) -> None:
-        for key, value in self.record().items():
-            if not _is_valid(key, value):
-                raise ConfigError(f"{key} is {value!r}, expected {_FIELDS[key]}")
-
-    def record(self) -> dict[str, str]:
-        """The TXT record."""
-        who = {"v": self.version, "node": self.node, "swarm": self.swarm}
-        return who | {"layout": self.layout, "name": self.name}
-
-    def service(self, addresses: Sequence[str], port: int) -> AsyncServiceInfo:
-        """Build the DNS-SD instance, named by display name and node id."""
-        max_length = _LABEL_BYTES - len(self.node) - 1
-        label = re.sub(r"[^A-Za-z0-9 _-]+", "-", self.name)[:max_length].strip()
-        return AsyncServiceInfo(
-            SERVICE,
-            f"{label} {self.node}".strip() + f".{SERVICE}",
-            port=port,
-            properties=self.record(),
-            server=f"p2pfl-{self.node}.local.",
-            parsed_addresses=list(addresses),
-        )
-
-
-def parse_record(
-    record: Mapping[str, str | None], addresses: Sequence[str]
-) -> PeerAnnouncement | None:
-    """Parse an untrusted TXT record.
-
-    Other protocol versions may have other fields, so only version and id are required; every known
-    field that is present must be valid.
-
-    Args:
-        record: the decoded key-value pairs.
-        addresses: `host:port`, best first.
-
-    Returns:
-        The announcement, or None if the record is invalid.
-    """
-    if "run" in record:  # the key in p2pfl 0.1
-        record = {"swarm": record["run"], **record}
-    fields = {key: record[key] or "" for key in _FIELDS if key in record}
-    if not ({"v", "node"} <= fields.keys() and all(_is_valid(*field) for field in fields.items())):
-        return None
-    swarm = fields.get("swarm")
-    about = fields["node"], swarm, fields.get("layout"), fields["v"], fields.get("name")
-    return PeerAnnouncement(tuple(addresses), *about, is_keyed=is_keyed(swarm))
-
-
-def _is_valid(key: str, value: str) -> bool:
-    """Whether a field is well-formed and safe to print on a terminal."""
-    if _FIELDS[key] is not _TEXT:
-        return re.fullmatch(_FIELDS[key], value) is not None
-    # Only printable text is sure to have an encoding: a lone surrogate has none.
-    if not (0 < len(value) <= 64 and value.isprintable()):
-        return False
-    return len(f"{key}={value}".encode()) <= _TXT_STRING_BYTES
-
-
-def keyed_name(tag: str) -> str:
-    """The name that a swarm with a key announces in place of its real one."""
-    return f"key-{tag}"
-
-
-def is_keyed(swarm: str | None) -> bool:
-    """Whether an announced swarm name is the tag of a key."""
-    return swarm is not None and _KEYED.fullmatch(swarm) is not None
-
-
-def incompatibility(
-    peer: PeerAnnouncement, swarm: str | None, layout: str | None, version: str | None
-) -> str | None:
-    """Return why a peer cannot mix with this node, or None if no reason is known.
-
-    Args:
-        peer: its announcement; missing fields, as of a static peer, are not compared.
-        swarm, layout, version: ours; None is not compared.
-    """
-    if version and peer.version and peer.version != version:
-        return f"other protocol version {peer.version} (this is {version})"
-    if swarm and peer.swarm and peer.swarm != swarm:
-        if is_keyed(peer.swarm):
-            return f"a swarm with {'another' if is_keyed(swarm) else 'a'} key ({peer.swarm})"
-        return f"other swarm '{peer.swarm}'"
-    if layout and peer.layout and peer.layout != layout:
-        return f"other model (layout {peer.layout[:8]} instead of {layout[:8]})"
-    return None
-
-
-# --- discovery -----------------------------------------------------------------------------------
 
 
 class Mdns:

@@ -45,6 +45,7 @@ from p2pfl.support.system import LockFile, sync_directory
 IDENTITY = "identity.json"
 LOCK = "lock"
 JOURNAL = "journal.sqlite"
+QUESTIONS = "questions"
 STUDY_FOLDER = "approved-study"
 FORMAT = 2
 

@@ -19,22 +19,22 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from pydantic import BaseModel, ConfigDict
 
 from p2pfl.config import DeviceConfig, PrivacyConfig
-from p2pfl.core.sums.accounts import roster_change
-from p2pfl.core.sums.question import Roster
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation
 from p2pfl.lan.storage import journal, privacy_mark
-from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.checkpoint_file import FROZEN
-from p2pfl.lan.storage.identity import JOURNAL
-from p2pfl.lan.storage.questions_folder import QUESTIONS
+from p2pfl.lan.storage.identity import JOURNAL, QUESTIONS
 from p2pfl.support.atomic_write import atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
+
+if TYPE_CHECKING:
+    from p2pfl.core.sums.question import Roster
+    from p2pfl.lan.storage.budget_file import BudgetFile
 
 log = logging.getLogger(__name__)
 
@@ -357,6 +357,8 @@ def _roster_losses(before: PinnedRoster | None, start: RosterStart | None) -> li
     names = start.roster.names
     is_changed = before is not None and before.sites and before.sites.keys() != names.keys()
     if earlier := [*start.others, *([before.sites] if before and is_changed else [])]:
+        from p2pfl.core.sums.accounts import roster_change
+
         had = "has rows like some that were summed under" if start.others else "had"
         text = (
             f"{had} another roster, since which {roster_change(earlier[0], names)}: the difference "
@@ -445,6 +447,8 @@ def _report(change: str, before: Protection, budget: BudgetFile | None, swarm: s
     old = before.privacy
     if old is None or not old.is_on or old.data is None:
         return
+    from p2pfl.lan.storage.budget_file import BudgetFile
+
     ledger = BudgetFile.path_of(old, old.data)
     if ledger.exists() and not (budget and ledger.samefile(budget.report.with_suffix(".ledger"))):
         with closing(BudgetFile(old, old.data, swarm)) as earlier:

@@ -25,11 +25,10 @@ from p2pfl.core.sums.question import Result
 from p2pfl.core.sums.roll_call import Standing
 from p2pfl.core.sums.wording import Waiting
 from p2pfl.errors import StateError
-from p2pfl.lan.storage.identity import is_in_use
+from p2pfl.lan.storage.identity import QUESTIONS, is_in_use
 from p2pfl.support.atomic_write import TEMPORARY, atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
 
-QUESTIONS = "questions"
 ROLL_CALL = "roll-call"
 _STATUS = "status.json"
 _REQUESTS = "requests"

@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from threading import Lock
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -33,20 +33,22 @@ from p2pfl.learning.data.data import Data
 from p2pfl.learning.data.loader import Loader, rows_of, tensors_of
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.metrics import Scores
-from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.pytorch.arrays import as_array
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
 from p2pfl.learning.pytorch.optimizer import Optimizer, learning_rate
-from p2pfl.learning.pytorch.private import PrivateBackward
 from p2pfl.learning.pytorch.second_moments import shared_moments
 from p2pfl.learning.pytorch.tensors import abbreviated
 from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import checked_update
 from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
+
+if TYPE_CHECKING:
+    from p2pfl.learning.private.private import Mechanism
+    from p2pfl.learning.pytorch.private import PrivateBackward
 
 EVALUATION_VALUES = 1 << 15
 """Evaluation batches exceed those of training only while inputs and outputs are this small."""
@@ -145,6 +147,8 @@ class TorchLearner(Learner):
             needs_two = needs_two_samples(sizes, rows, "train_data()")
         else:
             loader = Loader(train, tuple, "train_data()") if isinstance(train, tuple) else train
+            from p2pfl.learning.pytorch.private import PrivateBackward
+
             parts = self._task, self._module, self._device, self._mechanism
             self._private = self._private or PrivateBackward(*parts, loader)
             self._checked(train, "train_data()")

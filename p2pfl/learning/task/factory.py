@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -21,7 +21,6 @@ from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.private import private_data
-from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task.loading import (
     PrivateReloading,
     Reloading,
@@ -34,6 +33,9 @@ from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import UserLearner, user_errors
 from p2pfl.learning.validation import describe
 from p2pfl.ports import Learner, Reloadable
+
+if TYPE_CHECKING:
+    from p2pfl.learning.private.private import Mechanism
 
 _FOR_TORCH = ("loss", "step", "optimizer", "scheduler", "clip_norm", "shared")
 

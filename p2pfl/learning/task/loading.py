@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from inspect import isfunction
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -14,11 +14,13 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.data.data import Data, Schema, as_data, count, fingerprints, shard_of, subset
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.private import private_data
-from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import Arrays, checked_data
 from p2pfl.ports import Learner, Wrapper
+
+if TYPE_CHECKING:
+    from p2pfl.learning.private.private import Mechanism
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from p2pfl.scenario.spec.selectors import (
     Names,
     Who,
 )
-from p2pfl.tables.reading.folder import is_folder
+from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.reading.reading import is_table
 
 MODELLED = ("averaging", "quadratic")

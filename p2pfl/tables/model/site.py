@@ -31,7 +31,8 @@ from p2pfl.tables.model.encoding import Encoder
 from p2pfl.tables.model.history import RowHistory
 from p2pfl.tables.model.memory import RowMemory, save_memory
 from p2pfl.tables.model.network import Targets
-from p2pfl.tables.reading.folder import CLASS, FolderWatch, is_folder
+from p2pfl.tables.reading.folder import CLASS, FolderWatch
+from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.reading.reading import read_table
 from p2pfl.tables.spec.outline import check_classes, outlined_summary
 from p2pfl.tables.spec.reasons import revisable, taken_for_names

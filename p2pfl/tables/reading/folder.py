@@ -5,17 +5,14 @@ scans/train/benign/patient-7/left.png       image: that path; class: benign; sub
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from p2pfl import media
 from p2pfl.errors import ConfigError
-from p2pfl.learning.task.built_in_tasks import BUILT_IN
 from p2pfl.support.units import list_text
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns.limits import CLASSES_MAX
@@ -32,14 +29,6 @@ FILE = "file"
 
 _LISTS = (".csv", ".tsv", ".xlsx", ".xls", ".parquet", ".jsonl")
 _SIDES = {"train": TRAINED, "held_out": HELD_OUT, None: UNASSIGNED}
-
-
-def is_folder(source: Any) -> bool:
-    """Whether a source is the path of a folder; the bare name of a built-in task is not."""
-    is_path = isinstance(source, os.PathLike) or (
-        isinstance(source, str) and source not in BUILT_IN
-    )
-    return is_path and os.path.isdir(os.path.expanduser(source))  # noqa: PTH111 (never raises)
 
 
 def read_folder(

@@ -45,7 +45,7 @@ from p2pfl.tables.reading import features
 from p2pfl.tables.reading.description import describe as describe
 from p2pfl.tables.reading.description import listed, merged_spellings
 from p2pfl.tables.reading.doubtful_rows import skip_rows_without_data
-from p2pfl.tables.reading.folder import FILE, is_folder, read_folder
+from p2pfl.tables.reading.folder import FILE, read_folder
 from p2pfl.tables.reading.frames import read_objects
 from p2pfl.tables.reading.groups import (
     likeliest_first,
@@ -56,7 +56,8 @@ from p2pfl.tables.reading.groups import (
 from p2pfl.tables.reading.header import Header
 from p2pfl.tables.reading.label import look_alike, read_label, two_classes
 from p2pfl.tables.reading.leaks import leak_warnings
-from p2pfl.tables.reading.sources import ENDINGS, read_file
+from p2pfl.tables.reading.paths import has_table_ending, is_folder
+from p2pfl.tables.reading.sources import read_file
 
 _KIND_OF_TASK: dict[str | None, Kind] = {"classification": "category", "regression": "number"}
 _CLAIMS_NOTED = 3
@@ -64,7 +65,7 @@ _CLAIMS_NOTED = 3
 
 def is_table(path: str | os.PathLike[str]) -> bool:
     """Whether a file's name says that it is a table, or it is a folder of images or texts."""
-    if os.fspath(path).lower().endswith(ENDINGS):
+    if has_table_ending(path):
         return True
     if not is_folder(path):
         return False
@@ -146,7 +147,7 @@ def _is_images(source: Any) -> bool:
     name = os.fspath(source)
     if os.path.isdir(name) or media.is_image_name(name):
         return True
-    return not name.lower().endswith(ENDINGS) and media.holds_image(Path(name))
+    return not has_table_ending(name) and media.holds_image(Path(name))
 
 
 def _locator(source: Any, options: ReadOptions) -> files.Locator:

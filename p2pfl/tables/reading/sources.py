@@ -21,12 +21,9 @@ from p2pfl.tables.readers.delimited import read_csv
 from p2pfl.tables.readers.grid import Expected, Grid, quoted
 from p2pfl.tables.readers.json_lines import is_json_lines, read_json_lines
 from p2pfl.tables.reading.parquet import read_parquet
+from p2pfl.tables.reading.paths import TEXT_ENDINGS, TYPED_ENDINGS
 from p2pfl.tables.workbooks.archive import part_key
 from p2pfl.tables.workbooks.process import read_workbook
-
-TEXT_ENDINGS = (".csv", ".tsv", ".tab", ".txt", ".data", ".dat", ".jsonl", ".ndjson")
-_TYPED_ENDINGS = (".xlsx", ".xlsm", ".xlsb", ".xltx", ".xltm", ".xls", ".ods", ".parquet", ".pq")
-ENDINGS = (*TEXT_ENDINGS, ".json", ".gz", ".zip", *_TYPED_ENDINGS)
 
 _GZIP = b"\x1f\x8b"
 _ZIP = (b"PK\x03\x04", b"PK\x05\x06")
@@ -159,7 +156,7 @@ def _only_table(archive: zipfile.ZipFile) -> zipfile.ZipInfo:
     tables = [one for one in members if one.filename.lower().endswith(TEXT_ENDINGS)]
     if len(tables) == 1:
         return tables[0]
-    typed = [one.filename for one in members if one.filename.lower().endswith(_TYPED_ENDINGS)]
+    typed = [one.filename for one in members if one.filename.lower().endswith(TYPED_ENDINGS)]
     if typed and not tables:
         raise ConfigError(f"it is a zip archive that holds {quoted(typed[0])}; unpack it")
     raise ConfigError(f"it is a zip archive with {len(tables)} CSV files, expected one; unpack it")

@@ -30,7 +30,7 @@ from p2pfl.tables.model.learner import ADOPTED
 from p2pfl.tables.model.memory import RowMemory, load_memory
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.model.split import Split
-from p2pfl.tables.reading.folder import is_folder
+from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.spec.agreement import misfit
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.spec.spec_file import read_spec, spec_of_model

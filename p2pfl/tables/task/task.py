@@ -26,7 +26,7 @@ from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.model.split import Split
 from p2pfl.tables.reading.description import describe, outline
-from p2pfl.tables.reading.folder import is_folder
+from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.spec_file import read_spec, spec_of_model

@@ -14,14 +14,8 @@ from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from p2pfl.errors import ConfigError
 from p2pfl.lan.discovery import mdns as mdns_module
-from p2pfl.lan.discovery.mdns import (
-    SERVICE,
-    Announcement,
-    Mdns,
-    _shared_last,
-    incompatibility,
-    parse_record,
-)
+from p2pfl.lan.discovery.announcement import SERVICE, Announcement, incompatibility, parse_record
+from p2pfl.lan.discovery.mdns import Mdns, _shared_last
 from p2pfl.lan.interfaces import Interface, Verdict
 from p2pfl.lan.worker import background
 from p2pfl.ports import PeerAnnouncement
