@@ -9,7 +9,6 @@ can bind to it; a new IPv6 address cannot be bound during duplicate address dete
 
 from __future__ import annotations
 
-import fnmatch
 import socket
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -57,15 +56,15 @@ class Verdict(StrEnum):
         return self in (Verdict.DOWN, Verdict.NO_ADDRESS, Verdict.LINK_LOCAL)
 
 
-_NAMES = {
+_PREFIXES = {
     Verdict.VIRTUAL: (
-        *("docker*", "br-*", "veth*", "virbr*", "vnet*", "cni*", "flannel*", "podman*", "tap*"),
-        *("cali*", "cilium*", "kube*", "weave*", "lxc*", "lxdbr*", "incusbr*", "dummy*", "ifb*"),
-        *("vmnet*", "vboxnet*", "vEthernet*", "bridge[0-9]*", "awdl*", "llw*", "anpi*"),
+        *("docker", "br-", "veth", "virbr", "vnet", "cni", "flannel", "podman", "tap", "cali"),
+        *("cilium", "kube", "weave", "lxc", "lxdbr", "incusbr", "dummy", "ifb", "vmnet"),
+        *("vboxnet", "vEthernet", "awdl", "llw", "anpi", *(f"bridge{n}" for n in range(10))),
     ),
     Verdict.TUNNEL: (
-        *("tun*", "utun*", "wg*", "tailscale*", "ppp*", "zt*", "ipsec*", "sit*", "gre*"),
-        *("ip6tnl*", "nordlynx*", "proton*", "wt[0-9]*", "nebula*"),
+        *("tun", "utun", "wg", "tailscale", "ppp", "zt", "ipsec", "sit", "gre", "ip6tnl"),
+        *("nordlynx", "proton", "nebula", *(f"wt{n}" for n in range(10))),
     ),
 }
 """Name patterns on Linux, macOS and Windows; `br0` is omitted, as servers use it for the LAN."""
@@ -104,8 +103,8 @@ def verdict(name: str, addresses: Sequence[Address], kernel: Collection[Verdict]
     """
     if name == "lo" or any(address.is_loopback for address in addresses):
         return Verdict.LOOPBACK
-    for kind, patterns in _NAMES.items():
-        if kind in kernel or any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns):
+    for kind, prefixes in _PREFIXES.items():
+        if kind in kernel or name.startswith(prefixes):
             return kind
     if Verdict.DOWN in kernel:
         return Verdict.DOWN

@@ -193,6 +193,7 @@ class Node:
         self._executor = executor
         self._monitor, self._revocations, self._evidence = monitor, revocations, evidence
         self._tasks: asyncio.TaskGroup | None = None
+        self._unstarted: set[Coroutine[Any, Any, None]] = set()
         self._proofs: deque[EquivocationProof] = deque()
         self._is_saving_proofs = False
         self._resumed = saved is not None
@@ -511,7 +512,11 @@ class Node:
                 reason = str(finished.exceptions[0])
             finally:
                 self._tasks = None
-                await self._shut_down(reason)
+                try:
+                    await self._shut_down(reason)
+                finally:
+                    for coroutine in self._unstarted:  # their tasks were cancelled before they ran
+                        coroutine.close()
         return reason
 
     def documents_of_run(self) -> list[Document]:
@@ -543,9 +548,8 @@ class Node:
     def _start_task(
         self, tasks: asyncio.TaskGroup, coroutine: Coroutine[Any, Any, None], name: str
     ) -> None:
-        task = tasks.create_task(self._guarded(coroutine, name), name=name)
-        # a task that is cancelled before it starts never awaits the coroutine
-        task.add_done_callback(lambda _: coroutine.close())
+        self._unstarted.add(coroutine)
+        tasks.create_task(self._guarded(coroutine, name), name=name)
 
     async def _guarded(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
         """Run a per-peer task, recording an unexpected exception instead of stopping the node.
@@ -558,6 +562,7 @@ class Node:
         Raises:
             Finished: a stop condition holds.
         """
+        self._unstarted.discard(coroutine)
         try:
             await coroutine
         except Finished:

@@ -47,8 +47,8 @@ class Serial:
 
     async def __call__(self, function: Callable[..., T], /, *args: Any) -> T:
         """Await the function's result, once it is its turn."""
-        async with self.turn() as executor:
-            return await executor(function, *args)
+        async with self._lock:
+            return await self._executor(function, *args)
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[Executor]:

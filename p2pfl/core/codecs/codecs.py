@@ -193,12 +193,12 @@ _MOMENTS = Codec(1, 1, _needs_model, _needs_model, lambda _: True)
 BYTES = "bytes"
 """A part of an update or a model of a lockstep, which is checked once it is whole."""
 
+_INTERNAL = {**RELATIVE, MOMENTS: _MOMENTS, BYTES: _MOMENTS}
+
 
 def codec_of(name: str) -> Codec:
     """The codec of a payload."""
-    if name in (MOMENTS, BYTES):
-        return _MOMENTS
-    return RELATIVE.get(name) or CODECS[name]
+    return _INTERNAL[name] if name in _INTERNAL else CODECS[name]
 
 
 def standalone(configured: str) -> str:

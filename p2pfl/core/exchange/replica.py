@@ -213,8 +213,9 @@ class Replica:
         x, of_x, of_delta = self.x, 0.0, 0.0
         self._version += 1
         for at in chunks(x.size):
-            x[at] += delta[at]
-            of_x, of_delta = of_x + squared(x[at]), of_delta + squared(delta[at])
+            part, added = x[at], delta[at]
+            part += added
+            of_x, of_delta = of_x + squared(part), of_delta + squared(added)
             yield
         self._version += 1
         return math.sqrt(of_x), math.sqrt(of_delta)

@@ -61,14 +61,17 @@ class Load(NamedTuple):
         return {_EXTENSION: _FORMAT.pack(*self)} if any(self) else {}
 
 
+IDLE = Load()
+
+
 def claimed_load(extensions: Mapping[str, bytes]) -> Load:
     """The load in a packet's extensions, as far as it is plausible."""
     data = extensions.get(_EXTENSION, b"")
     if len(data) != _FORMAT.size:
-        return Load()
+        return IDLE
     delay_s, slowdown = _FORMAT.unpack(data)
     if not (0 <= delay_s < math.inf and 0 <= slowdown < math.inf):
-        return Load()
+        return IDLE
     return Load(min(delay_s, _DELAY_MAX_S), min(slowdown, _SLOWDOWN_MAX))
 
 
@@ -92,4 +95,5 @@ class LoadMeter:
             slowdown *= _SLOWDOWN_KEPT
         elif size >= _TIMED_VALUES:
             slowdown = smoothed(slowdown, min(seconds / (size * _ENCODE_S[codec]), _SLOWDOWN_MAX))
-        self.load = Load(self.load.delay_s, slowdown)
+        if slowdown != self.load.slowdown:
+            self.load = Load(self.load.delay_s, slowdown)

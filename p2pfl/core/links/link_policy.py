@@ -12,7 +12,7 @@ from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core.codecs import AUTO, NEAR, Encoded, round_trip_nbytes, standalone
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.links import links
-from p2pfl.core.links.cpu_load import LoadMeter
+from p2pfl.core.links.cpu_load import IDLE, LoadMeter
 from p2pfl.core.links.links import Basis, Choice, PeerTimes
 from p2pfl.core.links.repeats import Repeats
 
@@ -97,12 +97,14 @@ class LinkPolicy:
             cycle_s: this node's mean cycle time.
             plan_bytes_per_s: the rate of its data plan, if it has one.
         """
+        return self._choose(peer, self.budget_bytes(peer, cycle_s), plan_bytes_per_s)
+
+    def _choose(self, peer: str, budget: float, plan_bytes_per_s: float | None) -> Choice:
         codec = self._config.codec
         share = 1.0
         basis = Basis.CONFIGURED
         if codec == AUTO:
             rate = self._times.rate(peer)
-            budget = self.budget_bytes(peer, cycle_s)
             basis = self._basis_of_rate(peer)
             if basis is Basis.LINK_RATE and (link := self._times.known(peer)) and link.headroom:
                 rate = math.inf
@@ -118,9 +120,10 @@ class LinkPolicy:
     def commit(self, peer: str, cycle_s: float, plan_bytes_per_s: float | None) -> Choice:
         """As `choose`, for an exchange that begins: unmeasured links inherit its budget."""
         link = self._times.of(peer)
-        link.choice = self.choose(peer, cycle_s, plan_bytes_per_s)
+        budget = self.budget_bytes(peer, cycle_s)
+        link.choice = self._choose(peer, budget, plan_bytes_per_s)
         if link.rates:
-            self._latest_budget = max(self.budget_bytes(peer, cycle_s), links.FIRST_BYTES)
+            self._latest_budget = max(budget, links.FIRST_BYTES)
         return link.choice
 
     def on_partial_exchange(self, choice: Choice) -> Choice:
@@ -158,9 +161,9 @@ class LinkPolicy:
 
     def _cpu_s(self, peer: str, codec: str, size: int) -> float:
         """The time of an exchange that the processors of both ends explain."""
-        own_s = self.meter.load.exchange_s(codec, size)
-        link = self._times.known(peer)
-        return own_s + (link.load.exchange_s(codec, size) if link else 0.0)
+        own, link = self.meter.load, self._times.known(peer)
+        own_s = own.exchange_s(codec, size) if own != IDLE else 0.0
+        return own_s + (link.load.exchange_s(codec, size) if link and link.load != IDLE else 0.0)
 
     def _basis_of_rate(self, peer: str) -> Basis:
         link = self._times.known(peer)

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2pfl.core.limits import put_bounded
-from p2pfl.core.membership.members import ALIVE, SUSPECT
+from p2pfl.core.membership.members import ALIVE, DEAD, SUSPECT
 from p2pfl.core.membership.membership import Membership
 from p2pfl.core.membership.reachability import Reachability
 from p2pfl.core.membership.vouching import Claim
@@ -27,6 +27,8 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet
 
 _UNHEARD = Claim(has_data=True, samples=0, budget_left=None)
+_NO_DATA = Capability.NO_DATA.value
+_EXTENSIONS = Capability.EXTENSIONS.value
 
 
 class Peer(NamedTuple):
@@ -88,6 +90,7 @@ class PeerTable:
         self._heard: dict[str, _Heard] = {}
         self._first_hand: list[str] = []
         self._first_hand_version = -1
+        self._trainers: Mapping[str, Claim] | None = None
         members.is_vouched_for = self.reachability.is_vouched_for
 
     # --- who is who ------------------------------------------------------------------------------
@@ -101,11 +104,17 @@ class PeerTable:
         """The sorted ids of all members, with this node and those that are vouched for."""
         return sorted({*self._members.live(), *self.reachability.indirect})
 
-    def trainers(self) -> dict[str, Claim]:
+    def trainers(self) -> Mapping[str, Claim]:
         """The other members that train, with what they say of their data."""
-        known = [*self._alive_first_hand(), *self.reachability.indirect]
-        claims = {peer: self.claim_of(peer) for peer in known}
-        return {peer: claim for peer, claim in claims.items() if claim.has_data}
+        first_hand = self._alive_first_hand()
+        if indirect := self.reachability.indirect:
+            return self._with_data([*first_hand, *indirect])
+        if self._trainers is None:  # every update asks, and the answer rarely changes
+            self._trainers = self._with_data(first_hand)
+        return self._trainers
+
+    def _with_data(self, peers: list[str]) -> dict[str, Claim]:
+        return {peer: claim for peer in peers if (claim := self.claim_of(peer)).has_data}
 
     def is_alive(self, peer: str) -> bool:
         """Whether the failure detector takes a peer for alive, and does not even suspect it."""
@@ -129,8 +138,16 @@ class PeerTable:
 
     def peers(self) -> list[Peer]:
         """All that are remembered, members or not."""
-        known = {member.node: None for member in self._members.entries()}
-        return [self.peer(node) for node in known | self.reachability.indirect if node != self._me]
+        indirect = self.reachability.indirect
+        known = {
+            one.node: Peer(one.node, one.name, one.own_steps, one.status is not DEAD)
+            if one.name and one.node not in indirect
+            else self.peer(one.node)
+            for one in self._members.entries()
+        }
+        known |= {node: self.peer(node) for node in indirect if node not in known}
+        known.pop(self._me, None)
+        return list(known.values())
 
     def peer(self, node: str) -> Peer:
         """The record of any id."""
@@ -164,6 +181,7 @@ class PeerTable:
         members = self._members
         if self._first_hand_version != members.version:
             self._first_hand_version = members.version
+            self._trainers = None
             others = (peer for peer in members.verified() if peer != self._me)
             self._first_hand = [peer for peer in others if members.status_of(peer) is ALIVE]
         return self._first_hand
@@ -177,7 +195,7 @@ class PeerTable:
     def supports(self, peer: str, capability: Capability) -> bool:
         """Whether a peer's latest packet announced a capability; False if it was never heard."""
         heard = self._heard.get(peer)
-        return heard is not None and bool(heard.capabilities & capability.value)
+        return heard is not None and bool(heard.capabilities & int(capability))
 
     def reads_extensions(self, peer: str) -> bool:
         """Whether extensions may be sent to a peer."""
@@ -193,10 +211,12 @@ class PeerTable:
             WireError: its vouches are malformed; all else has been noted.
         """
         peer, capabilities = packet.sender, packet.capabilities
-        has_data = not capabilities & Capability.NO_DATA.value
-        claim = Claim(has_data, packet.samples, packet.budget_left)
-        reads_extensions = bool(capabilities & Capability.EXTENSIONS.value)
-        put_bounded(self._heard, peer, _Heard(capabilities, claim, reads_extensions), self._limit)
+        claim = Claim(not capabilities & _NO_DATA, packet.samples, packet.budget_left)
+        before = self._heard.get(peer)
+        if before is None or before.claim != claim:
+            self._trainers = None
+        heard = _Heard(capabilities, claim, bool(capabilities & _EXTENSIONS))
+        put_bounded(self._heard, peer, heard, self._limit)
         if packet.is_metered:
             put_bounded(self.metered, peer, now, self._limit)
         else:

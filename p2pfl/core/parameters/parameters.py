@@ -138,8 +138,9 @@ class Layout:
 
 def chunks(size: int, piece: int = CHUNK) -> Iterator[slice]:
     """Yield consecutive slices of at most `piece` values that cover `range(size)`."""
-    for start in range(0, size, piece):
-        yield slice(start, min(start + piece, size))
+    if 0 < size <= piece:  # a small model is gone over a dozen times in a cycle
+        return iter((slice(0, size),))
+    return (slice(start, min(start + piece, size)) for start in range(0, size, piece))
 
 
 def squared(values: Vector) -> float:

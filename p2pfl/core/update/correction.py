@@ -20,6 +20,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Mapping
+from typing import NamedTuple
 
 import numpy as np
 
@@ -200,6 +201,14 @@ class DriftCorrection(Stage):
         return CorrectionUpdate(self, self.term, delta, gain)
 
 
+class _Flow(NamedTuple):
+    """The counted flow of a chunk, its squared norm in each block, and a view of the excluded."""
+
+    values: Vector
+    squares: Vector
+    excluded: Vector | None
+
+
 class CorrectionUpdate:
     """One cycle's update of a `DriftCorrection`: `measure` all chunks, `clip`, `learn` all.
 
@@ -213,16 +222,22 @@ class CorrectionUpdate:
         self._gain = gain
         self._waited = owner._waited
         self._gap = owner._gap
-        least = self._waited.min()
-        flowing = self._waited <= least + _FADED_CYCLES  # unused embeddings never do
-        usual = max(self._gap[flowing].mean(), least)
+        least = np.minimum.reduce(self._waited)
+        gaps = self._gap[self._waited <= least + _FADED_CYCLES]  # unused embeddings never flow
+        usual = max(np.add.reduce(gaps) / np.float32(gaps.size), least)
         self._span = np.maximum(usual, self._waited / RARE_GAPS)
         self._flow_squared = 0.0
+        self._kept: _Flow | None = None
 
-    def measure(self, at: slice, x: Vector, previous: Vector) -> None:
-        """Add a chunk's flow per cycle to the norm that `clip` limits."""
-        flow, _ = self._flow(at, x, previous)
-        self._flow_squared += float((_block_squares(flow) / self._span[_blocks(at)] ** 2).sum())
+    def measure(self, at: slice, x: Vector, previous: Vector, *, keep: bool = False) -> None:
+        """Add a chunk's flow per cycle to the norm that `clip` limits.
+
+        Args:
+            keep: `learn` of the same chunk comes next, and x does not change before it.
+        """
+        flow = self._flow(at, x, previous)
+        self._flow_squared += float(np.add.reduce(flow.squares / self._span[_blocks(at)] ** 2))
+        self._kept = flow if keep else None
 
     def clip(self, update_norm: float) -> None:
         """Limit the measured flow (`JUMP`); `update_norm` is a training update's mean l2 norm."""
@@ -237,16 +252,17 @@ class CorrectionUpdate:
         blocks = _blocks(at)
         waited = self._waited[blocks]
         gap = self._gap[blocks]
-        flow, excluded = self._flow(at, x, previous)
+        term = self.term[at]
+        flow, squares, excluded = self._kept or self._flow(at, x, previous)
         least: Vector | float = 0.0
         if excluded is not None:
             least = _ROUNDING * _block_squares(excluded)
             excluded[:] = 0
-        has_flow = _block_squares(flow) > least
-        if has_flow.all():
+        has_flow = squares > least
+        if np.count_nonzero(has_flow) == has_flow.size:
             gap += _GAP_SMOOTHING * (waited - gap)
             waited[:] = 0
-            self.term[at] *= np.float32(1 - LEAK)
+            term *= np.float32(1 - LEAK)
         else:
             kept = np.where(has_flow, np.float32(1 - LEAK), np.float32(1))
             overdue = np.where(has_flow, 0, waited - OVERDUE_GAPS * gap)
@@ -254,20 +270,19 @@ class CorrectionUpdate:
             kept[overdue > _FADED_CYCLES] = 0
             gap += _GAP_SMOOTHING * np.where(has_flow, waited - gap, 0)
             waited[has_flow] = 0
-            _scale_blocks(self.term[at], kept)
+            _scale_blocks(term, kept)
         _scale_blocks(flow, np.divide(self._gain, self._span[blocks], dtype=np.float32))
-        self.term[at] -= flow
+        term -= flow
 
-    def _flow(self, at: slice, x: Vector, previous: Vector) -> tuple[Vector, Vector | None]:
-        """Return the counted flow of a chunk, and a view of the excluded one."""
+    def _flow(self, at: slice, x: Vector, previous: Vector) -> _Flow:
         # rounded as x += delta was, so that the result is exactly 0 where nothing flowed
         flow = previous[at] + self._delta[at]
         np.subtract(x[at], flow, out=flow)
         excluded = self._owner._excluded
-        if excluded is None:
-            return flow, None
-        flow -= excluded[at]
-        return flow, excluded[at]
+        if excluded is not None:
+            excluded = excluded[at]
+            flow -= excluded
+        return _Flow(flow, _block_squares(flow), excluded)
 
 
 def _blocks(at: slice) -> slice:
@@ -286,4 +301,5 @@ def _scale_blocks(values: Vector, factors: Vector) -> None:
     whole = values.size // BLOCK
     table = values[: whole * BLOCK].reshape(whole, BLOCK)
     table *= factors[:whole, None]
-    values[whole * BLOCK :] *= factors[-1]
+    rest = values[whole * BLOCK :]
+    rest *= factors[-1]

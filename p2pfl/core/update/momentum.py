@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 from p2pfl.core.limits import smoothed
-from p2pfl.core.parameters import Vector, chunks, read_only, squared
+from p2pfl.core.parameters import CHUNK, Vector, chunks, read_only, squared
 from p2pfl.core.update.correction import CorrectionUpdate
 from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
@@ -91,13 +91,17 @@ class QuasiGlobalMomentum:
             drift = np.zeros(x.size, np.float32) if correction is None else correction.term.copy()
         # at a learning rate of zero, any movement is noise
         mixed = mixed and self.beta > 0 and learning_rate > 0
+        # Nothing can change a model of one chunk between the passes, so they share their results.
+        is_one_chunk = x.size <= CHUNK
         moved_squared = 0.0
         for at in chunks(x.size) if mixed or correction is not None else ():
             if mixed:
-                moved_squared += squared(previous[at] - x[at])
+                moved = previous[at] - x[at]
+                moved_squared += squared(moved)
             if correction is not None:
-                correction.measure(at, x, previous)
-            yield
+                correction.measure(at, x, previous, keep=is_one_chunk)
+            if not is_one_chunk:
+                yield
         if correction is not None:
             correction.clip(self.update_norm)
         share = 0.0
@@ -107,17 +111,18 @@ class QuasiGlobalMomentum:
                 scale = JUMP * self.update_norm / math.sqrt(moved_squared)
             share = scale * self.beta * (1 - self.beta) / (learning_rate * steps)
         for at in chunks(x.size):
+            part = None if drift is None else drift[at]
             if correction is not None:
-                if drift is not None:
-                    drift[at] -= correction.term[at]
+                if part is not None:
+                    part -= correction.term[at]
                 correction.learn(at, x, previous)
-            if drift is not None and mixed:
-                moved = previous[at] - x[at]
+            if part is not None and mixed:
+                moved = moved if is_one_chunk else previous[at] - x[at]
                 moved *= np.float32(share)
-                drift[at] *= np.float32(self.beta)
-                drift[at] += moved
-            if drift is not None and correction is not None:
-                drift[at] += correction.term[at]
+                part *= np.float32(self.beta)
+                part += moved
+            if part is not None and correction is not None:
+                part += correction.term[at]
             previous[at] = x[at]
             yield
         self.previous = previous

@@ -123,11 +123,11 @@ class UpdateRule:
             stage.adjust(factors, swarm)
         self.momentum.estimate.beta = factors.beta
         # running statistics are measurements, and would overshoot
-        statistics = delta[layout.trained_size :]
-        statistics *= np.float32(factors.share)
-        factor = np.float32(factors.share * factors.rate * factors.gain)
+        if factors.share != 1:
+            delta[layout.trained_size :] *= np.float32(factors.share)
+        factor = factors.share * factors.rate * factors.gain
         for at in chunks(layout.trained_size) if factor != 1 else ():
-            delta[at] *= factor
+            delta[at] *= np.float32(factor)
             yield
 
     def learn(self, x: Vector, update: AddedUpdate, *, has_mixed: bool) -> Iterator[None]:

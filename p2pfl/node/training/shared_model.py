@@ -41,9 +41,9 @@ from p2pfl.node.work import drive
 from p2pfl.ports import Checkpoint, Clock, Evaluation, Learner, ModelStore
 
 TICK_S = 0.5
-_SCAN_GAP_S = 0.001
+_SCAN_GAP_S = 0.01
 """For each member, between two scans of all members before updates; up to a tick. A scan takes
-about a four-hundredth of that."""
+about a thousandth of that."""
 _USUAL_GAPS = 3
 """The swarm has parted when it is so many times overdue to have trained together."""
 _LONG_CYCLE_S = 3 * TICK_S

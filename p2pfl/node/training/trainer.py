@@ -16,8 +16,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -330,7 +330,9 @@ class Trainer:
         """Take steps and add their update to the model; None if they failed."""
         state = self.state
         lineage, drift = state.lineage, state.drift()
-        async with self._start_of_cycle() as snapshot:
+        with self._starting_weights() as snapshot:
+            if snapshot is not None:
+                await drive(snapshot.work)
             weights = read_only(state.x if snapshot is None else snapshot.encoded.values())
             started = self.clock()
             try:
@@ -360,15 +362,11 @@ class Trainer:
         self.rest.on_cycle(loss, self.progress.accuracy, now)
         self.progress.record_cycle(done.steps, loss, done.seconds, now)
 
-    @asynccontextmanager
-    async def _start_of_cycle(self) -> AsyncIterator[Snapshot | None]:
+    def _starting_weights(self) -> AbstractContextManager[Snapshot | None]:
         """Copy the weights that a cycle starts from; a loop has its own, and a copy may be dear."""
         if self.learner.is_loop and self.state.x.size > PART_VALUES:
-            yield None
-            return
-        with self.state.snapshot("float32", self.clock()) as snapshot:
-            await drive(snapshot.work)
-            yield snapshot
+            return nullcontext()
+        return self.state.snapshot("float32", self.clock())
 
     def _step(
         self, learner: Learner, weights: Vector, steps: int, drift: Vector | None
