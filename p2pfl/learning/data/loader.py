@@ -30,6 +30,7 @@ from p2pfl.learning.validation import describe
 
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")
 """Where a dict batch has its targets."""
+_SEQUENCES = tuple, list
 
 
 class Loader:
@@ -206,7 +207,7 @@ class Loader:
 
 def _rows(index: Tensor, tensor: Tensor) -> Tensor:
     """`tensor[index]`; `index_select` copies whole rows, which is faster."""
-    return tensor.index_select(0, index) if tensor.ndim > 1 and tensor.is_cpu else tensor[index]
+    return tensor.index_select(0, index) if tensor.is_cpu else tensor[index]
 
 
 def _sampler(whole: Any, rows: NDArray[np.intp], where: str) -> Any:
@@ -247,6 +248,8 @@ def as_tensor(array: NDArray[Any]) -> Tensor:
 
 def map_tensors(function: Callable[[Tensor], Any], batch: Any) -> Any:
     """Apply a function to each tensor of a batch; numeric arrays count as tensors."""
+    if type(batch) is tuple:  # the usual batch, for which the checks below are slow
+        return tuple([map_tensors(function, item) for item in batch])
     if isinstance(batch, Tensor):
         return function(batch)
     if isinstance(batch, np.ndarray) and batch.dtype.kind in "biuf":
@@ -273,6 +276,8 @@ def rows_of(batch: Any) -> int:
 
 def targets_of(batch: Any) -> Any:
     """The last item of a tuple, or a dict's entry under one of `TARGET_KEYS`; else None."""
+    if isinstance(batch, _SEQUENCES):
+        return batch[-1] if len(batch) > 1 else None
     if isinstance(batch, Mapping):
         return next((batch[key] for key in TARGET_KEYS if key in batch), None)
-    return batch[-1] if isinstance(batch, tuple | list) and len(batch) > 1 else None
+    return None

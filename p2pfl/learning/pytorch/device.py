@@ -91,6 +91,7 @@ class Device:
         self, module: nn.Module, name: str, precision: str, *, scales: bool = True
     ) -> None:
         self.device = find_device(name)
+        self._is_cpu = self.device.type == "cpu"
         for layer in module.modules():
             own = list(layer.parameters(recurse=False))
             is_trained = any(parameter.requires_grad for parameter in own)
@@ -146,11 +147,12 @@ class Device:
 
     def put(self, batch: Any) -> Any:
         """Move a batch to the device, with float32 in place of float64."""
+        return map_tensors(self._move, batch)
 
-        def move(tensor: Tensor) -> Tensor:
-            return (tensor.float() if tensor.dtype == torch.float64 else tensor).to(self.device)
-
-        return map_tensors(move, batch)
+    def _move(self, tensor: Tensor) -> Tensor:
+        if tensor.dtype is torch.float64:
+            tensor = tensor.float()
+        return tensor if self._is_cpu and tensor.is_cpu else tensor.to(self.device)
 
     def put_loss(self, loss: Any) -> Any:
         """Move the tensors of a loss, such as class weights: a module's, or a `partial`'s."""
@@ -173,26 +175,36 @@ class Device:
         Raises:
             TaskError: not even one sample fits.
         """
-        rows, is_training = rows_of(batch), torch.is_grad_enabled()
+        is_training = torch.is_grad_enabled()
+        if is_training not in self._rows_max:  # as in every step of most runs
+            try:
+                return work(iter([(self.put(batch), 1.0)]))
+            except RuntimeError as error:
+                self._halve(rows_of(batch), error, is_training=is_training)
+        rows = rows_of(batch)
 
         def piece(number: int, pieces: int) -> tuple[Any, float]:
+            if pieces == 1:
+                return self.put(batch), 1.0
             at = slice(rows * number // pieces, rows * (number + 1) // pieces)
             cut = map_tensors(lambda t: t[at] if t.shape[:1] == (rows,) else t, batch)
             return self.put(cut), _labels(cut) / max(_labels(batch), 1)
 
+        while True:
+            size = min(self._rows_max[is_training], rows)
+            pieces = -(-rows // size) if rows else 1
+            try:
+                return work(piece(number, pieces) for number in range(pieces))
+            except RuntimeError as error:
+                self._halve(size, error, is_training=is_training)
+
+    def _halve(self, rows: int, error: RuntimeError, *, is_training: bool) -> None:
+        """Take half as many rows from now on, or raise the error if that cannot help."""
         with self.allocating("a single sample", "give --precision bfloat16, or freeze more layers"):
-            while True:
-                size = min(self._rows_max.get(is_training, rows), rows)
-                try:
-                    if size == rows:
-                        return work(iter([(self.put(batch), 1.0)]))
-                    pieces = -(-rows // size)
-                    return work(piece(number, pieces) for number in range(pieces))
-                except RuntimeError as error:
-                    if size <= 1 or not is_out_of_memory(error):
-                        raise
-                self._rows_max[is_training] = half = -(-size // 2)
-                log.warning("%s is out of memory: batches go in pieces of %d", self.device, half)
+            if rows <= 1 or not is_out_of_memory(error):
+                raise error
+        self._rows_max[is_training] = half = -(-rows // 2)
+        log.warning("%s is out of memory: batches go in pieces of %d", self.device, half)
 
 
 def _labels(batch: Any) -> int:

@@ -146,12 +146,14 @@ class PlainSGD:
 
     def step(self) -> None:
         """One step down the gradient."""
+        pairs = [(one, gradient) for one in self._parameters if (gradient := one.grad) is not None]
+        if not pairs:
+            return
+        parameters, gradients = zip(*pairs, strict=True)
         with torch.set_grad_enabled(False):
-            for parameter in self._parameters:
-                if (gradient := parameter.grad) is not None:
-                    if self._decay:
-                        parameter.mul_(1 - self._rate * self._decay)
-                    parameter.sub_(gradient, alpha=self._rate)
+            if self._decay:
+                torch._foreach_mul_(parameters, 1 - self._rate * self._decay)
+            torch._foreach_sub_(parameters, gradients, alpha=self._rate)
 
 
 def _new_optimizer(task: Task, module: nn.Module, parameters: list[nn.Parameter]) -> Any:

@@ -3,7 +3,8 @@
 Documents are how nodes agree on a layout, so they cross layouts, though never swarms or keys. Each
 request both pushes and pulls: it is enough that one of two nodes can connect to the other.
 
-A node syncs with each new peer, with a few peers after every change, and otherwise rarely.
+A node syncs with each new peer, unless that one has begun a sync itself, with a few peers after
+every change, and otherwise rarely.
 A host cannot call its members, so its packets to them say when it has a change.
 """
 
@@ -112,6 +113,8 @@ class DocumentGossip:
     def on_request(self, sender: str, request: Sync) -> Synced:
         """Take a request's pieces, and reply with what its sender lacks."""
         self._receive(sender, request)
+        if sender not in self.peers.reachability.hosts and sender in self.peers.last_addresses:
+            self._contacted.add(self.peers.last_addresses[sender])
         digest = self.store.digest()
         if digest == request.digest:
             return Synced(digest)
@@ -151,7 +154,7 @@ class DocumentGossip:
             return []
         if not self.rpc.throttle.may_contact("documents"):
             return []
-        if not new:
+        if not new or len(new) >= _FANOUT:
             self._spread_changes = self.store.changes
         self._idle_since = now
         drawn = self.rng.permutation(len(candidates))[:count]
