@@ -1,0 +1,101 @@
+"""What a plain node costs, in counts that do not depend on the machine's speed.
+
+`benchmarks/small_model.py` and `benchmarks/simulator.py` have the times.
+"""
+
+import asyncio
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import p2pfl
+from p2pfl.core.wire.messages import Sync
+from p2pfl.scenario.load import load
+from p2pfl.scenario.sim_engine.stage_sim import simulate
+from tests.node.peers.test_documents import notes, publish, start
+from tests.node.swarm import virtual
+
+PLAIN_NODE = """
+import asyncio, json, sys
+import p2pfl
+
+async def main():
+    options = {"bind": "127.0.0.1", "mdns": False, "cycles": 2, "state_dir": sys.argv[1]}
+    async with p2pfl.start_node("costs", task="digits-numpy", **options) as node:
+        await node.stopped()
+
+asyncio.run(main())
+print(json.dumps(list(sys.modules)))
+"""
+UNUSED = (
+    "cryptography.x509",
+    "p2pfl.core.lockstep",
+    "p2pfl.core.sums",
+    "p2pfl.lan.storage.budget_file",
+    "p2pfl.media",
+    "p2pfl.node.lockstep",
+    "p2pfl.report",
+    "p2pfl.tables.cells",
+    "p2pfl.tables.kinds",
+    "p2pfl.tables.readers",
+    "p2pfl.tables.spec",
+    "torch",
+    "zeroconf",
+)
+
+
+@pytest.fixture(scope="module")
+def modules_of_plain_node(tmp_path_factory):
+    command = [sys.executable, "-c", PLAIN_NODE, tmp_path_factory.mktemp("state")]
+    return json.loads(subprocess.check_output(command, text=True))
+
+
+def test_a_plain_node_imports_no_feature_that_it_does_not_use(modules_of_plain_node):
+    assert [name for name in modules_of_plain_node if name.startswith(UNUSED)] == []
+
+
+def test_a_plain_node_imports_few_modules_of_the_package(modules_of_plain_node):
+    assert len([name for name in modules_of_plain_node if name.startswith("p2pfl")]) <= 250
+
+
+def calls_into_the_package(changes):
+    """Count the calls of the package's own functions in the simulator's thread."""
+    root, calls = str(Path(p2pfl.__file__).parent), 0
+
+    def count(frame, event, _):
+        nonlocal calls
+        code = frame.f_code
+        # comprehensions are calls before Python 3.12 only
+        calls += event == "call" and code.co_filename.startswith(root) and code.co_name[0] != "<"
+
+    scenario = load("thousand", ["task.name=digits-numpy", "measure.samples=2", *changes])
+    sys.setprofile(count)
+    try:
+        trace = simulate(scenario)
+    finally:
+        sys.setprofile(None)
+    return calls, trace.cycles[-1].sum()
+
+
+@pytest.mark.slow
+def test_a_simulated_cycle_takes_few_calls():
+    """The difference of two runs leaves out imports and the nodes' start."""
+    simulate(load("thousand", ["task.name=digits-numpy", "nodes=2", "duration.cycles=2"]))
+    (short, before), (long, after) = (
+        calls_into_the_package(["nodes=16", f"duration.cycles={cycles}"]) for cycles in (6, 12)
+    )
+    assert 0 < (long - short) / (after - before) <= 1600
+
+
+@virtual
+async def test_new_nodes_spread_their_first_documents_in_few_requests(swarm):
+    nodes = [start(swarm, f"{at}{at}") for at in range(10)]
+    for node in nodes:
+        publish(node, node.id.encode())
+    await asyncio.sleep(5)
+    assert all(len(notes(node)) == 10 for node in nodes)
+    sent = [packet for node in nodes for packet in node.transport.sent]
+    assert sum(isinstance(packet.body, Sync) for packet in sent) <= 160
