@@ -221,19 +221,19 @@ def record(
 
 
 @cache  # evaluating annotations is slow, and builds the validators of all nested records
-def _annotations_of(kind: type[Any]) -> dict[str, tuple[Any, ...]]:
+def _annotations_of(kind: Any) -> dict[str, tuple[Any, ...]]:
     hints = get_type_hints(kind, include_extras=True)
     return {
         name: hint.__metadata__ for name, hint in hints.items() if hasattr(hint, "__metadata__")
     }
 
 
-def checks_of(kind: type[Any]) -> dict[str, Check]:
+def checks_of(kind: type) -> dict[str, Check]:
     """Return the validators of a dataclass in field order, skipping fields that have none."""
     return {name: found[0] for name, found in _annotations_of(kind).items()}
 
 
-def parsed(kind: type[Any]) -> Check:
+def parsed(kind: type) -> Check:
     """Accept a list of the fields of dataclass `kind`, as an instance."""
     checks = checks_of(kind)
     required = sum(ADDED not in found for found in _annotations_of(kind).values())

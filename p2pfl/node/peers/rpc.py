@@ -80,6 +80,7 @@ ANOTHER_NODE = "another node answered"
 
 _BANNED = "the peer is banned from this swarm"
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
+_WITH_SETTINGS = Exchange, Pull, Probe, Ack
 _REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
 _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
     Exchange: (Flow, ModelReply, CatchUp, CaughtUp, Cancelled, Busy, Refused),
@@ -209,23 +210,7 @@ class Rpc:
         The extensions are left out unless `to` is known to read them. `request` is the packet that
         `body` answers.
         """
-        if isinstance(body, Exchange | Pull | Probe | Ack):
-            extensions = {**self.settings.extensions(), **(extensions or {})}
-        if isinstance(body, Flow) and self.learner.budget is None:  # load may depend on records
-            extensions = {**self.state.link_policy.meter.load.extensions(), **(extensions or {})}
-        extensions = {
-            **self.state.rule.extensions(body, request, self.clock()),
-            **(extensions or {}),
-        }
-        if to and self.peers.reads_extensions(to):
-            extensions = {**self.peers.reachability.extensions_for(to), **extensions}
-            for rider in self.riders:
-                extensions |= rider.extensions_for(to)
-        else:
-            extensions = {}
-        # also after an unanswered request, since weights must never arrive without their trainers
-        if to and self.weights_rider is not None and self.peers.supports(to, Capability.TRAINERS):
-            extensions |= self.weights_rider.extensions(to, body)
+        extensions = self._extensions(body, to, extensions, request) if to else {}
         opened, trust = self.state.open_exchanges, self.trust
         limit = self.config.membership.rumours_per_message
         if is_metered := self.throttle.plan is not None:
@@ -258,6 +243,26 @@ class Rpc:
             extensions=extensions,
             body=body,
         )
+
+    def _extensions(
+        self, body: Body, to: str, given: Mapping[str, bytes] | None, request: Packet | None
+    ) -> dict[str, bytes]:
+        found: dict[str, bytes] = {}
+        if self.peers.reads_extensions(to):
+            found |= self.peers.reachability.extensions_for(to)
+            found |= self.state.rule.extensions(body, request, self.clock())
+            if isinstance(body, _WITH_SETTINGS):
+                found |= self.settings.extensions()
+            if isinstance(body, Flow) and self.learner.budget is None:  # load may depend on records
+                found |= self.state.link_policy.meter.load.extensions()
+            if given:
+                found |= given
+            for rider in self.riders:
+                found |= rider.extensions_for(to)
+        # also after an unanswered request, since weights must never arrive without their trainers
+        if self.weights_rider is not None and self.peers.supports(to, Capability.TRAINERS):
+            found |= self.weights_rider.extensions(to, body)
+        return found
 
     def is_apart(self, peer: str) -> bool:
         """Return whether no weights may go to a member or come from it."""

@@ -133,16 +133,16 @@ class SharedModel:
 
     async def tick(self) -> None:
         """Wait for a moment, and then take a copy that no update of this node will prompt."""
-        changes = self._changes()
+        changes, scan_due = self._changes(), self._scan_due
         await asyncio.sleep(TICK_S)
         is_lull = changes == self._changes() and not self._is_exchanging()
         if self._is_copy_put_off and is_lull and changes > self._changes_at_update:
             self._is_copy_put_off = False
             await self.copy_if_shared()
-        elif self._state.own_steps:
-            self.observe()
-        else:  # a member without data has no updates
+        elif not self._state.own_steps:  # a member without data has no updates
             await self.copy_if_shared()
+        elif self._learner.is_loop or self._scan_due == scan_due:  # else an update has observed
+            self.observe()
 
     async def before_update(self, *, is_second_half: bool = False) -> None:
         """Call before the node adds an update of its own; a cycle has one copy at most."""
