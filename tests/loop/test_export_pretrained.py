@@ -29,7 +29,8 @@ def published(tmp_path, monkeypatch):
     size = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
     config = transformers.LlamaConfig(vocab_size=len(WORDS), num_hidden_layers=2, **size)
     transformers.LlamaForCausalLM(config).save_pretrained("base")
-    transformers.BertTokenizer({word: at for at, word in enumerate(WORDS)}).save_pretrained("base")
+    (tmp_path / "vocab.txt").write_text("\n".join(WORDS))  # transformers 4 takes only a file
+    transformers.BertTokenizerFast("vocab.txt").save_pretrained("base")
 
 
 @pytest.fixture
