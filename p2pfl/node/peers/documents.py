@@ -58,7 +58,7 @@ class DocumentGossip:
         store: this node's copy of them; read and publish there.
         is_active: whether the node starts syncs when it runs; it always answers them.
         hurried_s: while news are awaited, it syncs at least this often.
-        announcements: the capabilities in each peer's latest reply and its time, of any layout.
+        announcements: the capabilities in each peer's latest sync and its time, of any layout.
     """
 
     me: str
@@ -113,8 +113,6 @@ class DocumentGossip:
     def on_request(self, sender: str, request: Sync) -> Synced:
         """Take a request's pieces, and reply with what its sender lacks."""
         self._receive(sender, request)
-        if sender not in self.peers.reachability.hosts and sender in self.peers.last_addresses:
-            self._contacted.add(self.peers.last_addresses[sender])
         digest = self.store.digest()
         if digest == request.digest:
             return Synced(digest)
@@ -127,7 +125,12 @@ class DocumentGossip:
         return {_CHANGES: (self.store.changes % 65_536).to_bytes(2)}
 
     def on_packet(self, packet: Packet) -> None:
-        """Sync with a host again, as if it were new, once it has a change."""
+        """Count a member's own sync, and take a host for new again once it has a change."""
+        if isinstance(packet.body, Sync):
+            self._note_capabilities(packet)
+            address = self.peers.last_addresses.get(packet.sender)
+            if address is not None and packet.sender not in self.peers.reachability.hosts:
+                self._contacted.add(address)
         host, changes = packet.sender, packet.extensions.get(_CHANGES, b"")[:2]
         if changes and changes != self._changes_of_hosts.get(host):
             put_bounded(self._changes_of_hosts, host, changes, self.config.limits.max_peers)
@@ -154,11 +157,14 @@ class DocumentGossip:
             return []
         if not self.rpc.throttle.may_contact("documents"):
             return []
-        if not new or len(new) >= _FANOUT:
-            self._spread_changes = self.store.changes
         self._idle_since = now
         drawn = self.rng.permutation(len(candidates))[:count]
-        return [(candidates[at], peers[candidates[at]]) for at in drawn]
+        due = [(candidates[at], peers[candidates[at]]) for at in drawn]
+        # New members spread a change as well as others do. A new peer of another layout may be
+        # unable to sync, and one that has failed may be gone.
+        if not new or sum(bool(who) and at not in self._failures for at, who in due) == _FANOUT:
+            self._spread_changes = self.store.changes
+        return due
 
     def _peers(self) -> dict[str, str | None]:
         """Peers of another layout, and live members that this node has reached before."""
@@ -218,9 +224,12 @@ class DocumentGossip:
         reply = result.packet
         if reply is None or reply.swarm != self.config.swarm:
             return None
-        heard = reply.capabilities, self.clock()
-        put_bounded(self.announcements, reply.sender, heard, self.incompatible.limit)
+        self._note_capabilities(reply)
         return reply
+
+    def _note_capabilities(self, packet: Packet) -> None:
+        heard = packet.capabilities, self.clock()
+        put_bounded(self.announcements, packet.sender, heard, self.incompatible.limit)
 
     def _message(self, kind: type[M], theirs: tuple[Holding, ...] | None) -> M:
         room = min(_PIECE_BYTES_MAX, self.config.limits.header_bytes * 3 // 8)

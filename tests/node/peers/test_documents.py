@@ -183,3 +183,32 @@ def test_only_a_valid_retirement_that_is_heeded_drops_a_document(data, heeds, is
         store.receive(document.piece(0, len(content), 0), 0)
     store.tick(1)
     assert (not store.named("note")) == is_dropped
+
+
+@virtual
+async def test_a_member_that_begins_the_sync_is_known_by_its_capabilities(swarm):
+    """A site reads from them whether a host is of an older release."""
+    host, site = start(swarm, "a1"), start(swarm, "b2")
+    await asyncio.sleep(2)
+    site.documents.announcements.clear()
+    site.rpc.throttle.may_contact = lambda purpose: purpose != "documents"
+    publish(host, b"a")
+    await asyncio.sleep(1)
+    assert notes(site) == {b"a"}
+    assert host.id in site.documents.announcements
+
+
+@virtual
+async def test_new_peers_that_cannot_sync_do_not_keep_a_change_from_the_members(swarm):
+    author, reader = start(swarm, "a1"), start(swarm, "b2")
+    publish(author, b"first")
+    await asyncio.sleep(3)
+    throttle = author.rpc.throttle
+    throttle.may_contact = lambda purpose: purpose != "documents"  # so that all are new at once
+    for name in ("c3", "d4", "e5"):
+        swarm.start(name, Quadratic(TARGET, entries="another")).rpc.announced = 0
+    await asyncio.sleep(2)
+    del throttle.may_contact
+    publish(author, b"second")
+    await asyncio.sleep(2)
+    assert notes(reader) == {b"second"}
