@@ -116,6 +116,7 @@ class SharedModel:
         self._observed_age = state.age
         self._updated_at = clock()
         self._scan_due = -math.inf
+        self._was_mixed_at_scan = False
 
     def on_run(self, number: int) -> None:
         """Take the number of the run that the node is in."""
@@ -150,8 +151,12 @@ class SharedModel:
         self._has_ended = False
         self._updated_at = now = self._clock()
         await self._give_up_if_outdated()
-        is_due = self._learner.is_loop or (now >= self._scan_due and not is_second_half)
+        # Only a cycle with an exchange gives a copy, so a scan without one is made up for.
+        is_mixed = self._changes() > self._changes_at_update
+        is_scan_due = now >= self._scan_due or (is_mixed and not self._was_mixed_at_scan)
+        is_due = self._learner.is_loop or (is_scan_due and not is_second_half)
         if is_due and not self._is_copy_put_off:
+            self._was_mixed_at_scan = is_mixed
             self._scan_due = now + min(_SCAN_GAP_S * self.contributors.known, TICK_S)
             await self.copy_if_shared()
         self._changes_at_update = self._changes()

@@ -22,7 +22,7 @@ from p2pfl.learning.task import find_task, prepare
 from p2pfl.node.status import describe
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Update
-from tests.node.swarm import Quadratic, virtual
+from tests.node.swarm import NAMES, Quadratic, targets, virtual
 
 PACE = {"cycle_min_s": 0.25, "evaluate_every_s": 1.0}
 
@@ -97,6 +97,22 @@ async def test_the_result_stays_the_latest_if_a_peer_leaves_after_the_last_updat
     await swarm.stop("b2")
     await asyncio.sleep(2)
     assert keeper.default() == "latest"
+
+
+@pytest.mark.slow
+@virtual(latency_s=0.15)
+async def test_the_shared_model_follows_rare_exchanges_between_short_cycles(swarm, tmp_path):
+    """Most scans of the members then fall on a cycle that has mixed nothing."""
+    pace = {"cycle_min_s": 0.0, "evaluate_every_s": 100.0}
+    nodes = [
+        start(swarm, tmp_path, name, Quadratic(target), train=pace)
+        for name, target in zip(NAMES, targets(4), strict=False)
+    ]
+    copies = set()
+    for _ in range(60):
+        await asyncio.sleep(0.05)
+        copies |= {(node.id, model.age) for node in nodes if (model := node.keeper.shared.model)}
+    assert len(copies) >= 3 * len(nodes)
 
 
 @virtual
