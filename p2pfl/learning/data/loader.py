@@ -207,7 +207,8 @@ class Loader:
 
 def _rows(index: Tensor, tensor: Tensor) -> Tensor:
     """`tensor[index]`; `index_select` copies whole rows, which is faster."""
-    return tensor.index_select(0, index) if tensor.is_cpu else tensor[index]
+    # in one dimension it has no kernel for unsigned integers of more than a byte
+    return tensor.index_select(0, index) if tensor.ndim > 1 and tensor.is_cpu else tensor[index]
 
 
 def _sampler(whole: Any, rows: NDArray[np.intp], where: str) -> Any:

@@ -55,6 +55,12 @@ def body(name):
     return not name.startswith("3.")
 
 
+@pytest.mark.parametrize("dtype", [np.uint16, np.uint32, np.uint64])
+def test_a_batch_is_drawn_from_a_column_of_wide_unsigned_integers(dtype):
+    loader = Loader({"item": np.arange(5, dtype=dtype), "y": np.zeros(5)}, tuple, "train_data()")
+    assert loader.record(3)["item"].tolist() == [3]
+
+
 # --- shared, private and frozen -----------------------------------------------------------------
 
 
