@@ -215,11 +215,19 @@ NAMES: Mapping[str, Mapping[str, str]] = {
         Sighting="PeerAnnouncement",
         Surroundings="DeviceState",
     ),
+    "p2pfl.tables.reading.folder": _from("tables.reading.paths", "is_folder"),
+    "p2pfl.tables.reading.sources": _from("tables.reading.paths", "ENDINGS"),
 }
 """Old names in modules that remain."""
 
 NAMES_OF_0_2 = frozenset(
-    {"p2pfl.core.update.momentum", "p2pfl.lan.discovery.mdns", "p2pfl.lan.storage.checkpoint_file"}
+    [
+        "p2pfl.core.update.momentum",
+        "p2pfl.lan.discovery.mdns",
+        "p2pfl.lan.storage.checkpoint_file",
+        "p2pfl.tables.reading.folder",
+        "p2pfl.tables.reading.sources",
+    ]
 )
 """The modules of `NAMES` whose old names need no notice."""
 

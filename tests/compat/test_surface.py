@@ -66,6 +66,12 @@ def test_a_moved_module_is_the_same_under_its_old_path(notices):
     assert notices() == []
 
 
+@pytest.mark.parametrize("name", ["sources.ENDINGS", "reading.folder.is_folder"])
+def test_a_name_that_moved_to_the_paths_of_tables_is_still_in_its_module(name, notices):
+    assert problem(f"name p2pfl.tables.{name}") is None
+    assert notices() == []
+
+
 def test_importing_the_package_reads_none_of_the_tables():
     code = "import sys, p2pfl; print(*sorted(m for m in sys.modules if m.startswith('p2pfl.')))"
     found = subprocess.check_output([sys.executable, "-c", code], text=True)
