@@ -53,10 +53,12 @@ def modules_of_plain_node(tmp_path_factory):
     return json.loads(subprocess.check_output(command, text=True))
 
 
+@pytest.mark.slow
 def test_a_plain_node_imports_no_feature_that_it_does_not_use(modules_of_plain_node):
     assert [name for name in modules_of_plain_node if name.startswith(UNUSED)] == []
 
 
+@pytest.mark.slow
 def test_a_plain_node_imports_few_modules_of_the_package(modules_of_plain_node):
     assert len([name for name in modules_of_plain_node if name.startswith("p2pfl")]) <= 250
 
