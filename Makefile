@@ -29,7 +29,7 @@ SLOWEST ?= 5
 SEEDS ?= 1000
 SECONDS ?= 600
 
-install: $(STAMP)  ## for developers: .venv with torch and every tool, 2.3 GB
+install: $(STAMP)  ## for developers: .venv with torch and every tool, about 2.5 GB
 
 define ENVIRONMENT
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
@@ -66,7 +66,7 @@ demo: $(DEMO_STAMP)  ## six real nodes on this machine, with faults, in a minute
 # three at a time, as many tests wait
 PYTEST := $(BIN)/pytest -n 3 --dist worksteal --durations=$(SLOWEST)
 
-test: install  ## the quick tier, in five minutes; with ARGS, those tests of both tiers
+test: install  ## the quick tier, in up to ten minutes on two cores; with ARGS, those tests of both tiers
 	$(if $(ARGS),$(BIN)/pytest $(ARGS),$(PYTEST) -m 'not slow')
 
 test-slow: install  ## the slower tier; tests with real processes come last, when the cores are free
@@ -80,7 +80,7 @@ test-lowest:  ## the quick tests that need no torch, with the lowest versions th
 		hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 	$(LOWEST)/bin/pytest -n 3 --dist worksteal -m 'not slow' $(WITHOUT_TORCH)
 
-test-extended: install  ## before a release, about an hour: all scenarios, JAX, Keras, pretrained models
+test-extended: install  ## before a release, about two hours of CPU: all scenarios, JAX, Keras, pretrained models
 	@$(PIP_INSTALL) -c constraints.txt -e '.[frameworks]'
 	@# a part that fails does not hide the others
 	failed=0; \
