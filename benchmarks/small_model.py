@@ -7,14 +7,14 @@ dpsgd       D-PSGD (Lian et al., arXiv:1705.09056): average with four neighbours
 fedavg      synchronous FedAvg (McMahan et al., arXiv:1602.05629): all ten, one epoch a round
 auto, ...   nodes with this codec
 
-The model is an MLP 784-128-10, trained by SGD at 0.1 in batches of 32 on 10,000 images that are
-split by Dirichlet 0.5. The accuracy is the mean of the ten models'. `cpu` is the CPU time of all,
-with the nodes' start but without imports, in plain steps of a loop that runs on the same core at
-the same time (`_own_core.py`). `MB` is what all have sent, or would have as float32. Figures are
-means over seeds, with which the runs take turns.
+The model is an MLP 784-128-10, trained by SGD at 0.1 in batches of 32. The images, 10,000 of
+MNIST or the 4,000 of MNIST-5k, are split by Dirichlet 0.5. The accuracy is the mean of the ten
+models'. `cpu` is the CPU time of all, with the nodes' start but without imports, in plain steps of
+a loop that runs on the same core at the same time (`_own_core.py`). `MB` is what all have sent, or
+would have as float32. Figures are means over seeds, with which the runs take turns.
 
-`cpu` is the product of `steps`, which depends on the data, and `a step`, which is what the code
-costs. Compare two versions by `a step`: on MNIST-5k, fewer steps can hide a dearer one.
+`a step` is `cpu` divided by all steps taken. Look at it too when you compare two versions: the
+steps that are needed depend on the data, and fewer steps can hide dearer ones.
 """
 
 from __future__ import annotations
