@@ -91,8 +91,7 @@ COLUMNS: Mapping[str, Defence] = {
     "robust mode": Defence(DEFAULT, (*POISONING, *BEYOND_ROBUST_MODE)),
     "with 30 % away": Defence(DEFAULT, ("none", "sign-flip", "ipm", "alie"), has_churn=True),
 }
-COMPARED = ("none", "sign-flip")
-OTHER_RULES = tuple(Defence(rule, COMPARED) for rule in RULES if rule != DEFAULT)
+OTHER_RULES = tuple(Defence(rule, ("none",)) for rule in RULES if rule != DEFAULT)
 
 
 def main(words: Sequence[str] | None = None) -> int:
@@ -140,13 +139,9 @@ def tables(found: Mapping[tuple[Defence, str], Figures]) -> str:
     by_attack = {
         attack: [found.get((defence, attack)) for defence in COLUMNS.values()] for attack in ATTACKS
     }
-    by_rule = {
-        defence.rule: [found.get((defence, attack)) for attack in COMPARED]
-        for defence in OTHER_RULES
-    }
-    return "\n".join(
-        [_table(["attack", *COLUMNS], by_attack), _table(["other rule", *COMPARED], by_rule)]
-    )
+    by_rule = {defence.rule: [found.get((defence, "none"))] for defence in OTHER_RULES}
+    attacks = _table(["attack", *COLUMNS], by_attack)
+    return attacks + "\n" + _table(["other rule", "without attackers"], by_rule)
 
 
 def filled(page: str, table: str) -> str:

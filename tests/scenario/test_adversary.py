@@ -161,7 +161,7 @@ def test_the_table_shows_what_a_sweep_found() -> None:
         }
     )
     assert "| backdoor |  | 0.95, succeeds 0.25 |  |" in text
-    assert "| median | 0.50 |  |" in text
+    assert "| median | 0.50 |" in text
     page = f"before\n{tool.BEGIN}\nold\n{tool.END}\nafter\n"
     assert tool.filled(page, "new") == f"before\n{tool.BEGIN}\n\nnew\n{tool.END}\nafter\n"
     with pytest.raises(ValueError, match="has no"):

@@ -42,9 +42,8 @@ CORRUPT_FACTOR = 30.0
 REACH_UPDATES = 4.0
 """A model within this many training updates is always accepted."""
 CLIP_FRACTION = 0.6
-"""The clip radius as a fraction of the quantile (accuracy under ALIE 0.93; 0.88 without). A lower
-quantile would work too, but attackers control one below their share: at 12 % with 20 % byzantine
-nodes, `mimic` lowers accuracy from 0.95 to 0.41."""
+"""The clip radius as a fraction of the quantile, which leaves ALIE less room. A lower quantile
+would do that too, but attackers control one that is below their share, as by `mimic`."""
 CLIP_OF_PEERS = 1.25
 """The clip radius is at most this multiple of the peers' median radius.
 
@@ -99,8 +98,7 @@ class DistanceFilter:
 
     Attributes:
         norm: largest l2 norm our weights have had; 0 if unknown. With the current norm, an attack
-            towards zero would shrink the reach until honest nodes refuse each other (20 % replying
-            with -x: accuracy 0.10, against 0.94 with the largest).
+            towards zero would shrink the reach until honest nodes refuse each other.
         update_norm: mean l2 norm of a training update.
         refused_by: peers that refused our model for its distance since the last successful mix.
         witnesses: how many peers could refuse it, where one-way links leave fewer than usual.

@@ -102,8 +102,7 @@ class RttEstimator:
         """Return the timeout for the next request; 0 without measurements.
 
         It doubles only once: a missing reply is more likely lost than late, and further backoff
-        leaves a lossy link idle (30 % loss, 20 nodes: accuracy 0.90 with four doublings, 0.95 with
-        one).
+        leaves a lossy link idle.
         """
         longest_usual = max(4 * self.mean_s, self.mean_s + 4 * self.deviation_s)
         return longest_usual * (2.0 if self.misses else 1.0)

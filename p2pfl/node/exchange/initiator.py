@@ -72,7 +72,7 @@ _MISSES_PER_CYCLE = 64
 _SLOW, _PICKS = 4.0, 8
 """A peer more than `_SLOW` times slower than the median is picked proportionally less often, and
 its exchanges release their slot and weight. Otherwise a few deliberately slow peers could hold all
-slots (4 of 20 with slow-drip: accuracy 0.49)."""
+slots, as they try in the scenario `adversary-slow-drip`."""
 _BLOCKED, _BLOCKED_BACKOFF_S = (Reason.SUSPENDED, Reason.DENIED, Reason.PROOF), 30.0
 _SLOW_MIN_S = 0.2
 _WHOLE_MIXES, _WHOLE_TRIES, _PART_TRIES, _RETRY_S = 4, 30, 4, 0.05
