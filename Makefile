@@ -119,9 +119,10 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 
 bench: install  ## the figures of docs/benchmarks.md that need no data of yours
 	@for script in staleness optimizer ablation beta weighting privacy traffic sealing sums report_auc absence embedding \
-			exchange footprint hostile straggler models table_files simulator small_model; do \
+			exchange footprint straggler models table_files simulator small_model; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
-	$(BIN)/python benchmarks/pretrained.py --lockstep --runs swarm late early returns
+	$(BIN)/python benchmarks/pretrained.py --lockstep --runs swarm late early returns --seed 30
+	$(BIN)/python benchmarks/hostile.py --tls --seconds 2
 
 docs: install  ## the documentation as a site: site/index.html; asks nobody on the network
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict && echo "site/index.html"

@@ -124,7 +124,8 @@ async def responder(size: int, key: str) -> None:
     threading.Thread(target=_echo, args=(listener, 4 * size), daemon=True).start()
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(node.run())
-        _print_json({"address": node.transport.address, "echo": listener.getsockname()[1]})
+        echo_port = listener.getsockname()[1]
+        _print_json({"id": node.id, "address": node.transport.address, "echo": echo_port})
         while line := await asyncio.to_thread(sys.stdin.readline):
             if line.strip() == "reset":
                 memory.reset()
@@ -153,9 +154,8 @@ async def initiator(size: int, key: str, repeats: int) -> None:
     await asyncio.to_thread(_round, echo, sent, back)  # so that its buffers count as memory before
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(node.run())
-        while not node.members.alive():
+        while (peer := hello["id"]) not in node.members.alive():
             await asyncio.sleep(0.01)
-        (peer,) = node.members.alive()
         # let the node take its training snapshot first, so that it is not measured
         await asyncio.sleep(2)
         exchanges, echoes, extra_bytes = [], [], 0

@@ -3,7 +3,7 @@
     python benchmarks/traffic.py [codecs] [slow] [--json]
 
 Eight simulated nodes train a perceptron of 101,770 weights on MNIST-5k, split by Dirichlet 0.5, for
-ten seconds. Figures are means over three seeds that were not used for tuning.
+ten seconds. Figures are means over two seeds that were not used for tuning.
 
 codecs   bytes and accuracy with each codec, before and after the last mixing of whole models
 slow     the seconds until seven nodes reach 0.90, with and without an eighth at 1 Mbit/s
@@ -23,7 +23,7 @@ from p2pfl.scenario.load import load
 from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.trace import Trace
 
-SEEDS = range(8300, 8303)
+SEEDS = range(8300, 8302)
 SWARM = (
     "task.name=mnist5k",
     "task.partition=dirichlet:0.5",

@@ -1,4 +1,4 @@
-"""The tables of attacks in docs/benchmarks.md, which take about a quarter of an hour of one core.
+"""The tables of attacks in docs/benchmarks.md, which take about ten minutes of one core.
 
     python scenarios/robust_table.py                 what the page shows
     python scenarios/robust_table.py --seeds 3       more seeds; finished runs are kept
