@@ -118,9 +118,13 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 
 bench: install  ## the figures of docs/benchmarks.md that need no data of yours
-	@for script in staleness optimizer ablation beta weighting privacy traffic sealing sums report_auc absence embedding \
+	@for script in staleness optimizer ablation beta weighting privacy traffic report_auc embedding \
 			exchange footprint straggler models table_files simulator small_model; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
+	$(BIN)/python benchmarks/sealing.py --from 8700
+	$(BIN)/python benchmarks/sums.py --from 200
+	$(BIN)/python benchmarks/absence.py minilm --seed 101 --seeds 2
+	$(BIN)/python benchmarks/absence.py --returns --seed 100 --seeds 2
 	$(BIN)/python benchmarks/pretrained.py --lockstep --runs swarm late early returns --seed 30
 	$(BIN)/python benchmarks/hostile.py --tls --seconds 2
 
