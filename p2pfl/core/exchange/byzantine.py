@@ -168,15 +168,17 @@ class DistanceFilter:
 
     def clip(self) -> float:
         """Return the clip radius; > 0 once our own norm is known."""
-        if len(self._peers) < _MIN_PEERS:
-            return self.reach * _INITIAL_CLIP_FRACTION
         distances = sorted(distance for distance, _ in self._peers.values())
+        if len(distances) < _MIN_PEERS or distances[-1] == 0:
+            return self.reach * _INITIAL_CLIP_FRACTION
         # interpolates like np.quantile, which is ten times slower for so few values
         below, part = divmod(self._config.quantile * (len(distances) - 1), 1)
         near, far = (distances[min(int(below) + i, len(distances) - 1)] for i in (0, 1))
         radii = sorted(self._radii.values()) or [math.inf]
         of_peers = CLIP_OF_PEERS * radii[len(radii) // 2]
-        return min(CLIP_FRACTION * (near + part * (far - near)), of_peers, self.reach)
+        # many peers may hold copies of our own model; a radius of 0 would reject every honest flow
+        usual = near + part * (far - near) or next(one for one in distances if one > 0)
+        return min(CLIP_FRACTION * usual, of_peers, self.reach)
 
     def plausible_age(self, claimed: int) -> int:
         """Cap a claimed age at the peers' median age; 0 while too few peers are known."""

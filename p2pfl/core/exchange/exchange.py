@@ -471,12 +471,11 @@ class GossipState(Replica):
         )
         if self.open_exchanges.is_asking(peer, request.payload.part):
             weight /= 2  # both flows take effect; at full weight they would swap the models
-        weight = min(weight, request.weight, self.max_reply_weight())
+        weight = min(weight, request.weight, self.max_reply_weight()) * admitted.scale
         if weight == 0:
             # cached, so that a later duplicate of the request cannot take effect
             self.reply_cache.keep(peer, incarnation, Cancelled(request.seq), now)
             return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
-        weight *= admitted.scale
         norm = FlowNorm(weight * admitted.max_distance)
         if self._may_over_relax(request):
             weight *= near.OVER_RELAXATION

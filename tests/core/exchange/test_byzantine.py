@@ -67,7 +67,16 @@ def test_the_distance_of_each_peer_counts_once():
     assert checker.clip() == pytest.approx(0.6)
 
 
-@given(st.lists(st.floats(0, 1e6), min_size=4, max_size=30), st.floats(0.01, 1))
+def test_copies_of_our_own_model_never_make_the_clip_zero():
+    checker = make_filter(max_distance=0.3)
+    for peer in "abcdefgh":
+        checker.record_peer(peer, 0.0, 5)
+    assert checker.clip() == pytest.approx(0.3), "as if nobody had been measured"
+    checker.record_peer("i", 0.2, 5)
+    assert checker.clip() == pytest.approx(0.6 * 0.2)
+
+
+@given(st.lists(st.floats(0, 1e6), min_size=4, max_size=30).filter(any), st.floats(0.01, 1))
 def test_the_clip_is_between_the_nearest_and_the_farthest_and_in_reach(distances, quantile):
     checker = make_filter(quantile=quantile)
     for number, distance in enumerate(distances):

@@ -104,6 +104,25 @@ def test_two_honest_members_keep_their_sum_whatever_clips_they_have(seed, share)
     assert np.allclose(i.x.astype(np.float64) + j.x, before, atol=1e-5)
 
 
+def test_a_node_whose_peers_all_sent_its_own_model_still_mixes_in_both_roles():
+    i, j = robust(X, seed=1), robust(near(X, 0.1), seed=2)
+    for number in range(5):
+        respond(i, make_request(X), peer=f"p{number}")
+    reply, _ = respond(i, make_request(near(X, 0.1)), peer="k")
+    assert isinstance(reply, Flow)
+    assert reply.weight > 0
+    exchange, request = initiate(i, "j", 0.0)
+    reply, _ = respond(j, request, peer="i")
+    assert settle(i, exchange, reply).outcome == "flow"
+
+
+def test_a_clip_so_small_that_the_weight_rounds_to_zero_changes_nothing():
+    state = robust(X)
+    reply, _ = respond(state, replace(make_request(near(X, 4.0)), clip=5e-324))
+    assert isinstance(reply, Busy)
+    assert (state.x == X).all()
+
+
 def test_a_flow_larger_than_what_was_agreed_is_rejected():
     i = robust(X)
     exchange, request = initiate(i, "j", 0.0)
