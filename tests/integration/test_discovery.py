@@ -26,7 +26,7 @@ from p2pfl.errors import NetworkError
 from p2pfl.lan.addresses import join
 from p2pfl.lan.discovery.announcement import SERVICE, Announcement
 from p2pfl.lan.discovery.diagnostics import diagnose, exit_code, render
-from p2pfl.lan.discovery.mdns import Mdns, browse
+from p2pfl.lan.discovery.mdns import POLL_S, Mdns, browse
 from p2pfl.lan.worker import background
 from p2pfl.ports import PeerAnnouncement
 from tests.integration.netns import Lan, needs_netns
@@ -233,8 +233,10 @@ async def test_a_network_that_is_down_at_the_start_is_used_once_it_is_up() -> No
 
 @needs_netns
 async def test_a_changed_address_is_announced_again_without_a_goodbye() -> None:
+    """Boris notices the change at once, while Anna's record of him is too new to be flushed."""
+    options = "--port", "4000", "--poll-s", "0.1"
     with Lan(hosts=2, ipv6=False) as lan:
-        async with on(lan, 0, ANNA) as anna, on(lan, 1, BORIS, "--port", "4000") as boris:
+        async with on(lan, 0, ANNA) as anna, on(lan, 1, BORIS, *options) as boris:
             assert (await anna.sees(BORIS)).addresses == (f"{lan.address(1)}:4000",)
             await boris.sees(ANNA)
             fresh = lan.address(1).rsplit(".", 1)[0] + ".99"
@@ -290,7 +292,8 @@ async def announce(options: argparse.Namespace) -> None:
     async with AsyncExitStack() as stack:
         port = await serve(options, stack)
         node = Announcement(options.node, "laptop", options.swarm, options.layout, "1")
-        async for seen in Mdns(node, lambda: join(options.host, port)).events():
+        mdns = Mdns(node, lambda: join(options.host, port), poll_s=options.poll_s)
+        async for seen in mdns.events():
             write(asdict(seen))
 
 
@@ -306,6 +309,7 @@ def main() -> int:
     parser.add_argument("--layout", default=LAYOUT)
     parser.add_argument("--host", default="0.0.0.0")
     parser.add_argument("--port", type=int, default=0)
+    parser.add_argument("--poll-s", type=float, default=POLL_S)
     for flag in ("--serve", "--mute"):
         parser.add_argument(flag, action="store_true")
     options = parser.parse_args()

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
@@ -61,6 +62,7 @@ QUERY_WAIT_S = 0.25
 """Long enough for one query: zeroconf sends it after 20-120 ms, and the next a second later."""
 REQUEST_MS, REQUESTS_PER_POLL, INCOMPLETE_MAX = 500, 4, 64
 ADDRESSES_MAX = 8
+_ANNOUNCE_AGAIN_S = 1.5
 
 
 class Mdns:
@@ -218,6 +220,7 @@ class Mdns:
         clock = asyncio.get_running_loop().time
         incomplete: dict[str, None] = {}
         polled = queried = clock()
+        announce_at = polled + _ANNOUNCE_AGAIN_S
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(polled + self._poll_s):
@@ -243,6 +246,9 @@ class Mdns:
                     for registry in (zeroconf.registry for zeroconf in zeroconfs):
                         registry.async_remove(registry.async_get_service_infos())
                     return
+                if polled >= announce_at:
+                    announce_at = math.inf
+                    _announce_again(zeroconfs)
             for name, is_gone in changed.items():
                 peer = self._on_removed(name) if is_gone else None
                 if not is_gone:
@@ -351,6 +357,16 @@ def _shared_last(peer: PeerAnnouncement, others: Collection[PeerAnnouncement]) -
             shared |= ours & theirs
     order = sorted(peer.addresses, key=lambda address: parse(address)[0] in shared)
     return replace(peer, addresses=tuple(order))
+
+
+def _announce_again(zeroconfs: Sequence[Zeroconf]) -> None:
+    """Make peers drop this node's earlier address, if they heard it just before the new one.
+
+    An announcement flushes only records that are over a second old (RFC 6762, section 10.2).
+    """
+    for zeroconf in zeroconfs:
+        for service in zeroconf.registry.async_get_service_infos():
+            zeroconf.async_send(zeroconf.generate_service_broadcast(service, None))
 
 
 async def _cancel(announcing: Awaitable[object]) -> None:
