@@ -21,9 +21,11 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import importlib
 import logging
 import math
+import mmap
 import multiprocessing
 import socket
 import sys
@@ -92,11 +94,11 @@ class Cost(NamedTuple):
 
 
 class Moment(NamedTuple):
-    """All ten models at one moment, and the CPU time of a plain step."""
+    """All ten models at one moment; `stepping_s` is the CPU time of a reference's steps."""
 
     cost: Cost
     models: Sequence[Sequence[Any]]
-    step_s: float
+    stepping_s: float = 0.0
 
 
 # --- data ----------------------------------------------------------------------------------------
@@ -179,10 +181,9 @@ def reference(run: str, shards: list[Images], seed: int, steps_max: float) -> It
                     parameter.copy_(values)
         cpu_s += time.process_time() - began
         rounds += 1
-        step_s = stepping_s / steps
         weights = [[one.detach().numpy() for one in model.parameters()] for model in models]
-        cost = Cost(cpu_s / step_s, steps / NODES, rounds * round_bytes / 1e6)
-        yield Moment(cost, weights, step_s)
+        cost = Cost(steps * cpu_s / stepping_s, steps / NODES, rounds * round_bytes / 1e6)
+        yield Moment(cost, weights, stepping_s)
 
 
 # --- nodes ---------------------------------------------------------------------------------------
@@ -231,7 +232,10 @@ async def watch_node(folder: Path, at: int, clock: ParentsClock, **options: Any)
             steps, sent = node.state.own_steps, node.transport.traffic.bytes_out
             STEPS_LEFT[at] = NODE_STEPS - steps
             cpu_s = time.process_time() - uncounted_s - clock.polling_s
-            weights = list(running.weights().values())
+            # apart from the heap, where it would make the node's own arrays fault in new pages
+            copy = np.frombuffer(mmap.mmap(-1, node.state.x.nbytes), np.float32)
+            copy[:] = node.state.x
+            weights = list(node.layout.views(copy).values())
             samples.append(Sample(time.monotonic(), cpu_s, steps, sent, weights))
             uncounted_s += time.thread_time() - began
     return samples
@@ -256,11 +260,19 @@ def free_ports() -> list[int]:
     return ports
 
 
+def plain_step_s(rounds: list[Moment], seconds: float) -> float:
+    """The mean CPU time of a step in the loop's first seconds; a machine's speed may change."""
+    first, *later = rounds
+    last = next((one for one in later if one.stepping_s - first.stepping_s >= seconds), later[-1])
+    return (last.stepping_s - first.stepping_s) / (NODES * (last.cost.steps - first.cost.steps))
+
+
 def swarm(codec: str, shards: list[Images], test: Images, seed: int) -> Iterator[Moment]:
     """Run ten nodes beside a reference loop, whose steps are the unit of their cost."""
     STEPS_LEFT[:] = [NODE_STEPS] * NODES
     loop = reference("dpsgd", shards, seed, math.inf)
-    step_s = next(loop).step_s
+    rounds = [next(loop)]
+    gc.freeze()  # or a full collection that is due here would run, and copy pages, in every node
     with (
         one_core(),
         tempfile.TemporaryDirectory(prefix="small-model-") as folder,
@@ -270,14 +282,15 @@ def swarm(codec: str, shards: list[Images], test: Images, seed: int) -> Iterator
         ports = free_ports()
         jobs = [pool.submit(run_node, Path(folder), at, ports, codec, seed) for at in range(NODES)]
         while not all(job.done() for job in jobs):
-            step_s = next(loop).step_s
+            rounds.append(next(loop))
         samples = [job.result() for job in jobs]
+    began_s = min(own[0].at_s for own in samples)
     for at_s in [sample.at_s for sample in max(samples, key=len)]:
         now = [min(own, key=lambda sample: abs(sample.at_s - at_s)) for own in samples]
-        cpu = sum(sample.cpu_s for sample in now) / step_s
+        cpu = sum(sample.cpu_s for sample in now) / plain_step_s(rounds, at_s - began_s)
         sent = sum(sample.sent_bytes for sample in now) / 1e6
         cost = Cost(cpu, fmean(sample.steps for sample in now), sent)
-        yield Moment(cost, [sample.weights for sample in now], step_s)
+        yield Moment(cost, [sample.weights for sample in now])
 
 
 # --- figures -------------------------------------------------------------------------------------
