@@ -202,7 +202,13 @@ class DriftCorrection(Stage):
 
 
 class _Flow(NamedTuple):
-    """The counted flow of a chunk, its squared norm in each block, and a view of the excluded."""
+    """What exchanges have added to one chunk of the weights since the last update.
+
+    Attributes:
+        values: the part from which the correction learns.
+        squares: the squared l2 norm of `values` in each block.
+        excluded: a view of the part that came from peers which do not correct; None without any.
+    """
 
     values: Vector
     squares: Vector

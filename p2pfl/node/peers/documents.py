@@ -125,7 +125,11 @@ class DocumentGossip:
         return {_CHANGES: (self.store.changes % 65_536).to_bytes(2)}
 
     def on_packet(self, packet: Packet) -> None:
-        """Count a member's own sync, and take a host for new again once it has a change."""
+        """Note from a member's packet whether this node still has to sync with it.
+
+        A sync that the member has begun makes one from here unnecessary. A host cannot call, so it
+        says when its documents have changed, and this node then syncs with it again.
+        """
         if isinstance(packet.body, Sync):
             self._note_capabilities(packet)
             address = self.peers.last_addresses.get(packet.sender)
