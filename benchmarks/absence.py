@@ -32,10 +32,10 @@ from _report import finish, progress, table
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
 
-from p2pfl.core.lockstep import coding
-from p2pfl.core.lockstep.arithmetic import factors
-from p2pfl.core.lockstep.notes import Plan, Seat, Term, Update
 from p2pfl.learning.pytorch.weights import ModuleWeights
+from p2pfl.lockstep.rules import coding
+from p2pfl.lockstep.rules.arithmetic import factors
+from p2pfl.lockstep.rules.notes import Plan, Seat, Term, Update
 
 Rows = tuple[Tensor, Tensor]
 TEST_EVERY = 4

@@ -27,11 +27,11 @@ import pandas as pd
 from _report import finish, progress, table
 
 from p2pfl.config import TableConfig
-from p2pfl.core.sums import in_memory
-from p2pfl.core.sums.question import Result, Roster
 from p2pfl.lan.storage.model_file import summed_model
 from p2pfl.learning import datasets
 from p2pfl.learning.partition import parse_partition, shards
+from p2pfl.sums.rules import in_memory
+from p2pfl.sums.rules.question import Result, Roster
 from p2pfl.tables.model import scores
 from p2pfl.tables.model.predictor import predictor_of
 from p2pfl.tables.model.site import Site

@@ -32,12 +32,11 @@ print(json.dumps(list(sys.modules)))
 """
 UNUSED = (
     "cryptography.x509",
-    "p2pfl.core.lockstep",
-    "p2pfl.core.sums",
     "p2pfl.lan.storage.budget_file",
+    "p2pfl.lockstep",
     "p2pfl.media",
-    "p2pfl.node.lockstep",
     "p2pfl.report",
+    "p2pfl.sums",
     "p2pfl.tables.cells",
     "p2pfl.tables.kinds",
     "p2pfl.tables.readers",

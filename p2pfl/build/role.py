@@ -22,7 +22,7 @@ from p2pfl.ports import Learner
 if TYPE_CHECKING:
     from p2pfl.lan.storage.budget_file import BudgetFile
     from p2pfl.learning.private.private import Mechanism
-    from p2pfl.node.sums import Sums
+    from p2pfl.sums.service import Sums
 
 Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 MakeLearner: TypeAlias = Callable[["Mechanism | None"], Learner]

@@ -8,10 +8,10 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 
 from p2pfl.config import DeviceConfig
-from p2pfl.core.sums.question import Plan, Question, Roster
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.data.data import fingerprints
+from p2pfl.sums.rules.question import Plan, Question, Roster
 from p2pfl.support.text import one_line
 from p2pfl.tables.model import holdout
 from p2pfl.tables.model.site import Site

@@ -1,7 +1,7 @@
 """A node with `--roster`: a member without data, beside which a site answers questions.
 
 The node itself never gets the rows, so none of its packets, routes or metrics can depend on them.
-They are read here, and reach it only as the sealed answers that `node/sums.py` publishes.
+They are read here, and reach it only as the sealed answers that `sums/service.py` publishes.
 """
 
 from __future__ import annotations
@@ -21,12 +21,6 @@ from p2pfl.config import DeviceConfig, PrivacyConfig, TableConfig
 from p2pfl.config.device import NO_TASK
 from p2pfl.core.privacy.budget import NO_HASHES, Hashes
 from p2pfl.core.replication.kinds import may_tell_of_data
-from p2pfl.core.sums import wording
-from p2pfl.core.sums.accounts import Accounts
-from p2pfl.core.sums.messages import roster_digest
-from p2pfl.core.sums.protocol import digest
-from p2pfl.core.sums.question import Plan, Question, Roster
-from p2pfl.core.sums.respondent import Respondent
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import ConfigError, P2pflError, StateError, SumError, TaskError
 from p2pfl.lan.credentials.invitation import Access
@@ -38,8 +32,14 @@ from p2pfl.lan.storage.roster_file import read_roster
 from p2pfl.lan.storage.roster_ledger import LedgerFiles
 from p2pfl.learning.no_data import NoData, opaque_layout
 from p2pfl.node import Node
-from p2pfl.node.sums import Sums
 from p2pfl.ports import Learner
+from p2pfl.sums.rules import wording
+from p2pfl.sums.rules.accounts import Accounts
+from p2pfl.sums.rules.messages import roster_digest
+from p2pfl.sums.rules.protocol import digest
+from p2pfl.sums.rules.question import Plan, Question, Roster
+from p2pfl.sums.rules.respondent import Respondent
+from p2pfl.sums.service import Sums
 from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.reading.reading import is_table
 

@@ -18,15 +18,15 @@ from p2pfl.build.role import Job
 from p2pfl.build.roster_site import RosterSite
 from p2pfl.config import DeviceConfig
 from p2pfl.core.replication.documents import Document
-from p2pfl.core.sums.archive import model_of, pack, unpack
-from p2pfl.core.sums.question import Plan, Question, Roster
-from p2pfl.core.sums.roll_call import ROLL, Roll, RollCall, Standing
 from p2pfl.errors import ConfigError, ProtectionError, StateError, SumError
 from p2pfl.lan.credentials.invitation import Access
 from p2pfl.lan.storage.protection import Protected, RosterStart, protect
 from p2pfl.lan.storage.questions_folder import ROLL_CALL, Command
 from p2pfl.lan.storage.roster_ledger import LedgerFiles
 from p2pfl.node import Node
+from p2pfl.sums.rules.archive import model_of, pack, unpack
+from p2pfl.sums.rules.question import Plan, Question, Roster
+from p2pfl.sums.rules.roll_call import ROLL, Roll, RollCall, Standing
 
 _POLL_S = 0.2
 _RETRY_S = 5.0

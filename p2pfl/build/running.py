@@ -22,7 +22,7 @@ from p2pfl.node.status import describe
 from p2pfl.ports import Learner
 
 if TYPE_CHECKING:
-    from p2pfl.node.sums import Sums
+    from p2pfl.sums.service import Sums
 
 
 class RunningNode:

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfl.cli.output import echo
-from p2pfl.core.sums import wording
-from p2pfl.core.sums.archive import Record
-from p2pfl.core.sums.question import Question, Result
 from p2pfl.errors import StateError, SumError
 from p2pfl.lan.storage.identity import swarm_of
 from p2pfl.lan.storage.protection import has_roster
 from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
+from p2pfl.sums.rules import wording
+from p2pfl.sums.rules.archive import Record
+from p2pfl.sums.rules.question import Question, Result
 
 if TYPE_CHECKING:
     from p2pfl.tables.spec.spec import Spec

@@ -107,7 +107,7 @@ def _listing(folder: QuestionsFolder) -> dict[str, Any]:
 
 
 def _lines(folder: QuestionsFolder, command: str) -> Iterator[str]:
-    from p2pfl.core.sums.wording import names_text
+    from p2pfl.sums.rules.wording import names_text
 
     listing = _listing(folder)
     entries = listing["questions"]
@@ -133,7 +133,7 @@ def _lines(folder: QuestionsFolder, command: str) -> Iterator[str]:
 
 
 def _entry_lines(entry: dict[str, Any], command: str) -> Iterator[str]:
-    from p2pfl.core.sums.calls import PROGRAM
+    from p2pfl.sums.rules.calls import PROGRAM
 
     number = entry["number"]
     is_call = entry["program"] == PROGRAM

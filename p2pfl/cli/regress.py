@@ -66,7 +66,7 @@ def regress(
     The figures are those of one pooled table. Every site has to approve; Ctrl-C leaves the
     question open.
     """
-    from p2pfl.core.sums.question import Question
+    from p2pfl.sums.rules.question import Question
     from p2pfl.tables.sums.fit import Fit, parse_increases, parse_references
     from p2pfl.tables.sums.fit_sheet import fit_sheet
 

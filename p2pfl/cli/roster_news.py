@@ -9,9 +9,9 @@ from typing import Any
 
 from p2pfl.cli.asking import command_for
 from p2pfl.cli.node_news import Attendance
-from p2pfl.core.sums import wording
-from p2pfl.core.sums.archive import Record
-from p2pfl.node.sums import Sums
+from p2pfl.sums.rules import wording
+from p2pfl.sums.rules.archive import Record
+from p2pfl.sums.service import Sums
 
 
 class RosterNews:

@@ -115,7 +115,7 @@ def _summed(
 ) -> None:
     """The statistics of all sites of a roster together."""
     from p2pfl.cli.stats_text import bars
-    from p2pfl.core.sums.question import Question
+    from p2pfl.sums.rules.question import Question
     from p2pfl.tables.sums.statistics import Statistics
     from p2pfl.tables.sums.statistics_sheet import statistics_sheet
 

@@ -22,12 +22,12 @@ from p2pfl.cli.new_files import write_new
 from p2pfl.cli.node import say
 from p2pfl.cli.roster_news import RosterNews
 from p2pfl.cli.typed_lines import TypedLines, has_terminal
-from p2pfl.core.sums.archive import Record
-from p2pfl.core.sums.calls import is_call
-from p2pfl.core.sums.roll_call import Standing
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder, Status
 from p2pfl.report.answers_page import Answer, answers_page, read_answers
+from p2pfl.sums.rules.archive import Record
+from p2pfl.sums.rules.calls import is_call
+from p2pfl.sums.rules.roll_call import Standing
 from p2pfl.support.files import read_bounded
 from p2pfl.support.text import one_line
 from p2pfl.tables.sums.sheet import wrapped

@@ -18,7 +18,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
-    from p2pfl.core.sums.question import Question
+    from p2pfl.sums.rules.question import Question
 
 
 @click.command(

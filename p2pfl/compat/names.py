@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-# --- paths of 0.2 and 0.3 -------------------------------------------------------------------------
+# --- paths of 0.2 to 0.5 --------------------------------------------------------------------------
 
 
 def _moved(old: str, new: str, modules: str) -> dict[str, str]:
@@ -39,9 +39,11 @@ MOVED: Mapping[str, str] = {
     **_moved("core", "core.wire", "messages fields capabilities introduction layout_diff"),
     **_moved("core", "core.codecs", "near"),
     **_moved("core", "core.parameters", "parts sparse settings sketch"),
-    **_moved("core", "core.results", "provenance contributors score_watch"),
+    **_moved("core", "core.results", "provenance"),
+    **_moved("core", "results.rules", "contributors score_watch"),
     **_moved("core", "core.privacy", "budget"),
-    **_moved("node", "node.training", "trainer privacy checkpointer keeper model_writer"),
+    **_moved("node", "node.training", "trainer privacy checkpointer"),
+    **_moved("node", "results", "keeper model_writer"),
     **_moved("node", "node.exchange", "initiator responder moments catch_up download uploads"),
     **_moved("node", "node.exchange", "fault_models"),
     **_moved("node", "node.peers", "rpc peering one_way trust incompatible peer_settings"),
@@ -91,6 +93,22 @@ MOVED: Mapping[str, str] = {
     "p2pfl.learning.torch_weights": "p2pfl.learning.pytorch.weights",
     "p2pfl.scenario.process_config": "p2pfl.scenario.process_engine.config",
     "p2pfl.scenario.stage_processes": "p2pfl.scenario.process_engine.stage",
+    "p2pfl.node.lockstep_mode": "p2pfl.lockstep.mode",
+    "p2pfl.node.sums": "p2pfl.sums.service",
+    "p2pfl.core.lockstep": "p2pfl.lockstep.rules",
+    "p2pfl.core.sums": "p2pfl.sums.rules",
+    "p2pfl.node.lockstep": "p2pfl.lockstep",
+    "p2pfl.node.results": "p2pfl.results",
+    **_moved("core.results", "results.rules", "attendance average candidates contributors ends"),
+    **_moved("core.results", "results.rules", "ledger pace plateau roster score_watch sealing"),
+    **_moved("core.results", "results.rules", "statement trainers wording"),
+    **_moved("node.results", "results", "answers copies credit departure hosting run_status"),
+    **_moved("node.results", "results", "sealer"),
+    **_moved("node.training", "results", "keeper model_writer result_store shared_model"),
+    **_moved("core.lockstep", "lockstep.rules", "absences arithmetic coding ending notes rounds"),
+    **_moved("node.lockstep", "lockstep", "links member wording"),
+    **_moved("core.sums", "sums.rules", "accounts archive calls in_memory messages protocol"),
+    **_moved("core.sums", "sums.rules", "question respondent roll_call session wording"),
 }
 """Modules that moved as a whole: old path -> new."""
 
@@ -266,7 +284,7 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
     },
     "node.exchange.responder:Responder": _SERVICE,
     "node.node:Node": {"rounds": "compat.adapters:round_links"},
-    "node.training.keeper:Keeper": {
+    "results.keeper:Keeper": {
         "keep": "results.keep",
         "keep_sealed": "results.keep_sealed",
         "today": "results.today",

@@ -95,6 +95,9 @@ FaultKind: TypeAlias = Literal[
 ]
 """The kinds of a node's own non-fatal errors."""
 
+FALL, CHANCE = "score-fell", "at-chance"
+"""The kinds of notice that warn of a model's score."""
+
 STALENESS_EDGES = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, math.inf)
 """Cycles: an exchange is counted where edge <= staleness < next edge."""
 

@@ -1,7 +1,7 @@
 """What the dashboard shows of a roster's questions.
 
 Any member of the swarm can read a dashboard, the host too. So it has only what the sites publish
-anyway (`core.sums.messages`): the question as it was asked, who asked, and who has approved. A
+anyway (`sums.rules.messages`): the question as it was asked, who asked, and who has approved. A
 warning, a result and the reason for a failure depend on rows, and stay in the state directory.
 """
 
@@ -11,16 +11,16 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.core.sums import calls
-from p2pfl.core.sums.archive import Record
-from p2pfl.core.sums.messages import Request
-from p2pfl.core.sums.wording import Waiting, names_text
 from p2pfl.errors import SumError
+from p2pfl.sums.rules import calls
+from p2pfl.sums.rules.archive import Record
+from p2pfl.sums.rules.messages import Request
+from p2pfl.sums.rules.wording import Waiting, names_text
 from p2pfl.support.text import LINE_MAX, one_line
 from p2pfl.support.units import list_text
 
 if TYPE_CHECKING:
-    from p2pfl.node.sums import Sums
+    from p2pfl.sums.service import Sums
 
 _SHOWN = 20
 _PROGRAMS = {"stats": "statistics", "regress": "a regression", "train": "training a model"}

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from p2pfl.core.sums.wording import names_text
 from p2pfl.core.wire.messages import Status
 from p2pfl.dashboard.view import progress_of
 from p2pfl.dashboard.wording import run_text
 from p2pfl.study import Study
+from p2pfl.sums.rules.wording import names_text
 
 _REACHED_WITHIN_S = 10.0
 _ADVICE_FOR_A_TERMINAL = "`p2pfl doctor"

@@ -1,7 +1,7 @@
 """The loop's side of a lockstep: it counts steps, and at the end of a round waits for the others.
 
 The loop trains its own copy z of the common model x. It encodes z - x, waits while its node adds
-the updates of all members to x (`node/lockstep/member.py`), and goes on from z = x.
+the updates of all members to x (`lockstep/member.py`), and goes on from z = x.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ import numpy as np
 
 from p2pfl.config import DeviceConfig
 from p2pfl.core.codecs import Bytes
-from p2pfl.core.lockstep import coding
-from p2pfl.core.lockstep.arithmetic import is_lopsided, steps_of_round
-from p2pfl.core.lockstep.notes import MEMBERS_MAX, Note
 from p2pfl.core.parameters import SQRT, Vector
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.errors import ConfigError, LearnerError, LockstepError
+from p2pfl.lockstep import wording
+from p2pfl.lockstep.member import Member
+from p2pfl.lockstep.rules import coding
+from p2pfl.lockstep.rules.arithmetic import is_lopsided, steps_of_round
+from p2pfl.lockstep.rules.notes import MEMBERS_MAX, Note
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.thread import NodeThread
-from p2pfl.node.lockstep import wording
-from p2pfl.node.lockstep.member import Member
 from p2pfl.ports import Evaluation
 
 if TYPE_CHECKING:

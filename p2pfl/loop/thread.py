@@ -18,10 +18,10 @@ from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.runtime import Runtime
 from p2pfl.node import Node
 from p2pfl.node.status import describe
-from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.privacy import Spending
 from p2pfl.node.training.stop import stop_reason
 from p2pfl.ports import Checkpoint, Evaluation
+from p2pfl.results.keeper import Keeper
 
 T = TypeVar("T")
 SYNC_TIMEOUT_S = 10.0

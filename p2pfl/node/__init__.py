@@ -8,7 +8,8 @@ and in the simulator.
     training/        the training cycle, checkpoints and kept models
     exchange/        both ends of an exchange, and fetching a peer's model
     peers/           requests, discovery, probes, trust, and what peers publish
-    results/         sealing a model with the other sites, and the end of a run
+    hooks.py         what the node asks of the features that stand on it
+    features.py      loads those on demand
     status.py        the status shown to peers, users and tools
 """
 

@@ -13,6 +13,7 @@ from p2pfl.core.update.rest import Rest
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.responder import Responder
+from p2pfl.node.hooks import Keeping, Run
 from p2pfl.node.mode import Mode
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
@@ -22,7 +23,6 @@ from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
-from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.progress import Progress
 from p2pfl.ports import Clock, Learner, Transport
 
@@ -50,9 +50,13 @@ class Components(Protocol):
     initiator: Initiator
     puller: Puller
     responder: Responder
-    keeper: Keeper | None
     progress: Progress
     learner: Learner
     documents: DocumentGossip
     checkpointer: Checkpointer
     mode: Mode
+    current_run: Run | None
+
+    @property
+    def keeper(self) -> Keeping | None:
+        """None if the node keeps no models."""

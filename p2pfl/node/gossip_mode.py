@@ -1,4 +1,4 @@
-"""The usual `Mode`: cycles of training with exchanges between them, and sealing beside them."""
+"""The usual `Mode`: cycles of training with exchanges between them."""
 
 from __future__ import annotations
 
@@ -9,20 +9,13 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.results.provenance import UNKNOWN, Provenance
-from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import CopyModel, RoundSync
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
+from p2pfl.node.hooks import Run, Service
 from p2pfl.node.mode import Routine
-from p2pfl.node.results.copies import Copies
-from p2pfl.node.results.credit import Credit
-from p2pfl.node.results.run_status import describe_run
-from p2pfl.node.results.sealer import Sealer
-from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.trainer import Trainer
-from p2pfl.node.work import Serial, Spawn
-from p2pfl.ports import Checkpoint, Clock, Executor
-from p2pfl.support.text import printable
+from p2pfl.node.work import Spawn
+from p2pfl.ports import Clock, Executor
 
 
 class GossipMode:
@@ -30,13 +23,11 @@ class GossipMode:
 
     Args:
         node: all its components exist already, but for `mode`, `peering` and `responder`.
-        saved: the checkpoint that the node starts from.
-        can_seal: whether the node takes part in sealing.
+        executor: runs the learner.
         queued_s: returns how long the calling thread has waited for a processor so far.
 
     Attributes:
         trainer: takes the cycles.
-        sealer: seals models, and ends the node with its run; None if the node does not seal.
     """
 
     takes_exchanges = True
@@ -45,40 +36,34 @@ class GossipMode:
         self,
         node: Components,
         *,
-        can_seal: bool,
-        saved: Checkpoint,
         executor: Executor,
         rng: np.random.Generator,
         spawn: Spawn,
         queued_s: Clock,
     ) -> None:
         self._node = node
-        self._serial = Serial(executor)
+        self._executor = executor
         self.trainer = self._make_trainer(rng, spawn, queued_s)
         self.spending = self.trainer.spending
         self.update_rule = node.state.rule.names
-        copies = Copies(
-            layout=node.layout, peers=node.peers, rpc=node.rpc, throttle=node.throttle, spawn=spawn
-        )
-        self.handlers: Handlers = {CopyModel: copies}
+        self.capabilities = 0
+        self.handlers: Handlers = {}
         loops: dict[str, Routine] = {"checkpoints": node.checkpointer.run}
-        if not node.learner.has_data:  # it may be the host through which a lockstep's members meet
-            from p2pfl.node.lockstep.links import RoundLinks
-
-            links = RoundLinks(
-                me=node.id, peers=node.peers, rpc=node.rpc, clock=node.clock, spawn=spawn
-            )
-            self.handlers[RoundSync] = links
-            loops["rounds"] = links.run
-        self.sealer: Sealer | None = None
         if node.keeper is not None:
             loops["keeper"] = node.keeper.run
-            if can_seal:
-                self.sealer = self._make_sealer(node.keeper, copies, saved)
-                loops["sealer"] = self.sealer.run
         if node.status is not None:
             loops["sketches"] = node.status.sketch
         self.loops: Mapping[str, Routine] = loops
+
+    @property
+    def _run(self) -> Run | None:
+        return self._node.current_run
+
+    def attach(self, name: str, service: Service) -> None:
+        """Have a service run beside the training, in a task of this name."""
+        self.capabilities |= service.capabilities
+        self.handlers = {**self.handlers, **service.handlers}
+        self.loops = {**self.loops, name: service.run}
 
     def _make_trainer(self, rng: np.random.Generator, spawn: Spawn, queued_s: Clock) -> Trainer:
         node, initiator = self._node, self._node.initiator
@@ -94,7 +79,7 @@ class GossipMode:
             recorder=node.recorder,
             clock=node.clock,
             rng=rng,
-            executor=self._serial,
+            executor=self._executor,
             queued_s=queued_s,
             neighbours=initiator.neighbours,
             can_mix_midway=lambda: initiator.can_mix_midway,
@@ -106,59 +91,22 @@ class GossipMode:
             before_end=initiator.mix_whole,
         )
 
-    def _make_sealer(self, keeper: Keeper, copies: Copies, saved: Checkpoint) -> Sealer:
-        node = self._node
-        node.rpc.announced |= (Capability.SEALS | Capability.TRAINERS).value
-        node.documents.is_active = True
-        credit = Credit(
-            me=node.id,
-            name=printable(node.config.name),
-            state=node.state,
-            peers=node.peers,
-            saved=saved.provenance,
-        )
-        sealer = Sealer(
-            me=node.id,
-            config=node.config,
-            state=node.state,
-            learner=node.learner,
-            peers=node.peers,
-            documents=node.documents.store,
-            copies=copies,
-            results=keeper.results,
-            signer=node.trust.signer,
-            throttle=node.throttle,
-            traffic=node.transport.traffic,
-            serial=self._serial,
-            clock=node.clock,
-            finished=self.trainer.finished,
-            has_outgrown_seal=keeper.has_outgrown_seal,
-            on_run=keeper.shared.on_run,
-            credit=credit,
-            differs=node.rpc.settings.differs,
-            callers=node.puller.uploads.introduced.keys,
-            has_crashed=not saved.is_last,
-        )
-        node.rpc.weights_rider = credit
-        node.rpc.is_of_other_run = sealer.is_of_other_run
-        return sealer
-
     def _before_update(self) -> None:
-        if self.sealer is not None:
-            self.sealer.before_update()
-            if self.sealer.is_early:  # or it might end the run before the others have trained
+        if self._run is not None:
+            self._run.before_update()
+            if self._run.is_early():  # or it might end the run before the others have trained
                 self._node.progress.cycles_of_run = 0
 
     def _is_halted(self) -> bool:
-        return self.sealer is not None and self.sealer.departure.halts_training
+        return self._run is not None and self._run.halts_training()
 
     async def train(self) -> None:
         """Take cycles until a stop condition holds."""
         await self.trainer.train()
 
     def stays(self, reason: str) -> bool:
-        """Return whether the node stays to seal a last model with the others."""
-        return self.sealer is not None and self.sealer.departure.on_stop(reason, self._node.clock())
+        """Return whether the node stays to end its run with the others."""
+        return self._run is not None and self._run.stays(reason)
 
     async def catch_up(self, peer: str, age: int) -> None:
         """Download the peer's model if it is far ahead of this node's."""
@@ -172,10 +120,10 @@ class GossipMode:
         """Tell who has trained the model, and when they last did so together."""
         keeper = self._node.keeper
         provenance = UNKNOWN if keeper is None else await keeper.before_checkpoint()
-        if self.sealer is None:
+        if self._run is None:
             return provenance
-        return replace(provenance, trained_by=self.sealer.trained_by())
+        return replace(provenance, trained_by=self._run.trained_by())
 
     def describe(self) -> dict[str, Any] | None:
         """Tell the state of the run; a node that does not seal has none."""
-        return None if self.sealer is None else describe_run(self.sealer)
+        return None if self._run is None else self._run.describe()

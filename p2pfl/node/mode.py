@@ -19,6 +19,7 @@ class Mode(Protocol):
     """Everything in which gossip and lockstep differ.
 
     Attributes:
+        capabilities: the bits that the node announces for this mode.
         handlers: answer the requests that only this mode knows.
         loops: run beside `train` for as long as the node does, by the names of their tasks.
         update_rule: names the stages that an update goes through.
@@ -26,6 +27,7 @@ class Mode(Protocol):
         spending: schedules the steps of a private node; None without privacy.
     """
 
+    capabilities: int
     handlers: Handlers
     loops: Mapping[str, Routine]
     update_rule: list[str]

@@ -68,8 +68,8 @@ class NodeView:
     @property
     def is_vacating(self) -> bool:
         """Whether it is a host whose run has ended, and a site of another run calls."""
-        hosting = self._node.sealer and self._node.sealer.hosting
-        return bool(hosting and hosting.is_vacating)
+        run = self._node.current_run
+        return run is not None and run.is_vacating()
 
     def documents_of_run(self) -> list[Document]:
         """See `Node.documents_of_run`."""
@@ -178,8 +178,8 @@ async def _next_learner(follower: Follower, view: NodeView, node: Node) -> Learn
 
 
 async def _until_run_goes_on(node: Node) -> None:
-    sealer = node.sealer
-    while sealer and sealer.final and node.learner.has_data:  # noqa: ASYNC110 (the sealer polls too)
+    run = node.current_run
+    while run and run.has_ended() and node.learner.has_data:  # noqa: ASYNC110 (the sealer polls too)
         await asyncio.sleep(_ENDED_POLL_S)
 
 

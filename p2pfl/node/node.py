@@ -12,7 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -32,12 +32,14 @@ from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.rule import choose_rule
 from p2pfl.core.wire.messages import AGE_MAX, SwapMoments
 from p2pfl.errors import ConfigError
+from p2pfl.node import features
 from p2pfl.node.config_checks import check_config, check_throttle
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.gossip_mode import GossipMode
+from p2pfl.node.hooks import Run
 from p2pfl.node.mode import Mode
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
@@ -47,14 +49,13 @@ from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.results.sealer import Sealer
 from p2pfl.node.status import describe, read_fields
 from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
-from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.stop import Finished, limit_s, stop_reason
 from p2pfl.node.training.trainer import Trainer
+from p2pfl.node.work import Serial
 from p2pfl.ports import (
     Checkpoint,
     Clock,
@@ -70,9 +71,6 @@ from p2pfl.ports import (
     Transport,
     with_defaults,
 )
-
-if TYPE_CHECKING:
-    from p2pfl.node.lockstep.member import Member
 
 _UPKEEP_S = 0.2
 _SETTLING_S = 1.0
@@ -109,6 +107,7 @@ class Node:
         mode: trains by gossip or in lockstep.
         trainer: takes the cycles of gossip. A lockstep has none, so there it is `progress`, from
             which `cycles` and `loss` can be read in the same way.
+        current_run: gives the gossip an end; None if the node trains until it is stopped.
         sealer: has all sites sign one model from time to time, and ends the run with one. It is
             None in a lockstep, and if the node does not seal.
         lockstep: the node's side of a lockstep's rounds; None in gossip.
@@ -146,9 +145,10 @@ class Node:
     mode: Mode
     trainer: Trainer | Progress
     peering: Peering
-    keeper: Keeper | None
-    sealer: Sealer | None
-    lockstep: Member | None
+    keeper: features.Keeper | None
+    current_run: Run | None = None
+    sealer: features.Sealer | None = None
+    lockstep: features.Member | None = None
     puller: Puller
 
     def __init__(
@@ -388,7 +388,7 @@ class Node:
     ) -> None:
         self.keeper = None
         if models is not None:
-            self.keeper = Keeper(
+            self.keeper = features.Keeper(
                 me=self.id,
                 config=self.config,
                 store=models,
@@ -417,22 +417,38 @@ class Node:
 
     def _choose_mode(self, saved: Checkpoint, models: ModelStore | None, queued_s: Clock) -> None:
         if self.config.stop.members and self.learner.is_loop:
-            from p2pfl.node.lockstep_mode import LockstepMode
+            assert self.keeper is not None
+            self.mode = lockstep = features.LockstepMode(
+                self, results=self.keeper.results, swaps=self._swaps, spawn=self._spawn
+            )
+            self.trainer, self.lockstep = self.progress, lockstep.member
+        else:
+            keeps_models = models is not None and models.is_enabled
+            can_seal = self.config.seal and keeps_models and not self.learner.is_loop
+            self._build_gossip(saved, queued_s, can_seal=can_seal)
+        self.rpc.announced |= self.mode.capabilities
 
-            self.mode = lockstep = LockstepMode(self, swaps=self._swaps, spawn=self._spawn)
-            self.trainer, self.sealer, self.lockstep = self.progress, None, lockstep.member
-            return
-        keeps_models = models is not None and models.is_enabled
+    def _build_gossip(self, saved: Checkpoint, queued_s: Clock, *, can_seal: bool) -> None:
+        serial = Serial(self._executor)
         self.mode = gossip = GossipMode(
-            self,
-            can_seal=self.config.seal and keeps_models and not self.learner.is_loop,
-            saved=saved,
-            executor=self._executor,
-            rng=self._rng,
-            spawn=self._spawn,
-            queued_s=queued_s,
+            self, executor=serial, rng=self._rng, spawn=self._spawn, queued_s=queued_s
         )
-        self.trainer, self.sealer, self.lockstep = gossip.trainer, gossip.sealer, None
+        self.trainer = gossip.trainer
+        if not self.learner.has_data:  # it may be the host through which a lockstep's members meet
+            gossip.attach("rounds", features.Relay(self, self._spawn))
+        if can_seal and self.keeper is not None:
+            run = features.SealedRun(
+                self,
+                keeper=self.keeper,
+                saved=saved,
+                serial=serial,
+                finished=gossip.trainer.finished,
+                spawn=self._spawn,
+            )
+            gossip.attach("sealer", run)
+            self.current_run, self.sealer = run, run.sealer
+            self.rpc.attach(run.rider, run.keeps_apart)
+            self.documents.is_active = True
 
     def _build_what_calls_the_mode(self) -> None:
         self.peering = Peering(
@@ -521,9 +537,9 @@ class Node:
 
     def documents_of_run(self) -> list[Document]:
         """Return the swarm's documents, but none of sites whose run has ended without this node."""
-        if self.sealer is None:
+        if self.current_run is None:
             return list(self.documents.store)
-        is_of_other_run = self.sealer.sealing.ledger.is_of_other_run
+        is_of_other_run = self.current_run.is_of_other_run
         return [one for one in self.documents.store if not is_of_other_run(one.author)]
 
     async def prepare_export(self) -> None:

@@ -11,12 +11,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import p2pfl
-from p2pfl.core.events import STALENESS_EDGES, Evaluated
+from p2pfl.core.events import CHANCE, FALL, STALENESS_EDGES, Evaluated
 from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.core.links.links import Basis
 from p2pfl.core.privacy.privacy import round_up
 from p2pfl.core.replication.status import StatusEntry
-from p2pfl.core.results.score_watch import CHANCE, FALL
 from p2pfl.core.wire import Value
 from p2pfl.node import member_status
 from p2pfl.node.components import Components

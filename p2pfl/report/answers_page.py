@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
 from p2pfl import __version__
-from p2pfl.core.sums import calls, wording
-from p2pfl.core.sums.archive import Record
-from p2pfl.core.sums.question import Result
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.provenance_text import time_text
 from p2pfl.lan.storage.questions_folder import QuestionsFolder
 from p2pfl.report.markup import note, paragraph, section, table, tag
 from p2pfl.report.notation import day
 from p2pfl.report.page import document
+from p2pfl.sums.rules import calls, wording
+from p2pfl.sums.rules.archive import Record
+from p2pfl.sums.rules.question import Result
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.sums.cautions import OUTSIDE
 from p2pfl.tables.sums.fit import Fit

@@ -7,17 +7,17 @@ from collections.abc import Callable
 from errno import EBADF, ENOENT
 
 from p2pfl.core.privacy.gaussian import RandomBytes
-from p2pfl.core.sums.accounts import Accounts, RosterLedger
-from p2pfl.core.sums.archive import Archive, Files, model_of, pack, unpack
-from p2pfl.core.sums.question import Planner, Roster
-from p2pfl.core.sums.respondent import Respondent
 from p2pfl.node import Node
-from p2pfl.node.sums import Sums
 from p2pfl.ports import Learner
 from p2pfl.sim.disk import Disk
 from p2pfl.sim.host import Host, at_once
 from p2pfl.sim.program import Program
 from p2pfl.sim.world import World
+from p2pfl.sums.rules.accounts import Accounts, RosterLedger
+from p2pfl.sums.rules.archive import Archive, Files, model_of, pack, unpack
+from p2pfl.sums.rules.question import Planner, Roster
+from p2pfl.sums.rules.respondent import Respondent
+from p2pfl.sums.service import Sums
 
 _LEDGER = "ledger"
 

@@ -14,12 +14,12 @@ from typing import Any
 
 from p2pfl import media
 from p2pfl.config import DeviceConfig
-from p2pfl.core.sums import wording
-from p2pfl.core.sums.question import Roster
-from p2pfl.core.sums.wording import names_text
 from p2pfl.study.dry_check import Fit
 from p2pfl.study.settings import has_roster_file
 from p2pfl.study.study import Study
+from p2pfl.sums.rules import wording
+from p2pfl.sums.rules.question import Roster
+from p2pfl.sums.rules.wording import names_text
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, list_text
 from p2pfl.tables.columns.limits import CELL_ROWS

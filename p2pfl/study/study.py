@@ -19,7 +19,6 @@ from pydantic import AfterValidator, ConfigDict, Field, PrivateAttr, model_valid
 from p2pfl.config.base import Frozen, Name, Positive
 from p2pfl.config.configuring import from_mapping
 from p2pfl.core.results.seal import SITES_MAX
-from p2pfl.core.sums.question import Roster
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import (
     STUDY_BYTES_MAX,
@@ -28,6 +27,7 @@ from p2pfl.lan.credentials.invitation import (
     study_text,
 )
 from p2pfl.lan.credentials.keys import STUDY, kind_of
+from p2pfl.sums.rules.question import Roster
 from p2pfl.support.toml import parse_toml
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.table import name_key

@@ -17,12 +17,12 @@ import pytest
 import p2pfl
 from p2pfl.build import banner, run_node
 from p2pfl.config import NodeConfig, StatusConfig
-from p2pfl.core.sums.messages import ANSWERS, DOCUMENTS
-from p2pfl.core.sums.question import Question, Roster
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.sim.sums import start_site
 from p2pfl.sim.world import World
+from p2pfl.sums.rules.messages import ANSWERS, DOCUMENTS
+from p2pfl.sums.rules.question import Question, Roster
 from tests.build.roster import NAMES, Clinics, until
 from tests.tables.made_up import patients, write
 
@@ -122,7 +122,7 @@ def unsealed(packet):
 def test_other_rows_change_no_packet_but_for_the_sealed_answers(clinics, monkeypatch):
     # The number and lengths of sums follow from totals, as SECURITY.md says. Edition 0 of `stats`
     # has the same ones for both tables, so any difference here would be a leak of the node.
-    monkeypatch.setattr("p2pfl.core.sums.respondent.EDITION", 0)
+    monkeypatch.setattr("p2pfl.sums.rules.respondent.EDITION", 0)
     before = packets(clinics)
     write(clinics.folder / "south.csv", OTHER_ROWS)
     after = packets(clinics)

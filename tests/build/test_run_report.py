@@ -5,9 +5,9 @@ import json
 import pytest
 
 import p2pfl
-from p2pfl.core.sums.question import Question
 from p2pfl.dashboard.questions import roster_view
 from p2pfl.lan.storage.state_files import FINISH_REQUEST
+from p2pfl.sums.rules.question import Question
 from tests.build.roster import Clinics, until
 from tests.dashboard.page_nodes import events, http_client
 from tests.tables.made_up import patients, write

@@ -1,6 +1,6 @@
 """What release 0.4 had on the components of a node is still found there."""
 
-from tests.node.results.runs import Run
+from tests.results.runs import Run
 
 
 def test_members_that_have_moved_are_forwarded(tmp_path):

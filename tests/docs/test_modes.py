@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.core.lockstep.notes import MEMBERS_MAX
 from p2pfl.core.results import seal
-from p2pfl.core.sums import question
 from p2pfl.errors import P2pflError
 from p2pfl.join_page.choices import _why_not_here
 from p2pfl.lan.credentials.invitation import STUDY_BYTES_MAX
+from p2pfl.lockstep.rules.notes import MEMBERS_MAX
 from p2pfl.study import parse_study
+from p2pfl.sums.rules import question
 from tests.cli.commands import refusal, written
 from tests.docs.reading import ROOT
 from tests.study.studies import LOOPBACK, RANGES, checked, invitation_to, task_keys, text_of

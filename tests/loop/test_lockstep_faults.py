@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.core.lockstep import coding
 from p2pfl.errors import LockstepError
+from p2pfl.lockstep.rules import coding
 from p2pfl.sim.threads import sleep
 from tests.loop import lockstep_fuzz
 from tests.loop.lockstep import (

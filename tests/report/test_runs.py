@@ -8,8 +8,8 @@ from p2pfl.tables.model.network import Network
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec_file import spec_text
 from tests.cli.commands import json_output
-from tests.node.results.runs import Run, until_ended
 from tests.report.sealed import exported
+from tests.results.runs import Run, until_ended
 from tests.tables.made_up import patients, site
 
 

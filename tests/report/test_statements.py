@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from p2pfl.core.results.seal import TRAINED, Unsigned, Why
-from p2pfl.node.results.run_status import score_text
 from p2pfl.report.estimates import calibration_slope, chi_square_p
+from p2pfl.results.run_status import score_text
 from p2pfl.tables.model.figures.description import describe_rows
 from p2pfl.tables.model.figures.measuring import of_two_classes
 from p2pfl.tables.model.figures.records import Confusion, Gain, Subgroup, Subgroups

@@ -4,10 +4,10 @@ import pytest
 
 from p2pfl.core.results import provenance
 from p2pfl.core.results.seal import Seal
-from p2pfl.core.results.sealing import Sealing
-from p2pfl.node.results.credit import Credit
-from p2pfl.node.results.sealer import Sealer
-from p2pfl.node.training.result_store import ResultStore
+from p2pfl.results.credit import Credit
+from p2pfl.results.result_store import ResultStore
+from p2pfl.results.rules.sealing import Sealing
+from p2pfl.results.sealer import Sealer
 from tests.sim.seal_fuzz import failures_of
 
 SLOW = pytest.mark.slow

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.core.results.statement import unpack_statement
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.kept_models import list_models
+from p2pfl.results.rules.statement import unpack_statement
 from p2pfl.tables.spec.spec_file import read_spec
 from p2pfl.tables.spec.summary import Summary
 from p2pfl.tables.task import follower

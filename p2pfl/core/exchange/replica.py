@@ -202,6 +202,16 @@ class Replica:
         added = AddedUpdate(delta, update_norm, steps, learning_rate, share, is_mixed)
         yield from self.rule.learn(self.x, added, has_mixed=self.mixes > 0)
 
+    def count_steps(self, steps: int, seconds: float) -> None:
+        """Count a cycle whose update the caller adds to the weights itself."""
+        self.own_steps += steps
+        self.cycle_steps = steps
+        self.cycle_s = seconds
+
+    def adopt_age(self, age: int) -> None:
+        """Take the age of weights that the caller has changed itself."""
+        self.age = age
+
     def merge(self, moved: Vector, lineage: int) -> Iterator[None]:
         """Add an aggregation rule's delta, (d,) float32, unless the weights have been replaced."""
         if lineage == self.lineage:

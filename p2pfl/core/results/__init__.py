@@ -1,1 +1,1 @@
-"""Which of a node's models is the result of its swarm."""
+"""What is stored with a model: where it comes from, and who has signed it."""

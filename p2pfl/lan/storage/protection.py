@@ -33,8 +33,8 @@ from p2pfl.support.atomic_write import atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
 
 if TYPE_CHECKING:
-    from p2pfl.core.sums.question import Roster
     from p2pfl.lan.storage.budget_file import BudgetFile
+    from p2pfl.sums.rules.question import Roster
 
 log = logging.getLogger(__name__)
 
@@ -357,7 +357,7 @@ def _roster_losses(before: PinnedRoster | None, start: RosterStart | None) -> li
     names = start.roster.names
     is_changed = before is not None and before.sites and before.sites.keys() != names.keys()
     if earlier := [*start.others, *([before.sites] if before and is_changed else [])]:
-        from p2pfl.core.sums.accounts import roster_change
+        from p2pfl.sums.rules.accounts import roster_change
 
         had = "has rows like some that were summed under" if start.others else "had"
         text = (

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from p2pfl.core.sums import wording
-from p2pfl.core.sums.archive import Record
 from p2pfl.errors import StateError
 from p2pfl.lan.storage.questions_folder import QuestionsFolder, Status
+from p2pfl.sums.rules import wording
+from p2pfl.sums.rules.archive import Record
 
 
 def listing(folder: QuestionsFolder, on_damaged: Callable[[str], None]) -> dict[str, Any]:

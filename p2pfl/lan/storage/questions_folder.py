@@ -1,8 +1,8 @@
 """The folder `questions` of a state directory, through which commands talk to a roster node.
 
-    N.question, N.T.total, N.result   see `core/sums/archive.py`
+    N.question, N.T.total, N.result   see `sums/rules/archive.py`
     ledger                            see `roster_ledger.py`
-    roll-call                         see `core/sums/roll_call.py`; only in a study
+    roll-call                         see `sums/rules/roll_call.py`; only in a study
     status.json                       the node's `Status`, for commands
     requests/TOKEN.request, .reply    a `Command`, and the node's `Reply` to it
 
@@ -20,12 +20,12 @@ from typing import Any, Literal, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from p2pfl.core.sums.archive import Archive
-from p2pfl.core.sums.question import Result
-from p2pfl.core.sums.roll_call import Standing
-from p2pfl.core.sums.wording import Waiting
 from p2pfl.errors import StateError
 from p2pfl.lan.storage.identity import QUESTIONS, is_in_use
+from p2pfl.sums.rules.archive import Archive
+from p2pfl.sums.rules.question import Result
+from p2pfl.sums.rules.roll_call import Standing
+from p2pfl.sums.rules.wording import Waiting
 from p2pfl.support.atomic_write import TEMPORARY, atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
 
@@ -97,7 +97,7 @@ class Reply(BaseModel):
 
 
 class QuestionsFolder:
-    """The `core.sums.archive.Files` of a state directory.
+    """The `sums.rules.archive.Files` of a state directory.
 
     Attributes:
         archive: the questions in it.

@@ -8,9 +8,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from p2pfl.core.sums.question import Roster
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.keys import parse_node
+from p2pfl.sums.rules.question import Roster
 from p2pfl.support.files import read_user_file
 from p2pfl.support.text import one_line
 from p2pfl.support.toml import parse_toml

@@ -2,7 +2,7 @@
 
 A node's own is `questions/ledger` in its state directory. A copy lies beside the privacy budgets,
 as `rosters/NODE-ID.ledger`, so that the rows stay bound to their roster when a node with another
-state directory reads them. Both have the form of `core/sums/archive.py`.
+state directory reads them. Both have the form of `sums/rules/archive.py`.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import logging
 from pathlib import Path
 
 from p2pfl.config import PrivacyConfig
-from p2pfl.core.sums.accounts import RosterLedger
-from p2pfl.core.sums.archive import model_of, pack, unpack
 from p2pfl.errors import StateError
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.questions_folder import QuestionsFolder
+from p2pfl.sums.rules.accounts import RosterLedger
+from p2pfl.sums.rules.archive import model_of, pack, unpack
 from p2pfl.support.atomic_write import atomic_write
 
 log = logging.getLogger(__name__)

@@ -197,6 +197,10 @@ class Rpc:
         self._addresses = ContactBackoff(FREE_PER_ADDRESS, self.config.limits.max_peers)
         self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
 
+    def attach(self, rider: WeightsRider, is_of_other_run: Callable[[str], bool]) -> None:
+        """Let a run send its rider with all weights, and keep them from members of other runs."""
+        self.weights_rider, self.is_of_other_run = rider, is_of_other_run
+
     def packet(
         self,
         body: Body,

@@ -17,8 +17,9 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -33,10 +34,10 @@ from p2pfl.core.parameters import Vector, chunks, is_finite, read_only, squared
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.update.rest import Rest
 from p2pfl.errors import ConfigError, LearnerError, TaskError
+from p2pfl.node.hooks import Keeping
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.aggregator import Aggregator
-from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.privacy import Spending
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.stop import Finished, stop_reason
@@ -133,7 +134,7 @@ class Trainer:
     is_halted: Callable[[], bool]
     before_pause: Callable[[], Awaitable[None]]
     progress: Progress
-    keeper: Keeper | None = None
+    keeper: Keeping | None = None
     spending: Spending | None = None
     _pace: StepController = field(init=False)
     _good: Snapshot | None = None
@@ -386,7 +387,7 @@ class Trainer:
         if not is_second_half:
             self.before_update()
         if self.keeper is not None:
-            await self.keeper.shared.before_update(is_second_half=is_second_half)
+            await self.keeper.before_update(is_second_half=is_second_half)
         began = self.clock()
         learning_rate = rule.factors.rate * update.learning_rate
         scale = rule.factors.gain * rule.factors.share
@@ -434,10 +435,8 @@ class Trainer:
                 self.keeper.on_evaluation(found, age, weights.copy)
         self._fault_once("evaluation", found.fault)
         self.progress.record_evaluation(found, age)
-        if self.keeper is not None and (shared := self.keeper.shared.unscored()) is not None:
-            with suppress(LearnerError, TaskError):  # it then keeps its approximate score
-                found = await self.executor(self.learner.evaluate, read_only(shared.weights))
-                self.keeper.shared.on_evaluation(shared, found)
+        if self.keeper is not None:
+            await self.keeper.score_kept(partial(self.executor, self.learner.evaluate))
 
     async def _reload(self, reloads: Periodic) -> None:
         if (began := self.clock()) < reloads.due:

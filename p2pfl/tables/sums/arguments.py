@@ -9,8 +9,8 @@ from typing import Annotated, ClassVar, Self, TypeAlias
 from pydantic import ConfigDict, Field, ValidationError
 
 from p2pfl.config.configuring import explain
-from p2pfl.core.sums.question import Question
 from p2pfl.errors import SumError
+from p2pfl.sums.rules.question import Question
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.schema import StrictRecord, Text

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from p2pfl.core.sums.question import Values
+from p2pfl.sums.rules.question import Values
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Column, Dates, Numbers, Table, name_key
 from p2pfl.tables.kinds.number import NumberSpec

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from p2pfl.core.parameters import chunks
-from p2pfl.core.sums.question import Summing, Values
+from p2pfl.sums.rules.question import Summing, Values
 from p2pfl.tables.model.learner import CLASS_PRIOR, QUANTITY_PRIOR
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Examples

@@ -11,8 +11,8 @@ from typing import Literal, Self
 
 import numpy as np
 
-from p2pfl.core.sums.question import Values
 from p2pfl.errors import ConfigError
+from p2pfl.sums.rules.question import Values
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.schema import Count, Record
 from p2pfl.tables.columns.spellings import LevelIndex

@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NoReturn
 
-from p2pfl.core.sums.messages import OPEN_MAX
-from p2pfl.core.sums.question import Question
 from p2pfl.errors import ConfigError, SumError
+from p2pfl.sums.rules.messages import OPEN_MAX
+from p2pfl.sums.rules.question import Question
 from p2pfl.support.text import one_line
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.kinds.category import CategorySpec

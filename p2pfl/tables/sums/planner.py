@@ -14,8 +14,8 @@ from typing import TypeVar
 import numpy as np
 
 from p2pfl.core.privacy.budget import Hashes
-from p2pfl.core.sums.question import Plan, Program, Question, Result, Roster, Summing
 from p2pfl.errors import SumError
+from p2pfl.sums.rules.question import Plan, Program, Question, Result, Roster, Summing
 from p2pfl.support.units import count_text, list_text
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Table, name_key

@@ -17,8 +17,8 @@ import numpy as np
 
 from p2pfl.core.parameters import chunks
 from p2pfl.core.privacy.privacy import Steps, sigma_for
-from p2pfl.core.sums.question import Noised, Summing, Values
 from p2pfl.learning.numpy_learner import Floats
+from p2pfl.sums.rules.question import Noised, Summing, Values
 from p2pfl.tables.model.network import Network, Targets
 from p2pfl.tables.model.site import Examples
 from p2pfl.tables.sums.descent import ROWS_AT_ONCE, Descent

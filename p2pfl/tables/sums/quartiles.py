@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.sums.question import Summing, Values
+from p2pfl.sums.rules.question import Summing, Values
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.schema import Count, Record
 from p2pfl.tables.sums.totals import summed

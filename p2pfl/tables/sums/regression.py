@@ -12,8 +12,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from p2pfl.core.sums.question import EDITION, Summing, Values
 from p2pfl.errors import SumError
+from p2pfl.sums.rules.question import EDITION, Summing, Values
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.sums import cautions, newton

@@ -11,7 +11,7 @@ import math
 import numpy as np
 from numpy.typing import ArrayLike
 
-from p2pfl.core.sums.question import Noised, Summing, Values
+from p2pfl.sums.rules.question import Noised, Summing, Values
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.model.figures import records
 from p2pfl.tables.model.figures.measuring import THRESHOLDS

@@ -15,7 +15,7 @@ from typing import Literal, Self
 import numpy as np
 from pydantic import model_validator
 
-from p2pfl.core.sums.question import EDITION, SITES_MIN, Summing, Values
+from p2pfl.sums.rules.question import EDITION, SITES_MIN, Summing, Values
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.schema import Count, Record
 from p2pfl.tables.columns.table import Categories, Column, Dates, Numbers

@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import chunks
-from p2pfl.core.sums.question import Values
 from p2pfl.errors import SumError
+from p2pfl.sums.rules.question import Values
 from p2pfl.tables.columns.table import Categories, Column, Dates, Numbers, Table
 from p2pfl.tables.kinds.category import CategorySpec
 from p2pfl.tables.kinds.number import NumberSpec

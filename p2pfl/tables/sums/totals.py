@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import ArrayLike
 
-from p2pfl.core.sums.question import SITES_MAX, SITES_MIN, VALUES_MAX, Summing, Values
 from p2pfl.errors import SumError
+from p2pfl.sums.rules.question import SITES_MAX, SITES_MIN, VALUES_MAX, Summing, Values
 from p2pfl.tables.columns.limits import CELL_ROWS
 
 _LIMIT = 2.0**29

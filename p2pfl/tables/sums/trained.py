@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from p2pfl.core.sums.question import SITES_MAX
+from p2pfl.sums.rules.question import SITES_MAX
 from p2pfl.support.units import count_text
 from p2pfl.tables.analytics.figures import figure
 from p2pfl.tables.columns.limits import CELL_ROWS

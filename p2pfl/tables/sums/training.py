@@ -16,10 +16,10 @@ import numpy as np
 from p2pfl.core.parameters import Vector
 from p2pfl.core.privacy.privacy import epsilon, round_up
 from p2pfl.core.results.seal import model_digest
-from p2pfl.core.sums.question import EDITION, SITES_MIN, Roster, Summing
 from p2pfl.errors import SumError
 from p2pfl.lan.storage import privacy_mark
 from p2pfl.lan.storage.provenance_text import MODEL_ID
+from p2pfl.sums.rules.question import EDITION, SITES_MIN, Roster, Summing
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Numbers, Table
 from p2pfl.tables.model import holdout, split

@@ -13,14 +13,14 @@ import pytest
 
 from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy import privacy
-from p2pfl.core.sums.accounts import Accounts
-from p2pfl.core.sums.question import Plan, Question
 from p2pfl.errors import StateError
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
 from p2pfl.lan.storage.roster_ledger import LedgerFiles
+from p2pfl.sums.rules.accounts import Accounts
+from p2pfl.sums.rules.question import Plan, Question
 from p2pfl.support import atomic_write
-from tests.core.sums.sites import SIGMA, Sites, plan_of
+from tests.sums.rules.sites import SIGMA, Sites, plan_of
 
 SPENT = privacy.epsilon({(1.0, SIGMA): 3}, 1e-5)
 

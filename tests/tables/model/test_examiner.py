@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.results.statement import shifted
-from p2pfl.node.results.answers import Answers, Draft
+from p2pfl.results.answers import Answers, Draft
+from p2pfl.results.rules.statement import shifted
 from p2pfl.tables.model.calibration import scale_sums
 from p2pfl.tables.model.examiner import Tally
 from p2pfl.tables.spec.fitting import fit_spec

@@ -3,9 +3,9 @@
 import numpy as np
 
 from p2pfl.config import TableConfig
-from p2pfl.core.sums import in_memory
-from p2pfl.core.sums.question import EDITION, Roster
 from p2pfl.errors import SumError
+from p2pfl.sums.rules import in_memory
+from p2pfl.sums.rules.question import EDITION, Roster
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.sums.planner import plan

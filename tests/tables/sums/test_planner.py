@@ -1,8 +1,8 @@
 import numpy as np
 import pytest
 
-from p2pfl.core.sums.question import Noised, Question
 from p2pfl.errors import SumError
+from p2pfl.sums.rules.question import Noised, Question
 from p2pfl.tables.sums.arguments import Regress, Stats, Train
 from p2pfl.tables.sums.planner import check
 from tests.tables.sums.hospitals import COST, ILL, answer, plans, sites, spec_of, tables

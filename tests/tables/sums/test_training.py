@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 
 from p2pfl.core.privacy.privacy import epsilon
-from p2pfl.core.sums import in_memory
-from p2pfl.core.sums.question import Noised
+from p2pfl.sums.rules import in_memory
+from p2pfl.sums.rules.question import Noised
 from p2pfl.tables.model.learner import CLASS_PRIOR
 from p2pfl.tables.model.scores import evaluate
 from p2pfl.tables.sums.arguments import Train

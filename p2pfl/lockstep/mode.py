@@ -1,0 +1,77 @@
+"""The `Mode` of a training loop in lockstep, whose model changes only in common rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.lockstep.member import Member
+from p2pfl.lockstep.relay import Relay
+from p2pfl.node.components import Components
+from p2pfl.node.exchange.moments import MomentSwaps
+from p2pfl.node.mode import Routine
+from p2pfl.node.training.privacy import Spending
+from p2pfl.node.work import Spawn
+from p2pfl.results.result_store import ResultStore
+
+
+class LockstepMode:
+    """Takes part in rounds.
+
+    It writes no periodic checkpoints, since after a crash it gets the model from the other members.
+
+    Args:
+        node: all its components exist already, but for `mode`, `peering` and `responder`.
+
+    Attributes:
+        member: the node's side of the rounds.
+    """
+
+    takes_exchanges = False
+    spending: Spending | None = None
+
+    def __init__(
+        self, node: Components, *, results: ResultStore, swaps: MomentSwaps, spawn: Spawn
+    ) -> None:
+        relay = Relay(node, spawn)
+        self.member = Member(
+            me=node.id,
+            config=node.config,
+            state=node.state,
+            learner=node.learner,
+            peers=node.peers,
+            links=relay.links,
+            swap_moments=swaps.after_exchange,
+            trust=node.trust,
+            progress=node.progress,
+            results=results,
+            recorder=node.recorder,
+            clock=node.clock,
+        )
+        self.capabilities = relay.capabilities
+        self.handlers = relay.handlers
+        self.loops: Mapping[str, Routine] = {"rounds": relay.run}
+        self.update_rule = ["lockstep"]
+
+    async def train(self) -> None:
+        """Follow the rounds; the user's loop supplies the updates."""
+        await self.member.run()
+
+    def stays(self, reason: str) -> bool:
+        """Return False, since the loop waits for the seal before it stops its node."""
+        return False
+
+    async def catch_up(self, peer: str, age: int) -> None:
+        """Do nothing, since only the rounds say which model is the common one."""
+
+    async def before_export(self) -> None:
+        """Do nothing, since all members have the model of the last round."""
+
+    async def provenance(self) -> Provenance:
+        """Tell which members' updates are in the model."""
+        return self.member.provenance()
+
+    def describe(self) -> dict[str, Any] | None:
+        """Tell the round, and for whom it waits."""
+        return self.member.describe()

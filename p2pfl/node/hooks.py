@@ -1,0 +1,92 @@
+"""What a node asks of the features that stand on it; `features.py` loads them.
+
+The node calls these hooks and acts on their answers. A feature assigns to nothing of the node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
+
+from p2pfl.core.parameters import Vector
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.node.exchange.responder import Handlers
+from p2pfl.node.peers.rpc import WeightsRider
+from p2pfl.ports import Evaluation
+
+
+class Service(Protocol):
+    """A protocol that runs beside the gossip.
+
+    Attributes:
+        capabilities: the bits that the node announces for it.
+        handlers: answer its requests.
+    """
+
+    capabilities: int
+    handlers: Handlers
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+
+
+class Run(Service, Protocol):
+    """Gives the gossip of some sites a beginning and an end.
+
+    Attributes:
+        rider: travels with the node's weights.
+    """
+
+    rider: WeightsRider
+
+    def is_early(self) -> bool:
+        """Return whether its sites have yet to meet, so that cycles do not count for the end."""
+
+    def halts_training(self) -> bool:
+        """Return whether the node is to mix without training."""
+
+    def has_ended(self) -> bool:
+        """Return whether the run has its final model."""
+
+    def is_vacating(self) -> bool:
+        """Return whether the node is a host whose run has ended, and a site of another calls."""
+
+    def is_of_other_run(self, node: str) -> bool:
+        """Return whether a site belongs to a run in which this node has no part."""
+
+    def keeps_apart(self, peer: str) -> bool:
+        """Return whether a member must not mix with this node."""
+
+    def before_update(self) -> None:
+        """Take note that the node is about to add an update of its own."""
+
+    def stays(self, reason: str) -> bool:
+        """Return whether the node stays for now, although this stop condition holds."""
+
+    def trained_by(self) -> dict[str, str]:
+        """Return the names, by id, of those who have trained the node's weights."""
+
+    def describe(self) -> dict[str, Any]:
+        """Return the entry `progress` of the status."""
+
+
+class Keeping(Protocol):
+    """Keeps models besides the latest, and watches their scores."""
+
+    async def run(self) -> None:
+        """Write what is to be kept, until cancelled."""
+
+    async def before_update(self, *, is_second_half: bool) -> None:
+        """Look at the model before the node adds an update of its own."""
+
+    def on_evaluation(self, found: Evaluation, age: int, weights: Callable[[], Vector]) -> None:
+        """Take an evaluation; `weights` returns a copy of what was measured."""
+
+    async def score_kept(self, evaluate: Callable[[Vector], Awaitable[Evaluation]]) -> None:
+        """Evaluate a kept model that lacks a score."""
+
+    async def before_checkpoint(self) -> Provenance:
+        """Describe the model that is about to be saved."""
+
+    def public_warnings(self) -> dict[str, str]:
+        """Return the warnings about the score that members may read, by kind."""

@@ -1,1 +1,0 @@
-"""A node's part in a lockstep (`core/lockstep`): as a member, or as the host of members."""

@@ -1,1 +1,0 @@
-"""Sealing a model with the other sites, and ending a run with it."""

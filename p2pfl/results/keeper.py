@@ -1,0 +1,265 @@
+"""Keeps models besides the latest, and says which of them is the swarm's result.
+
+They are the sealed ones (`result_store.py`), the last shared one (`shared_model.py`), the best, and
+a history. Nothing here changes the model or what is sent.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.parameters import Vector, read_only
+from p2pfl.core.parameters.parts import PART_VALUES
+from p2pfl.core.results.provenance import (
+    BEST,
+    HISTORY,
+    LATEST,
+    SEALED,
+    SHARED,
+    Provenance,
+    Score,
+    default_choice,
+    is_negligible,
+)
+from p2pfl.core.results.seal import model_digest
+from p2pfl.errors import LearnerError, TaskError
+from p2pfl.node.recorder import Recorder
+from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelStore
+from p2pfl.results.model_writer import ModelWriter
+from p2pfl.results.result_store import ResultStore
+from p2pfl.results.rules.score_watch import ScoreWatch
+from p2pfl.results.shared_model import SharedModel
+
+log = logging.getLogger(__name__)
+
+_HISTORY_PER_UPTIME = 4
+_HISTORY_PAUSE_MAX_S = 3600.0
+
+
+class Keeper:
+    """Decides which models of a node are kept, and watches its score.
+
+    Args:
+        me: this node's id.
+        saved: the checkpoint that the node starts from.
+
+    Attributes:
+        watch: warns of a fall of the score.
+        results: stores sealed models.
+        shared: guesses when the swarm last trained together, and has the model of that moment.
+    """
+
+    def __init__(
+        self,
+        *,
+        me: str,
+        config: NodeConfig,
+        store: ModelStore,
+        state: GossipState,
+        learner: Learner,
+        peers: PeerTable,
+        recorder: Recorder,
+        clock: Clock,
+        executor: Executor,
+        saved: Checkpoint,
+    ) -> None:
+        self.watch = ScoreWatch()
+        self._config = config
+        self._store = store
+        self._state = state
+        self._learner = learner
+        self._recorder = recorder
+        self._clock = clock
+        self._executor = executor
+        self._writer = ModelWriter(
+            config=config,
+            store=store,
+            model_bytes=state.x.nbytes,
+            recorder=recorder,
+            clock=clock,
+            executor=executor,
+        )
+        shared, self._best = store.earlier(saved)
+        self.results = ResultStore(
+            config=config, store=store, writer=self._writer, state=state, learner=learner
+        )
+        self.shared = SharedModel(
+            me=me,
+            config=config,
+            store=store,
+            results=self.results,
+            writer=self._writer,
+            state=state,
+            learner=learner,
+            peers=peers,
+            clock=clock,
+            saved=saved,
+            model=shared,
+            on_new_company=self._make_history_due,
+        )
+        self._history_age = state.age
+        self._started_at = clock()
+        self._history_due = clock() + config.checkpoint_every_s
+
+    # --- the result -------------------------------------------------------------------------------
+
+    @property
+    def sealed(self) -> Checkpoint | None:
+        """The model of the highest seal that this node has stored."""
+        return self.results.sealed
+
+    def latest(self) -> Provenance:
+        """Describe the model as it is now."""
+        return self.shared.latest()
+
+    def has_outgrown_seal(self) -> bool:
+        """Whether the sealed model is from before most of the learning."""
+        return self.sealed is not None and is_negligible(self.sealed.provenance, self.latest())
+
+    def default(self) -> str:
+        """Name the swarm's result."""
+        if not self._store.is_enabled:
+            return LATEST
+        shared = self.shared.model.provenance if self.shared.model else None
+        sealed = self._fitting_sealed()
+        of_sealed = sealed.provenance if sealed else None
+        if of_sealed and of_sealed.sealed and of_sealed.sealed.is_interim:
+            listing = self._store.listing()
+            if listing.default in listing.results():  # an earlier run's result still stands
+                return listing.default
+        return default_choice(self.latest(), shared, self._best, of_sealed)
+
+    def _fitting_sealed(self) -> Checkpoint | None:
+        """The sealed model, if this node could hand it out as its own; a loop takes none."""
+        sealed = self.sealed
+        if sealed is None or sealed.provenance.sealed is None or self._learner.is_loop:
+            return None
+        digest = model_digest(self._learner.layout.digest, sealed.weights)
+        return sealed if digest.hex().startswith(sealed.provenance.sealed.model_id) else None
+
+    def has(self, choice: str | None) -> bool:
+        """Whether there is a model of this name yet."""
+        shared = self.shared.model if self._store.is_enabled else None
+        return {SHARED: shared, BEST: self._best}.get(choice or "", True) is not None
+
+    async def result(self, choice: str | None) -> Checkpoint | None:
+        """Return the model of this name or id, by default the swarm's result; None is the latest.
+
+        Raises:
+            ConfigError: there is no such model.
+        """
+        await self.shared.copy_if_shared()
+        choice = choice or self.default()
+        if choice == LATEST or (choice == SHARED and self.latest().is_shared):
+            return None
+        if choice == SHARED and self.has(SHARED):
+            return self.shared.lend()
+        await self.flush()
+        return await self._executor(self._store.load, choice)
+
+    def final_weights(self) -> Vector:
+        """Return the weights of the swarm's result, once the node has stopped; may read a file."""
+        choice = self.default()
+        if model := {SEALED: self.sealed, SHARED: self.shared.model}.get(choice):
+            return model.weights
+        return self._state.x if choice == LATEST else self._store.load(choice).weights
+
+    # --- scores -----------------------------------------------------------------------------------
+
+    def on_evaluation(self, found: Evaluation, age: int, weights: Callable[[], Vector]) -> None:
+        """Take an evaluation of the latest model; `weights` returns a copy of what was measured."""
+        score = self.results.score_of(found)
+        if score is None:
+            return
+        self.shared.score = score
+        self.shared.observe()
+        self._warn(score, found, age)
+        if self.is_best(found):
+            self._best = replace(self.latest(), age=age, score=score)
+            self._writer.pending[BEST] = self.results.model(weights(), self._best)
+
+    async def score_kept(self, evaluate: Callable[[Vector], Awaitable[Evaluation]]) -> None:
+        """Evaluate the shared model, once the swarm has parted."""
+        if (shared := self.shared.unscored()) is not None:
+            with suppress(LearnerError, TaskError):  # it then keeps its approximate score
+                self.shared.on_evaluation(shared, await evaluate(read_only(shared.weights)))
+
+    def is_best(self, found: Evaluation) -> bool:
+        """Whether a model with this evaluation is to be kept as the best; any thread may ask."""
+        score = self.results.score_of(found)
+        best = self._best.score if self._best else None
+        if score is None or not self._store.is_enabled:
+            return False
+        return best is None or not score.is_comparable(best) or score.beats(best)
+
+    def _warn(self, score: Score, found: Evaluation, age: int) -> None:
+        known = set(self.watch.warnings)
+        changes = self.shared.contributors.changes
+        self.watch.record(score, found.chance, age, changes, self._clock(), found.narrow_accuracy)
+        for kind, text in self.watch.warnings.items():
+            if kind not in known:
+                log.warning("%s", text)
+                if not score.is_private:
+                    self._recorder.notice(kind, text)
+
+    def public_warnings(self) -> dict[str, str]:
+        """Return the warnings about the score by kind; none if the test data are private."""
+        return {} if self._config.hides_test_results else dict(self.watch.warnings)
+
+    # --- writing ----------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Write what is to be kept, as far as the disk's wear allows, until cancelled."""
+        while True:
+            await self.shared.tick()
+            if self._store.is_enabled:
+                await self._write_due()
+
+    async def before_update(self, *, is_second_half: bool) -> None:
+        """Look at the model before the node adds an update of its own."""
+        await self.shared.before_update(is_second_half=is_second_half)
+
+    async def before_checkpoint(self) -> Provenance:
+        """Write the shared model if a checkpoint no longer is one; describe that checkpoint."""
+        await self.shared.copy_if_shared()
+        latest = self.latest()
+        if not latest.is_shared:
+            await self.shared.write()
+        return latest
+
+    async def flush(self) -> None:
+        """Write all that waits in memory."""
+        await self._writer.write_pending(at_once=True)
+
+    async def _write_due(self) -> None:
+        now = self._clock()
+        if self._writer.may_write(SHARED) and not self.latest().is_shared:
+            await self.shared.write()
+        is_due = now >= self._history_due and self._state.age != self._history_age
+        if is_due and self._writer.may_write(HISTORY):
+            await self._take_history(now)
+        await self._writer.write_pending()
+
+    def _make_history_due(self) -> None:
+        self._history_due = self._clock()
+
+    async def _take_history(self, now: float) -> None:
+        pause_s = max(
+            (now - self._started_at) / _HISTORY_PER_UPTIME, self._config.checkpoint_every_s
+        )
+        self._history_due = now + min(pause_s, _HISTORY_PAUSE_MAX_S)
+        self._history_age = self._state.age
+        latest = self.latest()
+        if self.shared.model is not None and latest.is_shared:
+            self.shared.add_to_history()
+        else:
+            x = self._state.x  # a large model is written as it changes, like a checkpoint
+            await self._writer.write(
+                self.results.model(x if x.size > PART_VALUES else x.copy(), latest), HISTORY
+            )

@@ -1,0 +1,114 @@
+"""Stores the models that a run has agreed on, whether by gossip or in lockstep."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from dataclasses import replace
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.parameters import Vector
+from p2pfl.core.results.provenance import SEALED, Provenance, Score, Sealed
+from p2pfl.core.results.seal import Seal
+from p2pfl.errors import ConfigError
+from p2pfl.ports import Checkpoint, Evaluation, Learner, ModelStore
+from p2pfl.results.model_writer import ModelWriter
+
+
+class ResultStore:
+    """Writes sealed models, and remembers the last one.
+
+    Attributes:
+        sealed: the model of the highest seal that this node has stored. It may have another
+            layout than the node, since a table's layout changes with its spec.
+    """
+
+    def __init__(
+        self,
+        *,
+        config: NodeConfig,
+        store: ModelStore,
+        writer: ModelWriter,
+        state: GossipState,
+        learner: Learner,
+    ) -> None:
+        self._config = config
+        self._store = store
+        self._writer = writer
+        self._state = state
+        self._learner = learner
+        self.sealed: Checkpoint | None = None
+        with suppress(ConfigError):
+            self.sealed = store.load(SEALED) if store.is_enabled else None
+
+    def today(self) -> float:
+        """Return the Unix seconds by which stored models are dated."""
+        return self._store.now()
+
+    async def keep_sealed(self, weights: Vector, seal: Seal, found: Evaluation | None) -> bool:
+        """Write a seal's model, with this node's evaluation of it; return False if that failed."""
+        score = None if found is None else self.score_of(found)
+        before = self.sealed.provenance if self.sealed else None
+        if score is None and before and before.sealed and before.sealed.model_id == seal.model_id:
+            score = before.score
+        model = self.model(weights, self._provenance(seal, score))
+        is_written = await self._writer.write(model, SEALED)
+        if is_written:
+            self.sealed = model
+        return is_written
+
+    async def reseal(self, seal: Seal) -> bool:
+        """Store a later seal of the stored model, which may be of an earlier spec than the node."""
+        assert self.sealed is not None
+        model = replace(
+            self.sealed, provenance=self._provenance(seal, self.sealed.provenance.score)
+        )
+        is_written = await self._writer.write(model, SEALED, self._store.keep_again)
+        if is_written:
+            self.sealed = model
+        return is_written
+
+    def _provenance(self, seal: Seal, score: Score | None) -> Provenance:
+        candidate, trainers = seal.candidate, seal.trainers
+        return Provenance(
+            self.today(),
+            candidate.age,
+            trainers,
+            0,
+            score,
+            Sealed.of(seal),
+            candidate.run,
+            trainers,
+        )
+
+    async def keep(self, weights: Vector, provenance: Provenance, reason: str) -> None:
+        """Write a model that has no seal; a failure is recorded in the journal."""
+        await self._writer.write(self.model(weights, provenance), reason)
+
+    def model(self, weights: Vector, provenance: Provenance) -> Checkpoint:
+        """Join weights with the learner's own state, without which they could not predict."""
+        own = self._learner.state_without_moments()
+        steps = self._state.own_steps
+        return Checkpoint(
+            weights, None, None, provenance.age, steps, 0, learner=own, provenance=provenance
+        )
+
+    def score_of(self, found: Evaluation) -> Score | None:
+        """Return the score that is stored with a model; None if no figure is finite."""
+        accuracy = _finite(found.accuracy)
+        loss = _finite(found.loss)
+        if accuracy is None and loss is None:
+            return None
+        return Score(
+            accuracy,
+            loss,
+            int(found.samples),
+            has_all_classes=found.has_all_classes,
+            is_private=self._config.hides_test_results,
+        )
+
+
+def _finite(figure: float | None) -> float | None:
+    """Return a plain float, since a user's learner may give one of numpy."""
+    return float(figure) if figure is not None and math.isfinite(figure) else None

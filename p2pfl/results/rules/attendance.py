@@ -1,0 +1,127 @@
+"""Which sites make up a run, who of them is here, and how long the others are waited for.
+
+In a run with an end, the sites are fixed when `members` of them are first here together. Each then
+states them, until a seal records them. A later comer is added by the first seal that it signs with
+all the others, and a node with a new id replaces the absent site whose name it has.
+
+A run without an end consists of the sites of its newest seal, and drops one after a day.
+"""
+
+from __future__ import annotations
+
+from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.results.provenance import DAY_S
+from p2pfl.core.results.seal import SITES_MAX, Seal
+from p2pfl.results.rules.ledger import Ledger
+from p2pfl.results.rules.roster import Roster, roll_call
+
+
+class RunAttendance:
+    """Follows the sites of one node's run; call `observe` whenever the ledger has changed.
+
+    Args:
+        wait_s: how long a run with an end waits for an absent site.
+        now: monotonic seconds.
+        result_at: Unix seconds at which the node's result was stored.
+
+    Attributes:
+        members: how many sites the run is to have; 0 if it has no end.
+        sites: names by id of the run's sites, as far as they are known.
+        roster: sorts them, and whoever else is here.
+        silent: members that count as away, since they never answer.
+    """
+
+    def __init__(
+        self, ledger: Ledger, peers: PeerTable, *, wait_s: float, now: float, result_at: float
+    ) -> None:
+        self.members = ledger.own.members
+        self.sites: dict[str, str] = {}
+        self.roster = Roster((), {}, {}, {})
+        self.silent: set[str] = set()
+        self._ledger = ledger
+        self._peers = peers
+        self._wait_s = wait_s
+        self._now = self._all_here_at = now
+        self._today = self._trained_together_at = result_at
+
+    def observe(self, best: Seal | None, now: float, today: float) -> None:
+        """Call the roll, given the best seal of the run."""
+        ledger = self._ledger
+        self._now = now
+        self._today = today
+        if not ledger.is_robust:  # a site that has forgotten --members keeps the run's end
+            stated = max(one.members for one in ledger.present().values())
+            self.members = stated or (best.candidate.members if best else 0)
+        self.sites = self._fixed_sites(best) if self.members else self._recent_sites(best)
+        others = self._peers.trainers()
+        apart = {n for n in others if ledger.is_of_other_run(n) or not ledger.is_member(n)}
+        excluded = self.silent | apart
+        self.roster = roll_call(ledger.me, ledger.statements, self._peers, self.sites, excluded)
+        if not self.roster.missing:
+            self._all_here_at = now
+        if not self.roster.awaited and best is not None:
+            self._trained_together_at = today
+
+    @property
+    def has_met(self) -> bool:
+        """Whether a run with an end has got all its sites."""
+        return len(self.sites) >= self.members
+
+    @property
+    def waiting_left_s(self) -> float:
+        """How much longer a run with an end waits for its missing sites."""
+        return self._all_here_at + self._wait_s - self._now
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether nobody is away, and nobody is paused who is still waited for."""
+        return not self.roster.missing and (not self.roster.paused or self._has_waited_a_day())
+
+    @property
+    def may_seal(self) -> bool:
+        """Whether a new seal would lose nothing that is still waited for."""
+        if self.members and self.roster.missing:
+            return False
+        return self.roster.has_quorum or self._has_waited_a_day()
+
+    @property
+    def has_given_up(self) -> bool:
+        """Whether a run without an end goes on without its missing sites."""
+        return not self.members and self._has_waited_a_day()
+
+    def met(self) -> dict[str, str]:
+        """Return the names by id of the sites that were first here together; empty until then."""
+        ledger = self._ledger
+        stating = [ledger.own] if ledger.is_robust else ledger.present().values()
+        met = {
+            site.node: site.name
+            for one in stating
+            for site in one.met
+            if one.epoch == ledger.own.epoch and not ledger.is_of_other_run(site.node)
+        }
+        if len(met) < self.members <= len(self.roster.sites):
+            met = {site.node: site.name for site in self.roster.sites}
+        return dict(sorted(met.items())[:SITES_MAX]) if len(met) >= self.members > 0 else {}
+
+    def _fixed_sites(self, best: Seal | None) -> dict[str, str]:
+        sealed = best.sites if best is not None else {}
+        return sealed if len(sealed) >= self.members else self.met() or sealed
+
+    def _recent_sites(self, best: Seal | None) -> dict[str, str]:
+        ledger = self._ledger
+        if best is not None:
+            return best.sites if best.is_final else best.candidate.roster
+        if not ledger.own.ending:
+            return {}
+        # An end before the first seal is owed to all who have trained this model; an absent name
+        # counts once.
+        alike = (item for item in ledger.of_epoch().items() if item[1].layout == ledger.own.layout)
+        sites = {node: one.name for node, one in alike if one.has_data}
+        here = {node: sites[node] for node in ledger.present() if node in sites}
+        away = {name: node for node, name in sites.items() if name not in here.values()}
+        return here | {node: name for name, node in away.items()}
+
+    def _has_waited_a_day(self) -> bool:
+        # a statement expires a day after its author was last heard of, by the calendar
+        was_heard = not self._ledger.statements.keys().isdisjoint(self.roster.missing)
+        return self._today - self._trained_together_at > DAY_S and not was_heard

@@ -1,0 +1,155 @@
+"""The state of the run and its result, as the status tells them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.results.provenance import name_of_run
+from p2pfl.core.results.seal import SITES_MAX, Receipt, Seal
+from p2pfl.results.rules.roster import Roster, is_behind_old_host
+from p2pfl.results.rules.sealing import Phase
+from p2pfl.results.sealer import Sealer
+from p2pfl.support.units import count_text, list_text
+
+_MAIN_SCORES = {"auc": "AUC", "r2": "R²", "accuracy": "accuracy"}
+
+
+def describe_run(sealer: Sealer) -> dict[str, Any]:
+    """Return the entry `progress` of the status."""
+    sealing, stored = sealer.sealing, sealer.results.sealed
+    state, text = _state(sealer)
+    result = None
+    if (seal := sealing.ledger.result) is not None and stored is not None:
+        result = describe_result(seal)
+        result["ago_s"] = round(sealer.results.today() - stored.provenance.at, 3)
+    final = sealer.final
+    is_host = not sealing.ledger.own.has_data
+    return {
+        "state": state,
+        "text": text,
+        "members": sealing.members or None,
+        "run": sealing.ledger.own.run,
+        "is_partial": bool(final and final.is_partial) if is_host else sealer.departure.is_partial,
+        "had_ended": sealer.departure.had_ended,
+        "result": result,
+    }
+
+
+def describe_result(seal: Seal) -> dict[str, Any]:
+    """Return what the status tells of a seal."""
+    return {
+        "id": seal.model_id,
+        "name": name_of_run(seal.candidate.run),
+        "sites": sorted(site.name for site in seal.candidate.sites),
+        "trained_by": sorted(set(seal.trainers.values())),
+        "score": score_text(seal),
+        "is_final": seal.is_final,
+        "is_partial": seal.is_partial,
+        "shortfall": seal.shortfall if seal.is_final else "",
+    }
+
+
+def score_text(seal: Seal) -> str:
+    """The main score of a seal over all sites that tell theirs; empty if none does."""
+    for name, title in _MAIN_SCORES.items():
+        if (value := seal.mean_score(name)) is not None:
+            scored = [one for one in seal.receipts if any(m.name == name for m in one.scores)]
+            return f"{title} {value:.3f}, {_whose_mean(seal, scored)}"
+    scored = [one for one in seal.receipts if one.loss is not None]
+    return "" if seal.loss is None else f"loss {seal.loss:.3g}, {_whose_mean(seal, scored)}"
+
+
+def _whose_mean(seal: Seal, scored: list[Receipt]) -> str:
+    """Name the rows behind a score; a site with few rows of a class, for one, gives no AUC."""
+    rows = count_text(sum(one.test_rows for one in scored), "held-out row")
+    if len(scored) == len(seal.receipts):
+        return f"the sites' mean on {rows}"
+    mean = "the mean " if len(scored) > 1 else ""
+    return f"{mean}on {rows} of {list_text(sorted(one.name for one in scored))}"
+
+
+def _state(sealer: Sealer) -> tuple[str, str]:
+    sealing, roster = sealer.sealing, sealer.sealing.roster
+    own = sealing.ledger.own
+    if (final := sealer.final) is not None:
+        return "ended", _ended(sealer, final)
+    if sealing.phase is Phase.TOO_MANY:
+        return "training", f"training, but sealing nothing: there are over {SITES_MAX} sites"
+    if sealing.phase is Phase.ENDING:
+        text = f"ending, since {sealing.ending}"
+        if late := sealing.overdue():
+            text += f"; waiting for {_names(late)} to sign"
+        return "ending", text
+    if own.is_urgent and own.is_asking:
+        return "waiting", "asked for the end; in robust mode more than half of the sites must"
+    if sealing.phase is Phase.GATHERING:
+        return "waiting", _gathering(sealer) + _other_run(sealer)
+    if roster.missing and sealing.members:
+        return "waiting", _awaiting(sealer)
+    if roster.missing and own.is_asking:
+        return "waiting", f"waiting for {_names(roster.missing)}, to end the run"
+    if sealing.phase is Phase.AWAITING:
+        return "waiting", f"training, but sealing nothing until {_names(roster.awaited)} can again"
+    if len(roster.sites) < sealing.members:  # as when a site has been restarted with --no-seal
+        return "waiting", _gathering(sealer)
+    if sealing.members:
+        return "training", f"training at {count_text(len(roster.sites), 'site')} until no gain"
+    text = "training until stopped; --members or `p2pfl finish` gives the run an end"
+    return "training", text + _other_run(sealer)
+
+
+def _ended(sealer: Sealer, final: Seal) -> str:
+    text = f"the run has ended with model {final.model_id}"
+    if final.is_partial:
+        text = f"the result is partial, as {final.shortfall}; it is model {final.model_id}"
+    if not (lacking := sealer.departure.lacking(final)) or sealer.hosting is not None:
+        return text
+    if sealer.departure.had_ended:
+        return f"{text}; keeping it ready for {list_text(lacking)}, until Ctrl-C"
+    return f"{text}; passing it on to {list_text(lacking)}"
+
+
+def _gathering(sealer: Sealer) -> str:
+    sealing, roster = sealer.sealing, sealer.sealing.roster
+    here = list_text(sorted(site.name for site in roster.sites)) or "none"
+    short = max(sealing.members - len(roster.sites), 1)
+    text = f"waiting for {count_text(short, 'more site')}; here: {here}"
+    if sealing.pace.is_settled(sealer.state.own_steps):  # by now all statements have arrived
+        text += _unable(roster, sealer.peers)
+    return text
+
+
+def _awaiting(sealer: Sealer) -> str:
+    roster = sealer.sealing.roster
+    text = f"waiting for {_names(roster.missing)}"
+    if sealer.hosting is not None:
+        return text
+    text += f", {sealer.config.stop.wait_minutes:g} min at most"
+    if len(roster.sites) == 1 and sealer.is_alone_since_start:
+        text += "; if the others have ended meanwhile, ask one of them to start its node again"
+    return text
+
+
+def _other_run(sealer: Sealer) -> str:
+    """Tell a site that has come too late why the others have no part in its run."""
+    ledger = sealer.sealing.ledger
+    if not (ledger.other_ends and ledger.own.has_data) or len(sealer.sealing.roster.sites) > 1:
+        return ""
+    names = _names(ledger.other_ends[-1].sites)
+    return f". The run of {names} has ended without this site, so this is a new one"
+
+
+def _unable(roster: Roster, peers: PeerTable) -> str:
+    cut_off = [node for node in roster.unable if is_behind_old_host(node, peers)]
+    if cut_off:
+        host = peers.peer(peers.reachability.indirect[cut_off[0]].via).name
+        return f". Sealed models do not pass {host}: upgrade p2pfl there"
+    if roster.unable:
+        return f". Not counted: {_names(roster.unable)} (an earlier p2pfl, or a training loop)"
+    return ""
+
+
+def _names(names: Mapping[str, str]) -> str:
+    return list_text(sorted(names.values()))

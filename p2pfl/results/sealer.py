@@ -1,0 +1,408 @@
+"""Takes part in sealing (`results/rules/sealing.py`): publishes, fetches, signs and stores.
+
+A node states a result only once that is on its disk, so no crash takes a result back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.generations import generation_of
+from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite, squared
+from p2pfl.core.replication.documents import DocumentStore
+from p2pfl.core.replication.reader import Reader
+from p2pfl.core.results.provenance import decode_seal
+from p2pfl.core.results.seal import SITES_MAX, Seal, pack
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.errors import WireError
+from p2pfl.node.throttle import Throttle
+from p2pfl.node.training.stop import Finished
+from p2pfl.node.work import Serial
+from p2pfl.ports import Clock, Evaluation, Learner, Signer, Traffic
+from p2pfl.results.answers import Answers
+from p2pfl.results.copies import Copies
+from p2pfl.results.credit import Credit
+from p2pfl.results.departure import Departure
+from p2pfl.results.hosting import Hosting
+from p2pfl.results.result_store import ResultStore
+from p2pfl.results.rules.average import RunningAverage
+from p2pfl.results.rules.ends import ENDS, Ends
+from p2pfl.results.rules.ledger import Ledger
+from p2pfl.results.rules.sealing import Phase, Sealing, Situation, Step
+from p2pfl.results.rules.statement import STATEMENT, Proposal, Statement, shifted
+from p2pfl.support.text import printable
+
+log = logging.getLogger(__name__)
+
+_TICK_S = 0.1
+_IDLE_TICK_S = 0.5
+_WRITE_RETRY_S = 10.0
+_ROUND_BYTES = 100_000
+"""What the requests that spread one round's statements cost a node, besides their content."""
+_STATEMENTS_PER_ROUND = 8
+
+
+@dataclass(kw_only=True)
+class Sealer:
+    """Seals models beside the training, and ends the node with its run.
+
+    Attributes:
+        documents: where statements are published and read.
+        serial: runs the learner between its steps.
+        finished: returns why the node has nothing more to learn; empty if it has.
+        has_outgrown_seal: returns whether its sealed model is from before most of the learning.
+        on_run: is told the number of the run, for the provenance of the models that are kept.
+        credit: knows who has trained the node's weights.
+        differs: returns whether a member's model has other settings, and so cannot mix.
+        callers: returns the ids of the nodes that have called with another model.
+        has_crashed: the node did not shut down cleanly the last time.
+        sealing: the decisions.
+        hosting: None unless the node is a member without data.
+        is_alone_since_start: no other site has been here since the node was started.
+        departure: decides when the node may leave.
+    """
+
+    me: str
+    config: NodeConfig
+    state: GossipState
+    learner: Learner
+    peers: PeerTable
+    documents: DocumentStore
+    copies: Copies
+    results: ResultStore
+    signer: Signer | None
+    throttle: Throttle
+    traffic: Traffic
+    serial: Serial
+    clock: Clock
+    finished: Callable[[], str]
+    has_outgrown_seal: Callable[[], bool]
+    on_run: Callable[[int], None]
+    credit: Credit
+    differs: Callable[[str], bool]
+    callers: Callable[[], Collection[str]]
+    has_crashed: bool
+    sealing: Sealing = field(init=False)
+    hosting: Hosting | None = None
+    is_alone_since_start: bool = True
+    _ends: Reader[Ends] = field(default_factory=lambda: Reader(ENDS))
+    _averaged_trainers: frozenset[str] = frozenset()
+    departure: Departure = field(init=False)
+    _answers: Answers = field(init=False)
+    _average: RunningAverage = field(default_factory=RunningAverage)
+    _statements: Reader[Statement] = field(default_factory=lambda: Reader(STATEMENT))
+    _published: Statement | None = None
+    _evaluated: tuple[bytes, Evaluation] | None = None
+    _misleading: Proposal | None = None
+    _write_due: float = -math.inf
+    _started_at: float = field(init=False)
+
+    def __post_init__(self) -> None:
+        config, learner, signer = self.config, self.learner, self.signer
+        self._answers = Answers(me=self.me, config=config, learner=learner, signer=signer)
+        self._started_at = self.clock()
+        result = self._stored_result()
+        run, generation = result.candidate.epoch if result else (1, 0)
+        first = Statement(
+            name=printable(config.name),
+            layout=learner.layout.digest,
+            has_data=learner.has_data,
+            run=max(config.stop.run_number, run),
+            generation=max(generation_of(self.state.age), generation),
+            members=config.stop.members or 0,
+            result=result,
+        )
+        ledger = Ledger(
+            me=self.me,
+            swarm=config.swarm,
+            is_member=lambda peer: self.peers.is_member(peer) and not self.differs(peer),
+            is_signed=signer.is_signed if signer else None,
+            is_robust=config.fault_model == "byzantine",
+            statements={self.me: first},
+        )
+        self.sealing = Sealing(
+            ledger,
+            self.peers,
+            self._situation(),
+            wait_s=60 * config.stop.wait_minutes,
+            is_costly=learner.layout.size > LARGE_VALUES,
+            result_at=self.results.sealed.provenance.at if self.results.sealed else math.inf,
+        )
+        self.departure = Departure(self.sealing, self.peers, config, self.clock())
+        if not learner.has_data:
+            self.hosting = Hosting(
+                ledger=ledger,
+                peers=self.peers,
+                documents=self.documents,
+                callers=self.callers,
+                attended_at=self.clock(),
+            )
+        self.copies.may_have = self._may_have_models
+
+    @property
+    def final(self) -> Seal | None:
+        """The seal with which the node's run has ended."""
+        return self.sealing.final or (self.hosting.end if self.hosting else None)
+
+    @property
+    def is_early(self) -> bool:
+        """Whether the run's sites have not met yet, and this one is still willing to wait."""
+        waited_s = self.clock() - self._started_at
+        return (
+            self.sealing.phase is Phase.GATHERING and waited_s < 60 * self.config.stop.wait_minutes
+        )
+
+    def is_of_other_run(self, peer: str) -> bool:
+        """Return whether a member must not mix with this node; after the end, no site does."""
+        if self.sealing.ledger.is_of_other_run(peer):
+            return True
+        if not self.peers.supports(peer, Capability.SEALS):
+            return False
+        if self.sealing.final is not None:
+            return True
+        return self.hosting is not None and self.hosting.keeps_apart(peer)
+
+    def _may_have_models(self, peer: str) -> bool:
+        """A result goes only to the sites of its run, and to hosts."""
+        final = self.final
+        return final is None or peer in final.candidate.named or not self.peers.has_data(peer)
+
+    def trained_by(self, keys: frozenset[str] | None = None) -> dict[str, str]:
+        """Return the names by id of these trainers; by default those of the present weights."""
+        ledger = self.sealing.ledger
+        known = dict(ledger.own.result.trainers) if ledger.own.result else {}
+        known |= {node: one.name for node, one in ledger.statements.items()}
+        return self.credit.named(self.credit.keys() if keys is None else keys, known)
+
+    def before_update(self) -> None:
+        """Call before the node adds an update of its own."""
+        self._average.add(self.state.x, self.state.age, self.state.lineage)
+        self._averaged_trainers = self.credit.keys()
+
+    async def finish(self) -> None:
+        """Ask for the run to end now."""
+        if self.final is None:  # or the request would stand, and end the sites that come next
+            self.sealing.finish(f"{self.config.name} asked for the end")
+
+    async def run(self) -> None:
+        """Work until cancelled.
+
+        Raises:
+            Finished: the run has ended, and this node may leave.
+        """
+        sealing = self.sealing
+        before = self._statements.read(self.documents).get(self.me)
+        sealing.resume(before, has_crashed=self.has_crashed)
+        ends = self._ends.read(self.documents).get(self.me)
+        if self.hosting is not None and self.hosting.resume(ends, self.clock()):
+            sealing.state(result=None)
+        while True:
+            if len(self.peers.trainers()) >= SITES_MAX:
+                self._withdraw()
+            self._observe()
+            self._move_models()
+            await self._adopt()
+            self._propose()
+            await self._answer()
+            self._publish()
+            if reason := self.departure.reason(self.copies.received_values, self.clock()):
+                raise Finished(reason)
+            is_busy = sealing.phase is Phase.ENDING or self._is_leaving() or sealing.open_proposal()
+            await asyncio.sleep(_TICK_S if is_busy else _IDLE_TICK_S)
+
+    # --- statements ------------------------------------------------------------------------------
+
+    def _is_leaving(self) -> bool:
+        departure = self.departure
+        has_just_ended = self.sealing.final is not None and not departure.had_ended
+        return self.hosting is None and (departure.is_stopping or has_just_ended)
+
+    def _observe(self) -> None:
+        sealing, documents = self.sealing, self.documents
+        sealing.observe(
+            self._statements.read(documents), self._ends.read(documents), self._situation()
+        )
+        self.on_run(sealing.ledger.own.run)
+        self.is_alone_since_start &= len(sealing.roster.sites) <= 1
+        if self.hosting is not None:
+            self.hosting.tick(self.clock())
+
+    def _situation(self) -> Situation:
+        return Situation(
+            age=self.state.age,
+            steps=self.state.own_steps,
+            traffic_bytes=self.traffic.bytes_in + self.traffic.bytes_out,
+            rows=self._answers.rows,
+            is_paused=self.throttle.is_paused,
+            finished=self.finished(),
+            has_outgrown_result=self.has_outgrown_seal(),
+            now=self.clock(),
+            today=self.results.today(),
+        )
+
+    def _publish(self) -> None:
+        own = self.sealing.ledger.own
+        if own is not self._published:
+            self._published = own
+            self.documents.publish(STATEMENT, pack(own), self.clock())
+
+    def _withdraw(self) -> None:
+        """Leave the room of statements to the other documents of a large swarm."""
+        self.sealing.withdraw()
+        if self.documents.exclude(STATEMENT.name) and self.config.stop.members:
+            log.warning("over %d sites seal no model, so this run cannot end with one", SITES_MAX)
+
+    # --- models ----------------------------------------------------------------------------------
+
+    def _stored_result(self) -> Seal | None:
+        stored = self.results.sealed
+        if stored is None or stored.provenance.sealed is None:
+            return None
+        try:
+            seal = decode_seal(stored.provenance.sealed.record)
+        except WireError as error:
+            log.warning("the seal of the stored result cannot be read: %s", error)
+            return None
+        if seal.defect(self.signer.is_signed if self.signer else None):
+            return None  # as one from before the swarm had a key
+        if seal.candidate.layout == self.learner.layout.digest:
+            self.copies.add(stored.weights)
+        return seal
+
+    def _move_models(self) -> None:
+        """Get the weights of the open proposal and of a better seal, and pass on what is here."""
+        sealing, ledger, copies = self.sealing, self.sealing.ledger, self.copies
+        sources: dict[bytes, list[str]] = {}
+        for seal in [*filter(None, [ledger.result]), *sealing.better_seals()]:
+            holders = [one for one in ledger.holders(seal) if one != self.me]
+            if holders and seal.candidate.layout == ledger.own.layout:
+                sources[seal.candidate.model] = holders
+        opened = sealing.open_proposal()
+        if opened is not None and opened[1].candidate.layout == ledger.own.layout:
+            proposer, proposal = opened
+            sites = [site.node for site in proposal.candidate.sites]
+            sources[proposal.base] = [proposer, *sites]
+        held = [seal.candidate.model for seal in sealing.better_seals()]
+        records = (ledger.own.result, ledger.own.proposal, opened[1] if opened else None)
+        held += [record.candidate.model for record in records if record is not None]
+        if ledger.own.proposal is not None and ledger.own.proposal.drafts:
+            held.append(ledger.own.proposal.base)
+        if ledger.own.answer is not None and ledger.own.answer.receipt is not None:
+            held.append(ledger.own.answer.receipt.model)
+        copies.keep_only({*sources, *held})
+        if opened is not None:
+            self._weights_of(opened[1])  # a host needs them once the candidate is sealed
+        if ledger.result is not None and ledger.result.candidate.layout == ledger.own.layout:
+            sources.setdefault(ledger.result.candidate.model, [])
+        for digest, holders in sources.items():
+            copies.spread(digest, holders)
+
+    def _weights_of(self, proposal: Proposal) -> Vector | None:
+        """Those of a proposal's candidate, if its base is here and leads to them."""
+        model = proposal.candidate.model
+        base = self.copies.get(proposal.base)
+        if self.copies.get(model) is None and base is not None and proposal != self._misleading:
+            weights = shifted(base, proposal.shift_at, proposal.shift)
+            if not is_finite(weights) or self.copies.add(weights) != model:
+                self._misleading = proposal
+        return self.copies.get(model)
+
+    async def _adopt(self) -> None:
+        """Store the best seal whose model is here, if it ranks above the result."""
+        if self.clock() < self._write_due:
+            return
+        for seal in self.sealing.better_seals():
+            model = seal.candidate.model
+            if self.sealing.ledger.has_stored(self.me, model) and self.copies.get(model) is None:
+                is_written = await self.results.reseal(seal)
+            elif (weights := self.copies.get(model)) is not None:
+                evaluated = self._evaluated
+                found = evaluated[1] if evaluated and evaluated[0] == model else None
+                is_written = await self.results.keep_sealed(weights, seal, found)
+            else:
+                continue
+            if is_written:
+                self.sealing.state(result=seal)
+            else:
+                self._write_due = self.clock() + _WRITE_RETRY_S
+            return
+
+    # --- proposing and answering -----------------------------------------------------------------
+
+    def _propose(self) -> None:
+        step = self.sealing.to_propose()
+        own = self.sealing.ledger.own
+        if step is Step.FRESH:
+            self.sealing.state(proposal=self._fresh())
+        elif step is Step.NEXT_DRAFT and own.proposal is not None:
+            self.sealing.state(proposal=self._next_draft(own.proposal))
+        elif step is Step.FINAL:
+            candidate = self.sealing.final_candidate()
+            self.sealing.state(proposal=Proposal(candidate, candidate.model))
+
+    def _fresh(self) -> Proposal:
+        sealing, state = self.sealing, self.state
+        frozen = self._average.frozen(state.x, state.age, state.lineage, state.cycle_steps)
+        model = self.copies.add(frozen)
+        overhead = _ROUND_BYTES + _STATEMENTS_PER_ROUND * self._statements.nbytes
+        if sealing.members:  # or a tiny model would wait for minutes for each seal that it needs
+            overhead = min(overhead, 2 * frozen.nbytes)
+        cost = 2 * frozen.nbytes + overhead
+        sealing.pace.on_proposal(state.own_steps, self._situation().traffic_bytes, cost)
+        is_averaged = self._average.is_usable(state.age, state.lineage, state.cycle_steps)
+        trainers = self.trained_by(self._averaged_trainers if is_averaged else None)
+        candidate = sealing.fresh_candidate(model, trainers)
+        return Proposal(candidate, model, drafts=self._answers.drafts_among(candidate.sites))
+
+    def _next_draft(self, draft: Proposal) -> Proposal:
+        base = self.copies.get(draft.base)
+        assert base is not None
+        answers = self.sealing.ledger.answers(draft.candidate).values()
+        tallies = [answer.tally or b"" for answer in answers]
+        base, at, shift, drafts = self._answers.next_draft(draft, base, tallies)
+        if not shift:  # a new base, which all have to fetch
+            self.sealing.pace.on_further_draft(2 * base.nbytes + _ROUND_BYTES // 3)
+        model = self.copies.add(shifted(base, at, shift))
+        candidate = self.sealing.next_draft(draft.candidate, model)
+        return Proposal(candidate, self.copies.add(base), at, shift, drafts)
+
+    async def _answer(self) -> None:
+        proposal = None if self.departure.is_parting else self.sealing.to_answer()
+        if proposal is None:
+            return
+        candidate, own = proposal.candidate, self.sealing.ledger.own
+        facts = self.sealing.facts_for(candidate)
+        if candidate.layout != own.layout and own.result is not None:
+            self.sealing.on_answer(
+                candidate, self._answers.answer_again(candidate, own.result, facts)
+            )
+            return
+        weights = self._weights_of(proposal)
+        if weights is None or not self._is_near(proposal, weights):
+            return
+        self._publish()  # the others need not wait for this node's tally of its own draft
+        async with self.serial.turn() as executor:
+            began = self.clock()
+            answer, evaluation = await executor(self._answers.answer, proposal, weights, facts)
+            self.sealing.pace.on_work(began, self.clock())
+        self._evaluated = candidate.model, evaluation
+        self.sealing.on_answer(candidate, answer)
+
+    def _is_near(self, proposal: Proposal, weights: Vector) -> bool:
+        """In robust mode a site signs only a model near its own, or one that it has signed before.
+
+        Its own has moved since the candidate was frozen, as far as it leads its running average.
+        """
+        state = self.state
+        if self.config.fault_model != "byzantine" or proposal.candidate.ending:
+            return True
+        own = self._average.frozen(state.x, state.age, state.lineage, state.cycle_steps)
+        moved = math.sqrt(squared(state.x - own))
+        return math.sqrt(squared(weights - own)) <= state.distances.clip() + 2 * moved

@@ -1,0 +1,1 @@
+"""Secure sums among the sites of a roster."""

@@ -1,0 +1,38 @@
+"""The node stands without what is built on it."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from p2pfl.node import features
+
+GOSSIP = """
+import asyncio, sys
+
+for hidden in ("results", "lockstep", "sums"):
+    sys.modules[f"p2pfl.{hidden}"] = None  # importing it now fails
+
+from tests.node.swarm import Swarm, targets
+
+async def average():
+    swarm.start_all_averaging(targets(4))
+    await asyncio.sleep(30)
+
+swarm = Swarm()
+swarm.play(average)
+print(abs(swarm.vectors() - targets(4).mean(axis=0)).max())
+"""
+
+
+@pytest.mark.slow
+def test_nodes_gossip_with_results_lockstep_and_sums_hidden():
+    root = Path(__file__).parents[2]
+    distance = subprocess.check_output([sys.executable, "-c", GOSSIP], cwd=root, text=True)
+    assert float(distance) < 1e-3
+
+
+@pytest.mark.parametrize("name", features.__all__)
+def test_a_feature_is_loaded_by_its_name(name):
+    assert getattr(features, name).__name__ == name
