@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from p2pfl.core.durations import CostPause
 from p2pfl.core.replication.documents import Document
 from p2pfl.lan.transport.cache import TTL_FACTOR
 
@@ -23,6 +24,7 @@ class DataReport:
         self._json = b""
         self._made_from: tuple[int, set[str]] | None = None
         self._fresh_until = 0.0
+        self._ttl = CostPause(TTL_FACTOR)
         self._making = asyncio.Lock()
 
     @property
@@ -42,7 +44,7 @@ class DataReport:
             if sources != self._made_from and began >= self._fresh_until:
                 self._json = await asyncio.to_thread(self._make, node.documents_of_run(), live)
                 self._made_from = sources
-                self._fresh_until = began + TTL_FACTOR * (node.clock() - began)
+                self._fresh_until = began + self._ttl.record(node.clock() - began)
         return self._json
 
     def _make(self, documents: Collection[Document], live: Collection[str]) -> bytes:

@@ -16,16 +16,14 @@ from collections import deque
 from typing import TypeVar
 
 from p2pfl.config import NodeConfig, TrainConfig
+from p2pfl.core.durations import SMOOTHING, CostPause, StallFilter
 
 T = TypeVar("T")
-
-_SMOOTHING = 0.2
-"""Share of a new measurement in a moving average: about the last ten count."""
 
 
 def smoothed(mean: float, value: float) -> float:
     """Exponential moving average whose first value is the first measurement."""
-    return value if mean == 0 else mean + _SMOOTHING * (value - mean)
+    return value if mean == 0 else mean + SMOOTHING * (value - mean)
 
 
 def put_bounded(table: dict[str, T], key: str, value: T, limit: int) -> None:
@@ -192,6 +190,7 @@ class StepController:
         self._config = config
         self._step_s: float | None = None
         self._is_cold = True
+        self._stalls = StallFilter()
         self._updates_s = deque[float](maxlen=_UPDATES_KEPT)
         self._target_s = config.cycle_target_s
 
@@ -206,11 +205,9 @@ class StepController:
     def record_cycle(self, steps: int, seconds: float) -> None:
         """Record a cycle's duration; the second measurement replaces the first, a cold start."""
         step_s = seconds / steps
-        if self._step_s is None or self._is_cold:
-            self._is_cold = self._step_s is None
-            self._step_s = step_s
-        else:
-            self._step_s = 0.7 * self._step_s + 0.3 * step_s
+        mean_s = 0.0 if self._step_s is None or self._is_cold else self._step_s
+        self._is_cold = self._step_s is None
+        self._step_s = self._stalls.smoothed(mean_s, step_s, share=0.3)
 
     def record_update(self, seconds: float) -> None:
         """Record how long an update took to be added to the model."""
@@ -237,7 +234,8 @@ class CheckpointPace:
     """Schedules checkpoints: larger or slower ones are written less often.
 
     In any T seconds at most rate x (T + `CHECKPOINT_BURST_S`) bytes are written, and writing takes
-    at most `checkpoint_share` of the time. The checkpoint at shutdown is exempt.
+    at most `checkpoint_share` of the time, as far as `CostPause` allows. The checkpoint at shutdown
+    is exempt.
 
     Args:
         config: of the node.
@@ -247,7 +245,7 @@ class CheckpointPace:
 
     def __init__(self, config: NodeConfig, size: int, now: float) -> None:
         self._least_s = config.checkpoint_every_s
-        self._share = config.checkpoint_share
+        self._pause = CostPause(1 / config.checkpoint_share)
         per_byte_s = _DAY_S / config.checkpoint_bytes_per_day
         self._per_byte_s = per_byte_s
         weights_s = 4 * size * per_byte_s
@@ -274,6 +272,6 @@ class CheckpointPace:
     def record_write(self, began: float, now: float, state_bytes: int = 0) -> None:
         """Record a checkpoint attempt, successful or not, with the size of the learner's state."""
         size_s = self._size_s + state_bytes * self._per_byte_s
-        self._cost_s = max(size_s, (now - began) / self._share)
+        self._cost_s = max(size_s, self._pause.record(now - began))
         self._paid = max(self._paid + self._cost_s, now - CHECKPOINT_BURST_S)
         self._earliest = now + self._least_s

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from p2pfl.compat.outputs import with_old_fields
+from p2pfl.core.durations import CostPause
 from p2pfl.core.events import (
     ACCEPTED,
     REFUSED,
@@ -288,14 +289,12 @@ class DashboardState:
 
     async def run(self) -> None:
         """Poll the node's status until cancelled."""
-        before_s = 0.0
+        pause = CostPause(_POLL_FACTOR)
+        pause.record(0.0)  # the first poll is a cold start
         while True:
             began = self._clock()
             self._update(self.status())
-            took_s = self._clock() - began
-            # one slow poll was only interrupted, as on a busy device
-            await asyncio.sleep(max(_POLL_S, _POLL_FACTOR * min(took_s, before_s)))
-            before_s = took_s
+            await asyncio.sleep(max(_POLL_S, pause.record(self._clock() - began)))
 
     def _build_view(self) -> tuple[bytes, dict[int, tuple[bytes, int]]]:
         """Return the view's JSON without curves, and an empty cache of responses by `since`."""

@@ -2,13 +2,15 @@
 
 Everything that the node does for a large model follows from hand-overs, and costs several times as
 much as they do. So they get a small share of the loop's time, and a larger one while the company is
-new, when models move fastest and a short training may soon be over.
+new, when models move fastest and a short training may soon be over. One stalled hand-over does not
+lengthen the pause after it, and several do so only up to a bound.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
+from statistics import median_low
 
 from p2pfl.core.parameters import LARGE_VALUES
 
@@ -21,6 +23,8 @@ LONG_S = 0.02
 """A hand-over of more CPU time is slowed by a busy machine as the steps are, so its wall time
 counts. That of a shorter one is mostly chance."""
 
+_SMALL_PAUSE_MAX_S, _PAUSE_MAX_S = 10.0, 300.0
+"""The longest pause of a small model in company, and of any other."""
 _EARLY_CYCLES = 5
 """The company is new while a cycle would be more than a fifth of all steps taken in it."""
 _COSTS_KEPT = 3
@@ -43,7 +47,7 @@ class HandOverPace:
 
     def __init__(self, size: int) -> None:
         self._is_large = size > LARGE_VALUES
-        self._costs = deque[float](maxlen=_COSTS_KEPT if self._is_large else 1)
+        self._costs = deque[float](maxlen=_COSTS_KEPT)
         self._handed_at = -math.inf
         self._steps_in_company = 0
         self._refreshes = 0
@@ -65,6 +69,8 @@ class HandOverPace:
                 return is_long
         cost_s = self._cost_s
         waited_s = now - self._handed_at
+        if waited_s >= (_SMALL_PAUSE_MAX_S if has_peers and not self._is_large else _PAUSE_MAX_S):
+            return True
         if not has_peers:
             return waited_s >= max(cost_s / TIME_SHARE_ALONE, ALONE_EVERY_S)
         is_early = _EARLY_CYCLES * steps >= self._steps_in_company + steps
@@ -93,7 +99,11 @@ class HandOverPace:
 
     def on_hand_over(self, steps: int, began: float, now: float, cpu_s: float) -> None:
         """Record a hand-over; `steps` are those of it that were taken in company."""
-        self._costs.append(max(cpu_s, now - began) if cpu_s > LONG_S else cpu_s)
+        wall_s = now - began
+        if cpu_s > LONG_S:
+            self._costs.append(max(cpu_s, wall_s))
+        else:  # Windows counts CPU time in ticks of 1/64 s, so it reads 0 or too much
+            self._costs.append(min(cpu_s or LONG_S, wall_s or cpu_s))
         self._handed_at = now
         self._refreshes = 0
         self._mixed_at = math.inf
@@ -106,5 +116,6 @@ class HandOverPace:
 
     @property
     def _cost_s(self) -> float:
-        """Fresh memory and busy moments only ever make a hand-over longer."""
-        return min(self._costs, default=0.0)
+        """The usual cost; fresh memory lengthens several hand-overs of a large model."""
+        costs = self._costs or [0.0]
+        return min(costs) if self._is_large else median_low(costs)

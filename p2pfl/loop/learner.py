@@ -69,7 +69,7 @@ class Timing:
         cpu_clock: seconds for which the calling thread has computed.
     """
 
-    clock: Clock = time.monotonic
+    clock: Clock = time.perf_counter  # `monotonic` counts in ticks of 1/64 s on Windows
     cpu_clock: Clock = time.thread_time
     channel: Callable[[], Channel[Any]] = SimpleQueue
 

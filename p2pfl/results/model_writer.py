@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable
 
 from p2pfl.config import NodeConfig
+from p2pfl.core.durations import CostPause
 from p2pfl.core.results.provenance import HISTORY, SHARED
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Checkpoint, Clock, Executor, ModelStore
@@ -19,8 +20,6 @@ _WEAR_SHARE = 1 / 3
 _BURST_MODELS = 8.0
 _HISTORY_TIME_SHARE = 0.005
 """Of the time, that writing the history may take."""
-_WRITE_MAX_S = 10.0
-"""A longer write counts as this long, since the device may have slept."""
 
 
 class ModelWriter:
@@ -49,7 +48,7 @@ class ModelWriter:
         self._tokens_per_s = _WEAR_SHARE * config.checkpoint_bytes_per_day / _DAY_S / model_bytes
         self._tokens = _BURST_MODELS
         self._refilled_at = clock()
-        self._write_s = 0.0
+        self._history_pause = CostPause(1 / _HISTORY_TIME_SHARE)
         self._written_at: dict[str, float] = {}
 
     def may_write(self, reason: str) -> bool:
@@ -60,7 +59,7 @@ class ModelWriter:
         self._refilled_at = now
         pause_s = self._config.checkpoint_every_s
         if reason == HISTORY:
-            pause_s = max(pause_s, self._write_s / _HISTORY_TIME_SHARE)
+            pause_s = max(pause_s, self._history_pause.seconds)
         is_rested = now - self._written_at.get(reason, -math.inf) >= pause_s
         return is_rested and self._tokens >= (1 if reason == SHARED else 2)
 
@@ -85,5 +84,5 @@ class ModelWriter:
             else:
                 self._recorder.fault("checkpoint", f"the {reason} model is not kept: {error}")
             return False
-        self._write_s = min(self._clock() - self._written_at[reason], _WRITE_MAX_S)
+        self._history_pause.record(self._clock() - self._written_at[reason])
         return True

@@ -69,7 +69,7 @@ def test_the_rtt_table_is_bounded():
 def test_slowness_is_measured_against_the_median_peer_however_slow_the_others_are():
     times = PeerTimes(10)
     assert times.slowness("fast 0") == 1
-    for number in range(5):
+    for number in [*range(5)] * 2:
         times.of(f"fast {number}").whole.on_reply(0.01)
         times.of(f"slow {number}").whole.on_reply(1e6)
     assert times.slowness("fast 0") == times.slowness("stranger") == 1

@@ -58,3 +58,21 @@ def test_a_refresh_waits_for_the_last_part_and_is_limited_in_a_cycle():
 def test_a_loop_follows_a_peers_update_but_not_the_exchange_of_its_own():
     assert cycles([0.1], 52, mixed_at=[47])[0] == [1, 9, 11, 14, 17]
     assert cycles([0.1], 52, mixed_at=[36, 47])[0] == [1, 9, 11, 14, 12]
+
+
+def test_a_stalled_hand_over_of_a_small_model_does_not_put_off_the_next():
+    assert cycles([0.001] * 100 + [4.0, 0.001], size=1000)[0] == [1] * 400
+
+
+def test_stalls_in_a_row_put_it_off_by_ten_seconds_at_most():
+    lengths, _ = cycles([0.001] * 100 + [4.0] * 3 + [0.001], size=1000)
+    assert max(lengths) * STEP_S == 10
+    assert lengths[-1] == 1
+
+
+@pytest.mark.parametrize("cpu_s", [0.003, 0.0, 1 / 64])
+def test_a_cpu_clock_that_counts_in_ticks_gives_the_same_pace(cpu_s):
+    pace = HandOverPace(1000)
+    pace.on_hand_over(100, -0.003, 0.0, cpu_s)
+    assert not pace.is_due(1, 100, 0.19, has_peers=True)
+    assert pace.is_due(1, 100, 0.21, has_peers=True)

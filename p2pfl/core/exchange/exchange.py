@@ -29,6 +29,7 @@ from p2pfl.core.codecs import (
     largest_nbytes,
     near,
 )
+from p2pfl.core.durations import StallFilter
 from p2pfl.core.events import Outcome, Refusal, refused, rejected
 from p2pfl.core.exchange.byzantine import ROUNDING, Admitted
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
@@ -141,10 +142,11 @@ class GossipState(Replica):
         self._budget = MixingBudget(config.mixing_weight)
         self._next_expiry = -math.inf
         self._round_trip_s = 0.0
+        self._cycle_stalls = StallFilter()
 
     def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
         """Record the time since the previous cycle, after `apply`."""
-        self.cycle_s = smoothed(self.cycle_s, seconds)
+        self.cycle_s = self._cycle_stalls.smoothed(self.cycle_s, seconds)
         steps = self.cycle_steps if learning_rate > 0 else 0
         self._round_trip_s = self.times.median_s()
         self.rule.on_cycle(steps, self.cycle_s, self._round_trip_s, now)

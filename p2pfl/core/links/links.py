@@ -17,6 +17,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from p2pfl.core.codecs import NEAR, round_trip_nbytes
+from p2pfl.core.durations import StallFilter
 from p2pfl.core.limits import put_bounded, smoothed
 from p2pfl.core.links.cpu_load import Load
 
@@ -77,6 +78,8 @@ def slow_bytes_per_s(size: int) -> float:
 class RttEstimator:
     """Smoothed mean and deviation of round-trip times.
 
+    A stall enters only the deviation, so it lengthens the next timeouts and nothing else.
+
     Attributes:
         misses: consecutive timeouts.
     """
@@ -84,6 +87,7 @@ class RttEstimator:
     mean_s: float = 0.0
     deviation_s: float = 0.0
     misses: int = 0
+    stalls: StallFilter = field(default_factory=StallFilter)
 
     def on_reply(self, seconds: float) -> None:
         """Record a reply that took `seconds`."""
@@ -91,7 +95,7 @@ class RttEstimator:
             self.deviation_s = seconds / 2
         else:
             self.deviation_s = smoothed(self.deviation_s, abs(seconds - self.mean_s))
-        self.mean_s = smoothed(self.mean_s, seconds)
+        self.mean_s = self.stalls.smoothed(self.mean_s, seconds)
         self.misses = 0
 
     def on_timeout(self) -> None:
@@ -234,7 +238,8 @@ class PeerTimes:
             return 1.0
         theirs = known.claimed_bandwidth  # a node that is not slow gives any claim the maximum
         by_line = self.bandwidth / theirs if theirs < self.bandwidth else 1.0
-        return max(known.whole.mean_s / (median_s or math.inf), min(by_line, _SLOWNESS_MAX))
+        mean_s = known.whole.mean_s if known.whole.stalls.is_confirmed else 0.0
+        return max(mean_s / (median_s or math.inf), min(by_line, _SLOWNESS_MAX))
 
     def timeout_s(self, peer: str, *, whole: bool) -> float:
         """Return the timeout for `peer`, based on other peers if it is new; 0 if all are."""

@@ -9,10 +9,12 @@ import time
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
+from p2pfl.core.durations import CostPause
 from p2pfl.ports import Clock
 
 TTL_FACTOR = 20.0
 """Lifetime as a multiple of the computation time: at most 5 % of a core."""
+_TTL_MAX_S = 10.0
 
 T = TypeVar("T")
 
@@ -32,6 +34,7 @@ class Cached(Generic[T]):
         self._make = make
         self._fresh_s = fresh_s
         self._clock = clock
+        self._ttl = CostPause(TTL_FACTOR, _TTL_MAX_S)
         self._entry: tuple[float, T] | None = None
 
     def __call__(self) -> T:
@@ -40,5 +43,5 @@ class Cached(Generic[T]):
         if self._entry is None or began > self._entry[0]:
             value = self._make()
             took_s = self._clock() - began
-            self._entry = began + max(self._fresh_s, TTL_FACTOR * took_s), value
+            self._entry = began + max(self._fresh_s, self._ttl.record(took_s)), value
         return self._entry[1]

@@ -27,6 +27,7 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core import events
 from p2pfl.core.codecs import Encoded, Snapshot
+from p2pfl.core.durations import CostPause
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import UPDATE_STEPS, StepController
 from p2pfl.core.membership.peer_table import PeerTable
@@ -61,12 +62,12 @@ class Periodic:
     """Spaces out a job by at least `every_s`, and so that it takes `GUEST_SHARE` of the time."""
 
     def __init__(self, every_s: float, due: float) -> None:
-        self.due, self._every_s, self._took_s = due, every_s, math.inf
+        self.due, self._every_s = due, every_s
+        self._pause = CostPause(1 / GUEST_SHARE - 1)
 
     def record(self, began: float, now: float) -> None:
-        """Record a run; the shorter of the last two counts, as the process may have been frozen."""
-        took_s, self._took_s = min(self._took_s, now - began), now - began
-        self.due = now + max(self._every_s, took_s * (1 / GUEST_SHARE - 1))
+        """Record a run."""
+        self.due = now + max(self._every_s, self._pause.record(now - began))
 
 
 class _Trained(NamedTuple):

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import math
 
+from p2pfl.core.durations import CostPause
+
 SETTLING_STEPS = 800
 """After sites have come together; before, the model may not know the data of all."""
 _EVERY_STEPS_MIN, _EVERY_STEPS_MAX = 500, 60_000
@@ -28,6 +30,7 @@ class SealPace:
         self._proposed_at = -math.inf
         self._bytes_due = 0.0
         self._time_due = -math.inf
+        self._pause = CostPause(1 / COST_SHARE)
 
     def on_new_company(self, steps: int) -> None:
         """Other sites are here now. Their first seal does not wait for earlier ones to be paid."""
@@ -56,4 +59,4 @@ class SealPace:
 
     def on_work(self, began: float, now: float) -> None:
         """The learner was busy with a candidate."""
-        self._time_due = max(self._time_due, began) + (now - began) / COST_SHARE
+        self._time_due = max(self._time_due, began) + self._pause.record(now - began)
