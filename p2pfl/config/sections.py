@@ -100,7 +100,12 @@ class GossipConfig(WithAuto):
         description="where exchanges are compressed, whole models are mixed for up to this long "
         "before an export and when a stop condition holds",
     )
-    mixing_weight: float = Field(0.5, gt=0, le=1, description="c0, mixing weight of a fresh model")
+    mixing_rule: str = Field(
+        "staleness", description="chooses each exchange's mixing weight; you can register your own"
+    )
+    mixing_weight: float = Field(
+        0.5, gt=0, le=1, description="c0, mixing weight of a fresh model; no rule gets more"
+    )
     max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
     exchanges_per_cycle: Count = Field(
         2,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from p2pfl.config import NodeConfig
 from p2pfl.core import aggregation
 from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
+from p2pfl.core.exchange import weighting
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.topology import parse_rule
@@ -16,12 +17,18 @@ def check_config(config: NodeConfig) -> None:
     """Check the names in a configuration against the registries, before anything starts.
 
     Raises:
-        ConfigError: the codec, topology rule or aggregation rule is unknown, or `robust.window` is
-            too small for the rule.
+        ConfigError: the codec or a rule is unknown, or does not fit the table `[robust]`.
     """
     standalone(config.gossip.codec)
     parse_rule(config.topology)
     aggregation.check(config)
+    rule = weighting.RULES.find(config.gossip.mixing_rule)
+    is_aggregated = config.fault_model == "byzantine" and config.robust.rule != "clip"
+    if is_aggregated and rule.function is not weighting.by_staleness:
+        raise ConfigError(
+            f"gossip.mixing_rule does nothing with robust.rule = '{config.robust.rule}', which "
+            "aggregates many models at once; remove one of them"
+        )
 
 
 def check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None) -> None:

@@ -37,6 +37,7 @@ from p2pfl.node.config_checks import check_config, check_throttle
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.moments import MomentSwaps
+from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.gossip_mode import GossipMode
 from p2pfl.node.hooks import Run
@@ -368,6 +369,13 @@ class Node:
             rng=self._rng,
             spawn=self._spawn,
         )
+        self.state.surroundings = self._neighbourhood = Neighbourhood(
+            learner=self.learner,
+            peers=self.peers,
+            neighbours=self.initiator.neighbours,
+            tells_samples=self.config.tells_samples,
+            limit=self.config.limits.max_peers,
+        )
         self.puller = Puller(
             state=self.state,
             members=self.members,
@@ -479,6 +487,7 @@ class Node:
             incompatible=self.incompatible,
             one_way=self.one_way,
             uploads=self.puller.uploads,
+            neighbourhood=self._neighbourhood,
             peers=self.peers,
             rpc=self.rpc,
             handlers={SwapMoments: self._swaps, **self.mode.handlers},

@@ -40,17 +40,17 @@ from p2pfl.core.exchange.mixing import (
     MixResult,
     add_flow_step,
     add_near_flow_step,
-    mixing_weight,
     staleness,
     subtract_flow_step,
 )
 from p2pfl.core.exchange.replica import Replica
 from p2pfl.core.exchange.reply_cache import OpenExchange, OpenExchanges, ReplyCache
+from p2pfl.core.exchange.weighting import RULES, Meeting, Pair, Surroundings
 from p2pfl.core.limits import smoothed
 from p2pfl.core.links.link_policy import LinkPolicy
 from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
 from p2pfl.core.parameters import LARGE_VALUES, Vector
-from p2pfl.core.parameters.parts import Part, size_of
+from p2pfl.core.parameters.parts import Part, Step, size_of
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
@@ -95,6 +95,7 @@ class GossipState(Replica):
 
     Attributes:
         times, link_policy: estimates of the links, and what is decided from them.
+        surroundings: tells of the swarm; a node puts in its own.
     """
 
     def __init__(
@@ -138,6 +139,8 @@ class GossipState(Replica):
             limit_bytes=max(limits.reply_cache_bytes, 2 * largest_nbytes(weights.size)),
             limit_peers=limits.max_peers,
         )
+        self.surroundings: Surroundings = Pair()
+        self._mixing_rule = RULES.find(config.mixing_rule)
         self._config = config
         self._budget = MixingBudget(config.mixing_weight)
         self._next_expiry = -math.inf
@@ -290,7 +293,7 @@ class GossipState(Replica):
             return None
         x, payload = self._values(exchange.part), flow.payload
         subtract = subtract_flow_step(x, payload, norm)
-        subtract = self.rule.watch_flow(subtract, self.x, exchange.part, peers_pace)
+        subtract = self._watched(subtract, exchange.peer, flow, (self.age, flow.age), peers_pace)
         if payload.codec == TERNARY:
             x = Part(self.x, exchange.part)
         exchange.is_settling = True
@@ -453,24 +456,9 @@ class GossipState(Replica):
         Args:
             peers_pace: of the initiator, if both ends learn from the flow; else 0.
         """
-        times = self.times.of(peer)
-        round_trip_s = max(times.small.mean_s, times.whole.mean_s)
-        tau = staleness(
-            version_lag_steps=newest_steps - request.own_steps,
-            cycle_steps=request.cycle_steps,
-            lag_cycles=request.lag_cycles,
-            residence_s=request.residence_s,
-            round_trip_s=round_trip_s,
-            cycle_s=self.cycle_s,
-        )
-        # no model on this link is fresher, and a discount would only slow down its rare mixing
-        usual_cycles = round_trip_s / self.cycle_s if self.cycle_s > 0 else 0.0
-        weight = mixing_weight(
-            tau,
-            weight=self._config.mixing_weight,
-            fresh_cycles=max(self._config.fresh_cycles, usual_cycles),
-            exponent=self._config.staleness_exponent,
-        )
+        meeting = self._meeting(peer, request, newest_steps)
+        tau = meeting.staleness
+        weight = min(self._mixing_rule.weight(meeting), self._config.mixing_weight)
         if self.open_exchanges.is_asking(peer, request.payload.part):
             weight /= 2  # both flows take effect; at full weight they would swap the models
         weight = min(weight, request.weight, self.max_reply_weight()) * admitted.scale
@@ -505,9 +493,39 @@ class GossipState(Replica):
             step = add_near_flow_step(x, received, payload, weight, self.ranges, norm)
         else:
             step = add_flow_step(self._values(received.part), received, weight, self._rng, norm)
-        step = self.rule.watch_flow(step, self.x, received.part, peers_pace)
+        step = self._watched(step, peer, flow, (self.age, request.age), peers_pace)
         mixing = Mixing(received, step, finalize, is_reply=payload is received)
         return flow, MixResult(Outcome.FLOW, weight, tau, norm), mixing
+
+    def _meeting(self, peer: str, request: Exchange, newest_steps: int) -> Meeting:
+        times = self.times.of(peer)
+        round_trip_s = max(times.small.mean_s, times.whole.mean_s)
+        tau = staleness(
+            version_lag_steps=newest_steps - request.own_steps,
+            cycle_steps=request.cycle_steps,
+            lag_cycles=request.lag_cycles,
+            residence_s=request.residence_s,
+            round_trip_s=round_trip_s,
+            cycle_s=self.cycle_s,
+        )
+        return Meeting(
+            tau,
+            round_trip_s / self.cycle_s if self.cycle_s > 0 else 0.0,
+            generations.steps_of(self.age),
+            generations.steps_of(request.age),
+            *self.surroundings.samples(peer),
+            *self.surroundings.degrees(peer),
+            self._config,
+        )
+
+    def _watched(
+        self, step: Step, peer: str, flow: Flow, ages: tuple[int, int], peers_pace: float
+    ) -> Step:
+        """Return the step of a flow, from which the update rule and the estimate learn."""
+        part = flow.payload.part
+        step = self.rule.watch_flow(step, self.x, part, peers_pace)
+        share = self.surroundings.share_of_others(peer) if self.filter.trusts_one_peer else 0.0
+        return self.mean.watch(step, self.x, part, flow.weight, share, ages)
 
     def _may_over_relax(self, request: Exchange) -> bool:
         """Whether this is a small part in the near codec, and neither end has other requests out.

@@ -27,6 +27,7 @@ from p2pfl.core.exchange.filters import CrashFilter, ModelFilter
 from p2pfl.core.exchange.mixing import (
     Mixing,
 )
+from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.parameters.parts import Part, Values, size_of
@@ -48,6 +49,7 @@ class Replica:
         x, age, own_steps: the weights, u and h.
         cycle_steps, cycle_s: K of the latest cycle, and the mean time between cycles.
         mixes: how many exchanges have changed the weights.
+        mean: estimates the mean of the swarm's models.
         rule: what happens to a training update.
         catching_up: whether the node is behind, or fetching a model.
         distances: distance statistics, kept in every mode.
@@ -75,6 +77,7 @@ class Replica:
         self.cycle_s = 0.0
         self.mixes = 0
         self.lineage = 0
+        self.mean = SwarmMean()
         self.rule = rule
         self.catching_up = CatchUpState(config.catch_up_ratio)
         self.snapshots = Snapshots(rng)
@@ -110,6 +113,13 @@ class Replica:
     def is_downloading(self) -> bool:
         """Whether a large model is being fetched; meanwhile the node mixes nothing."""
         return self.catching_up.is_downloading
+
+    def swarm_model(self) -> Vector:
+        """Return the estimate of the swarm's mean, or the own weights if there is none.
+
+        The array, (d,) float32, goes on changing; copy it to keep it.
+        """
+        return self.x if self.mean.weights is None else self.mean.weights
 
     def snapshot(self, codec: str, now: float) -> Snapshot:
         """Return the current weights, encoded with `codec`.
@@ -241,6 +251,7 @@ class Replica:
             # a node that began with zeros would judge distances by its first, tiny one
             self.distances.record_norm(math.sqrt(squared(weights)))
         self.lineage += 1
+        self.mean = SwarmMean()
         self.catching_up.on_replaced()
         self._absences.on_replaced()
         self.age = min(age, AGE_MAX)

@@ -55,6 +55,7 @@ from p2pfl.core.wire.messages import (
     payload_of,
 )
 from p2pfl.node.exchange.moments import MomentSwaps
+from p2pfl.node.exchange.neighbourhood import pack_degree
 from p2pfl.node.peers.one_way import METERED_SILENCE_S
 from p2pfl.node.peers.rpc import Rpc, RpcResult
 from p2pfl.node.peers.trust import Trust
@@ -363,7 +364,8 @@ class Initiator:
             nbytes = request.payload.nbytes
             throttle.reserve(nbytes)
             timeout_s = self.rpc.timeout_s(peer, request) + throttle.transfer_s(nbytes)
-            result = await self.rpc.call(peer, request, timeout_s, room, begin)
+            degree = pack_degree(len(self.neighbours()))
+            result = await self.rpc.call(peer, request, timeout_s, room, begin, degree)
             reply = result.body
             is_refused = isinstance(reply, Busy | Refused)
             self._measure_link(peer, request, result)

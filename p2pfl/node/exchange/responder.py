@@ -44,6 +44,7 @@ from p2pfl.core.wire.messages import (
     payload_of,
 )
 from p2pfl.node.exchange.fault_models import FaultModelWatch
+from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.uploads import Uploads
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
@@ -98,6 +99,7 @@ class Responder:
     documents: DocumentGossip
     one_way: OneWayLinks
     uploads: Uploads
+    neighbourhood: Neighbourhood
     peers: PeerTable
     rpc: Rpc
     handlers: Handlers
@@ -307,6 +309,7 @@ class Responder:
                 state.decline(sender, packet.incarnation, body.seq, now)
                 reply = declined
             case Exchange():
+                self.neighbourhood.on_request(packet)
                 steps = self.members.steps_of(sender)
                 reply, mixed, mixing = state.on_request(
                     sender,

@@ -1,0 +1,119 @@
+"""Mixing rules: how far the two models of an exchange move towards each other.
+
+The responder calls the rule that `gossip.mixing_rule` names. Both models then move by that share of
+their distance, so 0.5 is their average, and their sum is kept whatever a rule returns. No exchange
+gets more than `gossip.mixing_weight`, and concurrent ones may get less (`mixing.MixingBudget`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from numbers import Real
+from typing import NamedTuple, Protocol, TypeAlias
+
+from p2pfl.config import GossipConfig
+from p2pfl.core.exchange.mixing import mixing_weight
+from p2pfl.errors import ConfigError
+from p2pfl.support.registry import Registry
+
+
+class Meeting(NamedTuple):
+    """What the responder knows at an exchange.
+
+    Attributes:
+        staleness: how many cycles old the peer's model is by the time that it is mixed.
+        usual_staleness: the round trip to that peer, in cycles.
+        own_age, peer_age: the local steps in each model.
+        own_samples, peer_samples: the training samples of each; 0 for a node that does not tell.
+        own_degree, peer_degree: the neighbours of each. A peer of release 0.5 or earlier does not
+            tell, and is taken to have as many as this node.
+        config: the responder's table `[gossip]`.
+    """
+
+    staleness: float
+    usual_staleness: float
+    own_age: int
+    peer_age: int
+    own_samples: int
+    peer_samples: int
+    own_degree: int
+    peer_degree: int
+    config: GossipConfig
+
+
+class Surroundings(Protocol):
+    """What an exchange needs to know of the swarm around it."""
+
+    def samples(self, peer: str) -> tuple[int, int]:
+        """Return the training samples of this node and of a peer."""
+
+    def degrees(self, peer: str) -> tuple[int, int]:
+        """Return how many neighbours this node and a peer have."""
+
+    def share_of_others(self, peer: str) -> float:
+        """Return the share of the swarm's mean for which a peer's model stands."""
+
+
+class Pair:
+    """The `Surroundings` of a swarm of two, of which nothing more is known."""
+
+    def samples(self, peer: str) -> tuple[int, int]:
+        """Neither tells."""
+        return 0, 0
+
+    def degrees(self, peer: str) -> tuple[int, int]:
+        """Each has the other."""
+        return 1, 1
+
+    def share_of_others(self, peer: str) -> float:
+        """One of two."""
+        return 0.5
+
+
+Weigh: TypeAlias = Callable[[Meeting], float]
+
+
+class MixingRule(NamedTuple):
+    """A registered rule."""
+
+    name: str
+    function: Weigh
+
+    def weight(self, meeting: Meeting) -> float:
+        """Return the weight of an exchange.
+
+        Raises:
+            ConfigError: the function has returned no share.
+        """
+        weight: object = self.function(meeting)
+        if not (isinstance(weight, Real) and 0 <= float(weight) <= 1):
+            raise ConfigError(
+                f"the mixing rule '{self.name}' returned {weight!r}, expected a number from 0 to 1"
+            )
+        return float(weight)
+
+
+RULES = Registry[MixingRule]("mixing rule", "function")
+
+
+def rule(name: str) -> Callable[[Weigh], Weigh]:
+    """Register a function from a `Meeting` to a weight from 0 to 1; 0 declines the exchange."""
+
+    def register(function: Weigh) -> Weigh:
+        RULES.add(name, MixingRule(name, function))
+        return function
+
+    return register
+
+
+@rule("staleness")
+def by_staleness(meeting: Meeting) -> float:
+    """Average in full, unless the model comes later than is usual on its link."""
+    config = meeting.config
+    return mixing_weight(
+        meeting.staleness,
+        weight=config.mixing_weight,
+        # no model on this link is fresher, and a discount would only slow down its rare mixing
+        fresh_cycles=max(config.fresh_cycles, meeting.usual_staleness),
+        exponent=config.staleness_exponent,
+    )

@@ -1,0 +1,57 @@
+"""A node's place in its swarm, for mixing rules and for the estimate of the swarm's mean."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from p2pfl.core.limits import put_bounded
+from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.wire.messages import Packet
+from p2pfl.ports import Learner
+
+_EXTENSION = "degree"
+_BYTES = 3
+
+
+def pack_degree(neighbours: int) -> dict[str, bytes]:
+    """Return the extensions by which an initiator tells how many neighbours it has."""
+    return {_EXTENSION: neighbours.to_bytes(_BYTES)}
+
+
+@dataclass(kw_only=True)
+class Neighbourhood:
+    """The `weighting.Surroundings` of a node.
+
+    Attributes:
+        neighbours: returns the peers with which the node exchanges.
+        tells_samples: whether peers may learn the node's count, as they could from a weight.
+        limit: how many peers are remembered.
+    """
+
+    learner: Learner
+    peers: PeerTable
+    neighbours: Callable[[], tuple[str, ...]]
+    tells_samples: bool
+    limit: int
+    _degrees: dict[str, int] = field(default_factory=dict)
+
+    def on_request(self, packet: Packet) -> None:
+        """Note the degree that comes with an exchange."""
+        if len(told := packet.extensions.get(_EXTENSION, b"")) == _BYTES:
+            put_bounded(self._degrees, packet.sender, int.from_bytes(told), self.limit)
+
+    def samples(self, peer: str) -> tuple[int, int]:
+        """Return the training samples of this node and of a peer, as far as each tells them."""
+        return self.learner.samples if self.tells_samples else 0, self.peers.claim_of(peer).samples
+
+    def degrees(self, peer: str) -> tuple[int, int]:
+        """Return how many neighbours this node and a peer have."""
+        own = len(self.neighbours()) or 1
+        return own, self._degrees.get(peer) or own
+
+    def share_of_others(self, peer: str) -> float:
+        """Return 1 - 1 / N; but a member without data leans nowhere, and so holds a mean itself."""
+        if not (self.learner.has_data and self.peers.has_data(peer)):
+            return 1.0
+        return 1 - 1 / (1 + (len(self.neighbours()) or 1))
