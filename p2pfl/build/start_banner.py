@@ -6,7 +6,6 @@ conditions, so a private node prints them in both.
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 
 from p2pfl.build.options import state_path
@@ -14,6 +13,7 @@ from p2pfl.build.preparation import Prepared
 from p2pfl.build.running import RunningNode
 from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.discovery import advertising
+from p2pfl.support import shell
 
 
 def banner(started: RunningNode, ready: Prepared, *, verbose: bool = False) -> str:
@@ -73,7 +73,7 @@ def _addresses(started: RunningNode, ready: Prepared, *, verbose: bool) -> tuple
 
 def _quoted(path: Path) -> str:
     """The path as a shell takes it in any working directory."""
-    return shlex.quote(path.expanduser().absolute().as_posix())
+    return shell.quote(path.expanduser().absolute().as_posix())
 
 
 def _trust(ready: Prepared) -> str:

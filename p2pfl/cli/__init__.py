@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import importlib
 import logging
-import shlex
 import shutil
 import sys
 from contextlib import nullcontext, suppress
@@ -25,6 +24,7 @@ from p2pfl.cli.secrets import check_arguments
 from p2pfl.compat.commands import old_command, with_old_options, without_page_value
 from p2pfl.errors import CodeError, P2pflError, ProtectionError
 from p2pfl.errors.redaction import redacted
+from p2pfl.support import shell
 from p2pfl.support.text import one_line, printable
 
 _COMMANDS = {
@@ -190,4 +190,4 @@ def _command(args: list[str]) -> str:
     """Return the command line with these arguments, quoted for a shell and without secrets."""
     program = sys.argv[0] if shutil.which("p2pfl") != sys.argv[0] else "p2pfl"
     words = [sys.executable, "-m", "p2pfl"] if program.endswith("__main__.py") else [program]
-    return redacted(shlex.join([*words, *args]))
+    return redacted(shell.join([*words, *args]))

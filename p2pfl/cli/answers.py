@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import codecs
-import shlex
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from p2pfl.cli.new_files import check_new, overwrite_option, write_new
 from p2pfl.cli.options import combine
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, StateError, SumError
+from p2pfl.support import shell
 from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ def asked(state_dir: Path, question: Question, *, quiet: bool = False) -> Mappin
     check(question, asking.spec_of(state_dir))
     number = asking.ask(state_dir, question, quiet=quiet)
     result = asking.result_of(state_dir, number)
-    command = f"p2pfl {question.program} {shlex.quote(str(state_dir))} --question {number}"
+    command = f"p2pfl {question.program} {shell.quote(str(state_dir))} --question {number}"
     if not quiet:
         echo(f"question {number} is answered; `{command}` gives the result again", err=True)
     return result.values

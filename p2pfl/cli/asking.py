@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 import threading
 import time
@@ -19,6 +18,7 @@ from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
 from p2pfl.sums.rules import wording
 from p2pfl.sums.rules.archive import Record
 from p2pfl.sums.rules.question import Question, Result
+from p2pfl.support import shell
 
 if TYPE_CHECKING:
     from p2pfl.tables.spec.spec import Spec
@@ -135,7 +135,7 @@ def send(state_dir: Path, command: Command) -> int:
 
 def command_for(state_dir: Path) -> str:
     """The command that lists the questions of a node."""
-    return f"p2pfl questions {shlex.quote(str(state_dir))}"
+    return f"p2pfl questions {shell.quote(str(state_dir))}"
 
 
 def _wait(state_dir: Path, number: int, *, quiet: bool) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,6 +10,7 @@ import click
 
 from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
+from p2pfl.support import shell
 from p2pfl.support.units import size_text
 
 if TYPE_CHECKING:
@@ -59,4 +59,4 @@ def backbones(
     if as_json:
         echo(json.dumps({"backbones": written}))
     elif not quiet:
-        echo(f"Copy it to the site, and give its commands --backbones {shlex.quote(str(out))}")
+        echo(f"Copy it to the site, and give its commands --backbones {shell.quote(str(out))}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,6 +12,7 @@ from p2pfl.cli.new_files import check_new, write_new
 from p2pfl.cli.options import require_packages
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, TaskError
+from p2pfl.support import shell
 from p2pfl.support.units import count_text, list_text
 
 if TYPE_CHECKING:
@@ -143,6 +143,6 @@ def _on_own_rows(checker: Checker, source: Path, unit: str, notes: list[str]) ->
         notes.append(
             f"{found.unlisted_rows:,} of this site's {found.rows:,} rows have a rare value or "
             "spelling that the file does not list, and differ from `p2pfl predict` by up to "
-            f"{found.unlisted_gap:.2g}{unit}; --levels {shlex.quote(task)} lists those too"
+            f"{found.unlisted_gap:.2g}{unit}; --levels {shell.quote(task)} lists those too"
         )
     return found

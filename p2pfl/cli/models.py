@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from collections.abc import Callable
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -16,6 +15,7 @@ from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.options import F, json_option, quiet_option
 from p2pfl.cli.output import echo, table_lines
 from p2pfl.core.generations import generation_of, steps_of
+from p2pfl.support import shell
 from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, size_text
 
@@ -232,7 +232,7 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
         echo(f"restored {describe_model(found)}")
         echo(f"{_how_to_go_on(state_dir)}: the other nodes then take this model over")
         if replaced is not None:
-            echo(f"to undo this: p2pfl restore {shlex.quote(str(state_dir))} {replaced}")
+            echo(f"to undo this: p2pfl restore {shell.quote(str(state_dir))} {replaced}")
 
 
 def _how_to_go_on(state_dir: Path) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shlex
 import signal
 import sys
 import time
@@ -33,7 +32,7 @@ from p2pfl.cli.output import OutputError, echo
 from p2pfl.config import DeviceConfig
 from p2pfl.config.configuring import parse_override, put
 from p2pfl.errors import ConfigError
-from p2pfl.support import system
+from p2pfl.support import shell, system
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
@@ -331,7 +330,7 @@ def _with_next_step(reason: str, status: dict[str, Any], config: DeviceConfig) -
             reason += ". To complete it, start all sites again as before"
         return reason, PARTIAL
     if result and not (config.study or config.no_data or progress.get("had_ended")):
-        where = shlex.quote(config.state_dir or str(state_path(config)))
+        where = shell.quote(config.state_dir or str(state_path(config)))
         reason += f". Next: p2pfl report {where} --out report.html"
     return reason, 0
 

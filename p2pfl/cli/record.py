@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 import sys
 from collections import Counter
 from contextlib import suppress
@@ -19,6 +18,7 @@ from p2pfl.cli.options import allow_code, json_option, layout_of, read_config
 from p2pfl.cli.output import echo, progress_note, table_lines
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError, TaskError
+from p2pfl.support import shell
 from p2pfl.support.text import json_text, printable
 from p2pfl.support.units import count_text
 
@@ -29,7 +29,7 @@ _NAME_MAX = 40
 _OUT = Path("recordings")
 _UNKNOWN = "?"
 """The task of a configuration that names none."""
-_FROM = "Start of the recording: a time such as '2026-05-01 14:30', or seconds since 1970."
+_FROM = 'Start of the recording: a time such as "2026-05-01 14:30", or seconds since 1970.'
 _UNTIL = "End of the recording, in the format of --from."
 
 
@@ -53,7 +53,7 @@ Examples:
   p2pfl record ~/.local/state/p2pfl/kitchen --task digits
   p2pfl record runs/demo-1 --task digits --partition dirichlet:0.1 --name demo
   p2pfl record laptop/ phone/ pi/ --task my_task.py --config node.toml
-  p2pfl record laptop/ --task digits --from '2026-05-01 14:30'
+  p2pfl record laptop/ --task digits --from "2026-05-01 14:30"
   p2pfl record runs/demo-1 --task digits --json | jq .estimates
 
 \b
@@ -174,7 +174,7 @@ def record(
         partition=split,
         overwrite=overwrite,
     )
-    command = shlex.join(["p2pfl", "run", str(path)])
+    command = shell.join(["p2pfl", "run", str(path)])
     command += " --allow-code" * (task_file(task) is not None)
     if as_json:
         echo(json_text(with_old_fields(_as_json(recording, path, command))))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +13,7 @@ from p2pfl.cli.new_files import check_new, overwrite_option, write_new
 from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError
+from p2pfl.support import shell
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -137,4 +137,4 @@ def _show_commands(chosen: _Samples, folder: Path) -> None:
 
 
 def _quoted(path: Path) -> str:
-    return shlex.quote(path.as_posix())
+    return shell.quote(path.as_posix())

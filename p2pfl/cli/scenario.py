@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import secrets
-import shlex
 import sys
 import threading
 from collections.abc import Callable
@@ -28,6 +27,7 @@ from p2pfl.cli.options import (
 )
 from p2pfl.cli.output import echo, make_console, open_in_browser
 from p2pfl.errors import ConfigError
+from p2pfl.support import shell
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -93,7 +93,7 @@ def run(
     words = ["p2pfl", "run", scenario, "--seed", str(spec.seed)]
     words += ["--engine", engine] * (engine != "virtual") + ["--allow-code"] * allow_code
     words += [word for change in changes for word in ("--set", change)]
-    _run_and_exit(spec, engine, shlex.join(words), **options)
+    _run_and_exit(spec, engine, shell.join(words), **options)
 
 
 # --- the demo -----------------------------------------------------------------------------------
@@ -165,7 +165,7 @@ def demo(
     words = ["p2pfl", "demo", "--task", task, "--nodes", f"{nodes}", "--seconds", f"{seconds:g}"]
     words += ["--seed", f"{seed}", *["--no-faults"] * no_faults]
     spec = demo_scenario(nodes, seconds, task, seed, with_faults=not no_faults)
-    _run_and_exit(spec, "processes", shlex.join(words), **options, opens=opens)
+    _run_and_exit(spec, "processes", shell.join(words), **options, opens=opens)
 
 
 def demo_scenario(
@@ -324,7 +324,7 @@ def _write_results(
     files = []
     again = f"run it again with: {command}"
     if trace.event_hash is not None:
-        again = f"replay it with: {shlex.join(['p2pfl', 'replay', str(folder)])}"
+        again = f"replay it with: {shell.join(['p2pfl', 'replay', str(folder)])}"
         if not trace.scenario.task.has_tables and task_file(trace.scenario.task.name):
             again += " --allow-code"
     try:

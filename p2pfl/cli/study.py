@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from p2pfl.cli.output import echo
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
+from p2pfl.support import shell
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.keys import SwarmKey
@@ -157,4 +157,4 @@ def _key_for(found: Study, out: Path, key_file: str | None) -> SwarmKey:
 
 
 def _quoted(path: Path) -> str:
-    return shlex.quote(path.as_posix())
+    return shell.quote(path.as_posix())

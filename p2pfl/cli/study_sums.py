@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import shlex
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -28,6 +27,7 @@ from p2pfl.report.answers_page import Answer, answers_page, read_answers
 from p2pfl.sums.rules.archive import Record
 from p2pfl.sums.rules.calls import is_call
 from p2pfl.sums.rules.roll_call import Standing
+from p2pfl.support import shell
 from p2pfl.support.files import read_bounded
 from p2pfl.support.text import one_line
 from p2pfl.tables.sums.sheet import wrapped
@@ -117,7 +117,7 @@ class StudySums:
             return
         self._told_roll_call = standing.text
         self._tell([standing.text])
-        command = f"p2pfl roll-call {shlex.quote(str(state_dir))}"
+        command = f"p2pfl roll-call {shell.quote(str(state_dir))}"
         if self._typed is None and standing.stage == "reading":
             self._tell([f"enter those of the others with `{command} --heard SITE=DIGITS`"])
         elif self._typed is None and standing.stage == "stopped":

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import sys
 from collections import Counter
 from pathlib import Path
@@ -25,6 +24,7 @@ from p2pfl.cli.output import echo
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
+from p2pfl.support import shell
 from p2pfl.support.units import count_text, list_text
 
 if TYPE_CHECKING:
@@ -241,4 +241,4 @@ def _print_table(data: bytes) -> None:
 
 
 def _quoted(path: Path) -> str:
-    return shlex.quote(path.as_posix())
+    return shell.quote(path.as_posix())

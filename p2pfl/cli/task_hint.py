@@ -7,7 +7,6 @@ names; a built-in task is recognised by its digest.
 from __future__ import annotations
 
 import asyncio
-import shlex
 from contextlib import suppress
 
 from p2pfl.cli.options import layout_of
@@ -16,7 +15,7 @@ from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import NetworkError, P2pflError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import Invitation
-from p2pfl.support import system
+from p2pfl.support import shell, system
 from p2pfl.support.units import list_text
 from p2pfl.tables.analytics.report import Report
 
@@ -34,12 +33,12 @@ def task_hint(invitation: Invitation) -> str:
         if [column.kind for column in report.columns] == ["image"]:
             return (
                 f"{swarm} classifies images; add your folder of images and "
-                f"--label {shlex.quote(report.label.name)}, or --no-data"
+                f"--label {shell.quote(report.label.name)}, or --no-data"
             )
         columns = list_text([column.name for column in report.columns], _COLUMNS_SHOWN)
         return (
             f"{swarm} predicts {report.label.name} from {columns or 'a table'}; add your table and "
-            f"--label {shlex.quote(report.label.name)}, or --no-data"
+            f"--label {shell.quote(report.label.name)}, or --no-data"
         )
     if invitation.layout == NO_MODEL:
         return f"{swarm} had no model yet; add the table or task that it is to train, or --no-data"

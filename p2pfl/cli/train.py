@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,6 +14,7 @@ from p2pfl.cli.new_files import check_new, overwrite_option, write_new
 from p2pfl.cli.options import FloatRange, json_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError
+from p2pfl.support import shell
 from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def train(
     for line in training_lines(training):
         echo(wrapped(line))
     if out is not None:
-        echo(f"wrote {out}; `p2pfl report {shlex.quote(str(out))}` describes it")
+        echo(f"wrote {out}; `p2pfl report {shell.quote(str(out))}` describes it")
     elif number is None:
         echo(f"`p2pfl predict`, `serve` and `report` take it from {state_dir}")
 

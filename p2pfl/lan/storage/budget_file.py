@@ -12,7 +12,6 @@ from __future__ import annotations
 import json
 import logging
 import secrets
-import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -31,6 +30,7 @@ from p2pfl.core.privacy.privacy import round_up
 from p2pfl.errors import StateError
 from p2pfl.lan.forks import close_on_fork
 from p2pfl.lan.storage.identity import default_path, file_name
+from p2pfl.support import shell
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.system import LockFile, sync_directory
 
@@ -239,7 +239,7 @@ class BudgetFile:
         if is_refused:
             raise StateError(
                 f"{equal:,} of these records have a privacy budget already, as '{label}'; continue "
-                f"it with --set privacy.data={shlex.quote(label)}. If they only look alike, give "
+                f"it with --set privacy.data={shell.quote(label)}. If they only look alike, give "
                 "these a privacy.data and, if most do, a privacy.directory of their own"
             )
         log.warning(

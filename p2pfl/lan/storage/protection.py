@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import logging
 import math
-import shlex
 import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
@@ -29,6 +28,7 @@ from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation
 from p2pfl.lan.storage import journal, privacy_mark
 from p2pfl.lan.storage.checkpoint_file import FROZEN
 from p2pfl.lan.storage.identity import JOURNAL, QUESTIONS
+from p2pfl.support import shell
 from p2pfl.support.atomic_write import atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
 
@@ -419,7 +419,7 @@ def _sentence(path: Path, losses: list[_Loss]) -> str:
 def _refusal(path: Path, losses: list[_Loss]) -> ProtectionError:
     options = tuple(word for loss in losses for word in loss.options)
     remedies = [loss.remedy for loss in losses if loss.remedy]
-    keep = [f"add {shlex.join(options)}"] if options else []
+    keep = [f"add {shell.join(options)}"] if options else []
     change = "If the change is meant, add --change-protection once (Python: change_protection=True)"
     if _EXPOSED in losses:
         change += ": the node then sets these weights aside and begins anew"

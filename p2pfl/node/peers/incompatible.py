@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import math
-import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from difflib import SequenceMatcher
@@ -22,6 +21,7 @@ from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.core.wire.messages import Packet, Reason, Refused, mismatch
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, PeerAnnouncement
+from p2pfl.support import shell
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
@@ -276,7 +276,7 @@ def _likeness(name: str, other: str) -> float:
 def _explain(
     reason: Reason, others: Mapping[str, IncompatiblePeer], swarm: str, *, is_keyed: bool
 ) -> str:
-    doctor = f"p2pfl doctor --swarm {shlex.quote(swarm)}"
+    doctor = f"p2pfl doctor --swarm {shell.quote(swarm)}"
     if is_keyed:
         doctor += " --key-file FILE"
     fix = FIXES[reason].format(doctor=doctor)

@@ -22,6 +22,7 @@ from p2pfl.scenario.record.journals import (
 )
 from p2pfl.scenario.record.numbers import durations, median, moment, periods_of, rounded
 from p2pfl.scenario.spec import names
+from p2pfl.support import shell
 from p2pfl.support.units import count_text
 
 TOGETHER_S = 1.0
@@ -173,7 +174,7 @@ def _notes(
         back = moment(zero + idle[-1][1])
         yield (
             f"no node wrote anything for {idle[-1][0]:,.0f} s until {back}: nobody was up, or a "
-            f"clock was set; --from '{back}' leaves out what was before"
+            f"clock was set; --from {shell.quote(back)} leaves out what was before"
         )
     peers = {event.peer for node in nodes for event in node.of(Exchanged)}
     if unknown := peers.difference(*(journal.ids for journal in journals)):

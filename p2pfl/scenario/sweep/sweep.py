@@ -19,7 +19,6 @@ from __future__ import annotations
 import itertools
 import json
 import re
-import shlex
 import traceback
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -38,6 +37,7 @@ from p2pfl.scenario.load import load
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.sweep.sweep_ids import digest, scenario_digest, settings
 from p2pfl.scenario.sweep.workers import Summary, Workers, failure_reason
+from p2pfl.support import shell
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
 from p2pfl.support.formats import check_format
@@ -191,7 +191,7 @@ class Sweep:
     ) -> str:
         words = itertools.chain(*options, *(("--set", change) for change in changes))
         code = ["--allow-code"] * self.allow_code
-        return shlex.join(["p2pfl", name, self.text, *words, *code])
+        return shell.join(["p2pfl", name, self.text, *words, *code])
 
     @cached_property
     def runs(self) -> tuple[Run, ...]:

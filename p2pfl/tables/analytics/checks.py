@@ -7,10 +7,10 @@ for these checks.
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import median
 
+from p2pfl.support import shell
 from p2pfl.support.units import list_text
 from p2pfl.tables.analytics.classes import classes_by_site, is_other_coding
 from p2pfl.tables.analytics.figures import figure
@@ -323,7 +323,7 @@ def _missing_option(column: str, value: str) -> str:
 
 def _argument(text: str) -> str:
     """A peer's text as one word of a command that the user may paste."""
-    return shlex.quote(text[:100])
+    return shell.quote(text[:100])
 
 
 def _quoted(text: str) -> str:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from p2pfl.support import shell
 from p2pfl.support.units import list_text
 from p2pfl.tables.analytics.sites import KnownSite
 from p2pfl.tables.columns.table import name_key
@@ -66,12 +66,12 @@ class LeftOut:
     @property
     def fix(self) -> str:
         """What the users of `doubters` can do."""
-        keep = f"--kind {shlex.quote(f'{self.name[:100]}={self.kind}')}"
+        keep = f"--kind {shell.quote(f'{self.name[:100]}={self.kind}')}"
         if reasons.UNREADABLE in self.reasons.values():
             keep = "the column in the form that the other sites have"
         return (
             f"To learn from it, give {list_text(self.doubters)} {keep}; if it names persons or "
-            f"cases, give every site --ignore {shlex.quote(self.name[:100])}."
+            f"cases, give every site --ignore {shell.quote(self.name[:100])}."
         )
 
 

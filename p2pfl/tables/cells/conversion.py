@@ -8,7 +8,6 @@ privacy no row may change how another is read, so any spelling but the default n
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -18,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
+from p2pfl.support import shell
 from p2pfl.tables.cells.dates import (
     ORDERS,
     Order,
@@ -124,7 +124,7 @@ class Field:
 
     def option(self, flag: str, value: str) -> str:
         """An option for this column, as a shell takes it."""
-        return f"{flag} {shlex.quote(f'{self.name}={value.strip()[:40]}')}"
+        return f"{flag} {shell.quote(f'{self.name}={value.strip()[:40]}')}"
 
     @cached_property
     def sample(self) -> list[str]:

@@ -8,13 +8,13 @@ other side. With privacy the decision does not depend on the rows, or one of the
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Iterator
 from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.support import shell
 from p2pfl.tables.cells.options import EDITION
 from p2pfl.tables.columns.schema import Record
 from p2pfl.tables.columns.table import HELD_OUT, UNASSIGNED, Groups, Table, name_key, text_hash
@@ -136,7 +136,7 @@ def note(split: Split, table: Table, *, is_given: bool) -> str:
     groups = split.groups(table)
     if groups is None:
         return ""
-    hint = "" if is_given else "; --group names another column, --group '' none"
+    hint = "" if is_given else '; --group names another column, --group "" none'
     if split.is_private:
         hint = "; epsilon still protects single rows, not groups"
     return f"rows are held out by {quoted(groups.name)}, in {len(groups.sizes):,} groups{hint}"
@@ -156,7 +156,7 @@ def leaks(split: Split, table: Table, *, is_given: bool, is_resumed: bool) -> It
         return
     if table.groups and not is_given:
         name = table.groups[0].name
-        fix = f"give --group {shlex.quote(name)}"
+        fix = f"give --group {shell.quote(name)}"
         if is_resumed:
             fix = f"this run keeps its split; for a true score {fix} and a new --state-dir"
         yield (

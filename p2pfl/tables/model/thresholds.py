@@ -6,13 +6,13 @@ A rare class is seldom the likeliest, however well the model ranks its rows.
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
+from p2pfl.support import shell
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.table import level_key
 
@@ -70,7 +70,7 @@ def rare_class_note(probabilities: Probabilities, classes: Sequence[str]) -> str
     rare = int(np.argmax(is_hidden * (expected - named)))
     descending = -np.sort(-probabilities[:, rare])
     threshold = _rounded_down(descending[np.searchsorted(descending.cumsum(), expected[rare] / 2)])
-    option = shlex.quote(f"{classes[rare]}={threshold:g}")
+    option = shell.quote(f"{classes[rare]}={threshold:g}")
     return (
         f"'{classes[rare]}' is the likeliest class in {named[rare]:,} of {len(descending):,} rows, "
         f"though about {expected[rare]:,.0f} should have it; --threshold {option} names "

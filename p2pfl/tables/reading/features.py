@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections import Counter
 
 import numpy as np
 
 from p2pfl.errors import ConfigError
+from p2pfl.support import shell
 from p2pfl.tables.cells import identifiers
 from p2pfl.tables.cells.conversion import Converter, Field, stray_error
 from p2pfl.tables.cells.dates import readings, unix_date
@@ -159,7 +159,7 @@ def _category(levels: Levels) -> Categories | str:
     if not levels.is_whole or len(column.levels) > limits.LEVELS_MAX:
         raise ConfigError(
             f"column {quoted(column.name)} has more than {limits.LEVELS_MAX:,} different values, "
-            f"which is the limit; group them, or give --ignore {shlex.quote(column.name)}"
+            f"which is the limit; group them, or give --ignore {shell.quote(column.name)}"
         )
     return column
 

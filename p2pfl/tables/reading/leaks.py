@@ -11,11 +11,11 @@ values then always comes with the same class, far too often for chance.
 from __future__ import annotations
 
 import math
-import shlex
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.support import shell
 from p2pfl.tables.columns.table import Categories, Numbers, Scalars, Table
 from p2pfl.tables.readers.grid import quoted
 
@@ -43,7 +43,7 @@ def leak_warnings(table: Table) -> list[str]:
     """Return a sentence for each feature that gives the label away; for the first ones of many."""
     return [
         f"column {quoted(name)} {seen}; if it is not known before the label is, "
-        f"give --ignore {shlex.quote(name)}"
+        f"give --ignore {shell.quote(name)}"
         for name, seen in leaking(table).items()
     ][:_WARNINGS_MAX]
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import io
 import os
-import shlex
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -21,6 +20,7 @@ from numpy.typing import NDArray
 
 from p2pfl import media
 from p2pfl.errors import ConfigError, TaskError
+from p2pfl.support import shell
 from p2pfl.support.text import printable
 from p2pfl.tables.cells import files, identifiers
 from p2pfl.tables.cells.conversion import PRIVATE_HINT, CellError, Converter, Field
@@ -316,7 +316,7 @@ class _Reading:
         """Say how to use what was left out; urgently if the rest, being constant, is of no use."""
         options = [field.option("--kind", kind) for kind, field in claimed]
         if options and all(one.is_missing.all() or np.ptp(one.bits()) == 0 for one in found):
-            options += [f"--ignore {shlex.quote(one.name)}" for one in found]
+            options += [f"--ignore {shell.quote(one.name)}" for one in found]
             why = "its features are the same in every row, so nothing is learnt"
             self._warnings.append(f"{why}; give {' '.join(options)}")
             return

@@ -13,12 +13,12 @@ absence loses nothing, however long it lasts.
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated, Literal, TypeAlias
 
 from pydantic import Field
 
+from p2pfl.support import shell
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.schema import Count, Record
 from p2pfl.tables.columns.table import level_key, name_key
@@ -205,7 +205,7 @@ def _unasked(own: Summary, spec: Spec) -> str:
     """A peer's spec makes no site embed a column, nor fetch a backbone for it."""
     for key, column in spec.features.items():
         if column.backbone and not column.optional and key not in own.features:
-            option = shlex.quote(f"{column.name[:100]}={column.kind}")
+            option = shell.quote(f"{column.name[:100]}={column.kind}")
             return f"it learns from the {KINDS[column.kind].plural} too; give --kind {option}"
     return ""
 

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.sums.rules.question import Values
+from p2pfl.support import shell
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Column, Dates, Numbers, Table, name_key
 from p2pfl.tables.kinds.number import NumberSpec
@@ -69,7 +70,8 @@ def outside_sentences(table: Table, spec: Spec) -> Iterator[tuple[str, str]]:
         if isinstance(column, Numbers):
             value = f"{column.values[worst]:.10g}"
             example = f"such as {value} in row {table.row_numbers[worst]}"
-            fix = f"check the unit, or give --missing '{one.name}={value}' if that means no value"
+            option = shell.quote(f"{one.name}={value}")
+            fix = f"check the unit, or give --missing {option} if that means no value"
         yield (
             one.name,
             f"'{one.name}' lies outside the spec's range in {len(rows):,} of this site's rows, "

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import logging
-import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -24,6 +23,7 @@ from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.media import at_commit_of
 from p2pfl.ports import StoredModel, unpack_json
+from p2pfl.support import shell
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.history import RowHistory
 from p2pfl.tables.model.learner import ADOPTED
@@ -234,4 +234,4 @@ def _spelled(key: str, value: object) -> str:
     if key == "share_stats":
         return "--no-share-stats"
     values = value if isinstance(value, list) else [value]
-    return " ".join(f"--{key.replace('_', '-')} {shlex.quote(str(one))}" for one in values)
+    return " ".join(f"--{key.replace('_', '-')} {shell.quote(str(one))}" for one in values)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +14,7 @@ from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Checkpoint, Learner, StoredModel
+from p2pfl.support import shell
 from p2pfl.support.units import count_text
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import name_key
@@ -272,7 +272,7 @@ def _warn_of_unused(own: Summary, spec: Spec) -> None:
             log.warning(
                 "the swarm's model does not learn from '%s'; give the other sites --kind %s too",
                 column.name,
-                shlex.quote(f"{column.name}={column.kind}"),
+                shell.quote(f"{column.name}={column.kind}"),
             )
 
 
