@@ -1,0 +1,208 @@
+"""A strict stand-in for an accelerator, which works with the CPU build of torch.
+
+After `install()`, `torch.accelerator` finds the device "standin". Its tensors are in the CPU's
+memory, and the CPU's kernels compute on them. Like a GPU, it refuses `.numpy()` and operands on two
+devices, and draws from a generator of its own. It has no queue, no memory limit and no rounding of
+its own, so it shows nothing about speed, memory or a real device's kernels.
+
+torch cannot remove a device, so only a process that is meant to have it may install it.
+"""
+
+import ctypes
+import threading
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from functools import cache, partial
+
+import torch
+from torch.utils import backend_registration, dlpack
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
+
+NAME = "standin"
+
+_KEYS = torch._C.DispatchKey
+_DLPACK_CPU, _DLPACK_EXTENSION = 1, 12
+_TAKE_CPU_INDICES = ("index", "index_put_", "_index_put_impl_")
+_WITHOUT_FALLBACK = (
+    "convolution",
+    "convolution_backward",
+    "native_group_norm",
+    "native_layer_norm",
+)
+_AUTOCAST = ("linear", "conv2d", "matmul")
+
+
+@dataclass(eq=False)
+class Usage:
+    """What the device was asked for.
+
+    Attributes:
+        bytes_up, bytes_down: copied to it, and from it.
+        waits: how often the host needed a result, for which a GPU would empty its queue.
+        threads: the names of those that have used it, without autograd's own.
+    """
+
+    bytes_up: int = 0
+    bytes_down: int = 0
+    waits: int = 0
+    threads: set = field(default_factory=set)
+
+
+class StandIn(backend_registration._DummyBackendModule):
+    """The module `torch.standin`.
+
+    Attributes:
+        has_float64: False refuses that type, as Apple's MPS does.
+        missing: the names of operators that it has no kernel for.
+    """
+
+    def __init__(self):
+        self.has_float64 = True
+        self.missing = ()
+        self._generator = torch.Generator()
+        self._generator.seed()
+        self._usages = []
+
+    @contextmanager
+    def counting(self):
+        """Yield the `Usage` of all threads during the block."""
+        self._usages.append(usage := Usage())
+        try:
+            yield usage
+        finally:
+            self._usages.remove(usage)
+
+    def manual_seed(self, seed):
+        self._generator.manual_seed(seed)
+
+    manual_seed_all = manual_seed
+
+    def get_rng_state(self, device=None):
+        return self._generator.get_state()
+
+    def set_rng_state(self, state, device=None):
+        self._generator.set_state(state)
+
+    def get_amp_supported_dtype(self):
+        return [torch.bfloat16, torch.float16]
+
+    def register_kernels(self):
+        every, aten = self._libraries = [torch.library.Library(n, "IMPL") for n in ("_", "aten")]
+        every.fallback(self._kernel, "PrivateUse1")
+        every.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
+        aten.impl("_copy_from", self._copy, "PrivateUse1")
+        for name in _WITHOUT_FALLBACK:
+            operator = getattr(torch.ops.aten, name).default
+            aten.impl(name, partial(self._kernel, operator), "PrivateUse1")
+        for name in _AUTOCAST:
+            operator = getattr(torch.ops.aten, name).default
+            aten.impl(name, partial(_autocast, operator), "AutocastPrivateUse1")
+        # `module.to` then keeps the parameters that an optimizer holds, as it does with a GPU
+        for key in ("PrivateUse1", "AutogradPrivateUse1"):
+            aten.impl("_has_compatible_shallow_copy_type", lambda *_: True, key)
+
+    def _count(self, *, up=0, down=0, waits=False):
+        for usage in self._usages:
+            usage.bytes_up += up
+            usage.bytes_down += down
+            usage.waits += waits
+            if torch._C._current_graph_task_id() < 0:
+                usage.threads.add(threading.current_thread().name)
+
+    def _copy(self, source, target, non_blocking=False):
+        up, down = target.nbytes * source.is_cpu, source.nbytes * target.is_cpu
+        self._count(up=up, down=down, waits=target.is_cpu)
+        _alias(target, _DLPACK_CPU).copy_(_alias(source, _DLPACK_CPU))
+        return target
+
+    def _kernel(self, operator, *args, **kwargs):
+        """Run an operator's CPU kernel on the memory of the operands."""
+        if operator.is_view or operator._opname == "set_":
+            return operator.redispatch(torch._C.DispatchKeySet(_KEYS.CPU), *args, **kwargs)
+        operands = [one for one in tree_leaves((args, kwargs)) if isinstance(one, torch.Tensor)]
+        self._check(operator._opname, operands)
+        up = sum(one.nbytes for one in operands if one.is_cpu and one.ndim)
+        self._count(up=up, waits=_makes_host_wait(operator))
+        originals = {}
+
+        def to_host(value):
+            if isinstance(value, torch.device):
+                return torch.device("cpu")
+            if not isinstance(value, torch.Tensor) or value.is_cpu:
+                return value
+            host = _alias(value, _DLPACK_CPU)
+            if operator._opname == "resize_" or not value.numel():
+                host = host.clone()  # borrowed memory cannot grow
+            originals[id(host)] = value
+            return host
+
+        def to_device(host):
+            if host.dtype == torch.float64 and not self.has_float64:
+                raise TypeError(f"{NAME} does not support float64")
+            original = originals.get(id(host))
+            if original is None:
+                return _alias(host, _DLPACK_EXTENSION)
+            if original.shape != host.shape:
+                original.set_(_alias(host, _DLPACK_EXTENSION))
+            return original
+
+        args, kwargs = tree_map(to_host, (args, kwargs))
+        is_random = torch.Tag.nondeterministic_seeded in operator.tags
+        with self._drawing() if is_random else nullcontext():
+            return tree_map_only(torch.Tensor, to_device, operator(*args, **kwargs))
+
+    def _check(self, name, operands):
+        if name in self.missing:
+            raise NotImplementedError(f"aten::{name} is not implemented for {NAME}")
+        checked = operands[:1] if name in _TAKE_CPU_INDICES else operands
+        if any(one.is_cpu and one.ndim for one in checked):
+            raise RuntimeError(f"Expected all tensors to be on the same device, in aten::{name}")
+
+    @contextmanager
+    def _drawing(self):
+        of_cpu = torch.get_rng_state()
+        torch.set_rng_state(self.get_rng_state())
+        try:
+            yield
+        finally:
+            self.set_rng_state(torch.get_rng_state())
+            torch.set_rng_state(of_cpu)
+
+
+@cache
+def install():
+    """Add the device to torch, before the first backward pass, and return its `StandIn`."""
+    device = StandIn()
+    backend_registration._setup_privateuseone_for_python_backend(NAME, device)
+    device.register_kernels()
+    return device
+
+
+def _makes_host_wait(operator):
+    """Whether the result is a Python value, or has a shape that depends on values."""
+    tags = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
+    return operator._opname != "index" and bool(tags & {*operator.tags})  # a mask calls `nonzero`
+
+
+def _autocast(operator, *args):
+    dtype = torch.get_autocast_dtype(NAME)
+    with torch.autocast(NAME, enabled=False):
+        return operator(*tree_map_only(torch.Tensor, lambda one: one.to(dtype), args))
+
+
+class _DLTensor(ctypes.Structure):
+    """The first fields of DLPack's description of a tensor."""
+
+    _fields_ = (("data", ctypes.c_void_p), ("device_type", ctypes.c_int32))
+
+
+_open_capsule = ctypes.pythonapi["PyCapsule_GetPointer"]
+_open_capsule.argtypes = ctypes.py_object, ctypes.c_char_p
+_open_capsule.restype = ctypes.POINTER(_DLTensor)
+
+
+def _alias(tensor, device_type):
+    """Return a tensor over the same memory, which claims to be on this type of device."""
+    capsule = dlpack.to_dlpack(tensor)
+    _open_capsule(capsule, b"dltensor").contents.device_type = device_type
+    return dlpack.from_dlpack(capsule)
