@@ -39,6 +39,7 @@ from p2pfl.ports import Checkpoint, Evaluation, Learner
 from p2pfl.scenario.sim_engine.curious import Curious
 from p2pfl.scenario.sim_engine.table_learners import TableLearners
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
+from p2pfl.scenario.spec.scenario import SWARM
 from p2pfl.sim.world import World
 
 _RATE = 0.02
@@ -83,7 +84,7 @@ class Learners:
                 raise TaskError(f"{scenario.adversary.attack} is not simulated on tables")
             self._tables = TableLearners(scenario)
         else:
-            self._init_with_data(scenario.nodes, spec, f"{scenario.name} {scenario.seed}")
+            self._init_with_data(scenario.nodes, spec, f"{SWARM} {scenario.seed}")
 
     def _init_synthetic(self, nodes: int, spec: TaskSpec) -> None:
         rng = np.random.default_rng([self._seed, 0x0B5E])

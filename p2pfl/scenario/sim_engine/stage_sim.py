@@ -35,6 +35,7 @@ from p2pfl.scenario.load import topology_rule
 from p2pfl.scenario.replay import EventLog, LoggedEvent
 from p2pfl.scenario.sim_engine.learners import Learners
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
+from p2pfl.scenario.spec.scenario import SWARM
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.sim.byzantine import Adversary
 from p2pfl.sim.faults import Conditions, Link
@@ -203,7 +204,7 @@ class Simulation:
 
 def _node_config(scenario: Scenario) -> NodeConfig:
     node = scenario.node
-    changes: dict[str, Any] = {"swarm": scenario.name, "topology": topology_rule(scenario).text}
+    changes: dict[str, Any] = {"swarm": SWARM, "topology": topology_rule(scenario).text}
     if "rest_s" not in node.train.model_fields_set:
         changes["train"] = node.train.model_copy(update={"rest_s": 0.0})
     if scenario.byzantine and node.gossip.codec == AUTO:  # attacks forge and read whole models

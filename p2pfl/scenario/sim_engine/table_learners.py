@@ -25,6 +25,7 @@ from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Evaluation, Update
 from p2pfl.scenario.engine.table_files import node_tables
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.spec.scenario import SWARM
 from p2pfl.tables.analytics.alone import STEPS_MIN, Alone
 from p2pfl.tables.analytics.comparison import scores_text
 from p2pfl.tables.model import scores
@@ -153,7 +154,7 @@ class _SimulatedLearner(TableLearner):
         super().__init__(
             site,
             spec,
-            swarm=f"{scenario.name} {scenario.seed}",
+            swarm=f"{SWARM} {scenario.seed}",
             seed=seed,
             mechanism=mechanism,
             learning_rate=scenario.task.learning_rate,

@@ -36,6 +36,9 @@ from p2pfl.support.formats import check_format
 
 FORMAT = 1
 """Version of a scenario file. It may state it as `format`, and recordings do."""
+SWARM = "scenario"
+"""Name of every simulated swarm. It seeds the weights and travels in each message, so a scenario's
+own name would change its results."""
 
 
 class Scenario(Table):
