@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
+
+WordCounter: TypeAlias = Callable[[str], int]
 
 IDENTIFIER = "an identifier"
 FREE_TEXT = "free text"
@@ -40,6 +43,18 @@ _FILE_COLUMN = re.compile(
 _FILES_MIN = 10
 """With fewer values, a column called `scan` or `image` tells their sort."""
 _QUANTITIES = {"year", "age", "day", "days", "week", "month", "time", "hour"}
+_UNSPACED_WORD = re.compile(r"[\u3040-\u9fff]{2}|[\u0e00-\u109f\u1780-\u17ff]{5}")
+"""About one word of Chinese or Japanese, or of Thai, Lao, Tibetan, Burmese or Khmer."""
+
+
+def count_spaced_words(text: str) -> int:
+    """The number of words in a text, going by its spaces."""
+    return len(text.split())
+
+
+def count_words(text: str) -> int:
+    """About how many words a text has, also in a script that puts no spaces between them."""
+    return max(count_spaced_words(text), len(_UNSPACED_WORD.findall(text)))
 
 
 def name_words(name: str) -> list[str]:
@@ -101,24 +116,27 @@ def names_files(name: str, levels: Collection[str]) -> bool:
     return any(_FILE_ENDING.search(level) for level in levels)
 
 
-def holds_messages(name: str, cells: Collection[str]) -> bool:
+def holds_messages(name: str, cells: Collection[str], count: WordCounter) -> bool:
     """Whether a column such as `subject` or `email` holds sentences, and so names no persons."""
     if "".join(name_words(name)) not in _MESSAGES or not cells:
         return False
-    texts = [cell[:1000].split() for cell in cells]
-    words = [word for text in texts for word in text]
+    texts = [cell[:1000] for cell in cells]
+    words = [word for text in texts for word in text.split()]
     is_mostly_lower = 2 * sum(map(str.islower, words)) > len(words)
     # the name of a person has capitals, and seldom five words
-    return len(words) >= (3 if is_mostly_lower else 5) * len(texts)
+    return sum(map(count, texts)) >= (3 if is_mostly_lower else 5) * len(texts)
 
 
-def why_no_category(name: str, levels: Collection[str], filled: int) -> str | None:
+def why_no_category(
+    name: str, levels: Collection[str], filled: int, count: WordCounter
+) -> str | None:
     """Return `IDENTIFIER` or `FREE_TEXT` if the texts of a column are that.
 
     Args:
         name: of the column.
         levels: its different texts.
         filled: the number of cells in which they were found.
+        count: counts the words of a text.
     """
     if len(levels) < 2:
         return None
@@ -126,7 +144,7 @@ def why_no_category(name: str, levels: Collection[str], filled: int) -> str | No
         return FREE_TEXT
     words = name_words(name)
     share = len(levels) / filled
-    words_per_text = sum(level.count(" ") + 1 for level in levels) / len(levels)
+    words_per_text = sum(map(count, levels)) / len(levels)
     has_many = is_varied(len(levels), filled)
     if has_many and words[-1] in _PROSE:
         return FREE_TEXT

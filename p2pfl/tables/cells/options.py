@@ -8,10 +8,8 @@ from typing import Literal
 
 from p2pfl.config import TableConfig
 from p2pfl.media import Backbone
+from p2pfl.tables.cells.editions import EDITION, Rule, has_rule
 from p2pfl.tables.cells.embedders import Embedders
-
-EDITION = 3
-"""Of the rules that guess kinds and hold rows out; 1 is that of release 0.3, and 2 that of 0.4."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,13 +52,13 @@ class ReadOptions:
         classes: those of the pinned spec or the stored model; their names are no secret.
         is_private: of --epsilon: a cell means the same whatever the other rows hold, so a spelling
             that only they would show must be given.
-        edition: a resumed run keeps the one with which it began.
+        edition: of the rules of reading; a resumed run keeps the one with which it began.
         earlier_group: the column by which a resumed run holds rows out, if it is still there.
         earlier_layout: of the folder, when the run began.
-        keeps_old_media: images and HTML are read as by release 0.4, for a model that learnt so.
         trained: of the model for which the rows are read.
         embedders: of `--image-model` and the like.
         pins: by key, the backbones that a spec prescribes.
+        is_for_score: the rows only score a model, so nothing of them is published.
         is_request: the rows come from a stranger, and may name no file.
         check_rows: may refuse so many rows to predict, before any is converted or embedded.
     """
@@ -84,9 +82,13 @@ class ReadOptions:
     edition: int = EDITION
     earlier_group: str | None = None
     earlier_layout: str = ""
-    keeps_old_media: bool = False
     trained: Trained = Trained()
     embedders: Embedders = field(default_factory=lambda: Embedders(TableConfig()), compare=False)
     pins: Mapping[str, Backbone] = field(default_factory=dict)
+    is_for_score: bool = False
     is_request: bool = False
     check_rows: Callable[[int], None] = lambda rows: None
+
+    def follows(self, rule: Rule) -> bool:
+        """Whether the table is read by a rule that earlier releases lacked."""
+        return has_rule(self.edition, rule)

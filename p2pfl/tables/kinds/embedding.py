@@ -20,6 +20,7 @@ from p2pfl import media
 from p2pfl.learning.numpy_learner import Floats
 from p2pfl.media import Backbone
 from p2pfl.tables.cells import conversion
+from p2pfl.tables.cells.editions import Rule
 from p2pfl.tables.cells.embedders import Medium
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.schema import Count, Record
@@ -102,7 +103,7 @@ def embedder_of(
     if pin is not None:
         return options.embedders.pinned(pin)
     found = options.embedders.named(medium)
-    return found.former if found.former and options.keeps_old_media else found
+    return found if options.follows(Rule.IMAGES_AS_SHOWN) else found.former or found
 
 
 class _Pinned(Record):

@@ -13,7 +13,10 @@ from numpy.typing import NDArray
 
 from p2pfl import media
 from p2pfl.errors import ConfigError
+from p2pfl.media.folder_names import patient_in
 from p2pfl.tables.cells.conversion import Converter, Field
+from p2pfl.tables.cells.editions import Rule
+from p2pfl.tables.cells.identifiers import names_subject
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns.table import SUBJECT, Categories, Groups, Kind, Table, text_hash
 from p2pfl.tables.kinds.embedding import Embeddings, EmbeddingSpec, EmbeddingSummary, embedder_of
@@ -56,7 +59,7 @@ def _convert(column: Field, converter: Converter) -> Images:
         except ConfigError as error:
             raise column.error(int(np.argmax(codes == code)), str(error)) from None
     embedder = embedder_of(column, converter, "image")
-    embedded = embedder.images(files, is_as_0_4=converter.options.keeps_old_media)
+    embedded = embedder.images(files, is_as_0_4=not converter.options.follows(Rule.IMAGES_AS_SHOWN))
     if embedded.outdated:
         converter.warnings.append(
             f"this model reads images as release 0.4 did, which shows {embedded.outdated:,} of "
@@ -81,6 +84,8 @@ def _sift(table: Table, key: str, names: Field, options: ReadOptions) -> Table:
     is_kept = np.isin(names.row_numbers, table.row_numbers)
     labels = [str(bits) for bits in table.label.bits()]
     cells = list(names.cells.select(is_kept))
+    if table.sides is None and options.follows(Rule.PATIENTS_IN_PATHS):
+        table = replace(table, groups=_with_patients_of_paths(table, cells, options))
     sifted = media.sift(cells, labels, _by_row(table, column))
     counts = {"broken": len(sifted.broken), "duplicates": sifted.duplicates}
     table = replace(
@@ -152,6 +157,19 @@ def _refuse_patients_as_classes(classes: NDArray[np.uint64], patients: NDArray[n
         )
 
 
+def _with_patients_of_paths(
+    table: Table, paths: Sequence[str], options: ReadOptions
+) -> tuple[Groups, ...]:
+    """The table's groups; unless a column names the patients, a path such as `patient7/` does."""
+    if options.group not in (None, SUBJECT) or any(names_subject(one.name) for one in table.groups):
+        return table.groups
+    bits = [text_hash(name.casefold()) if name else 0 for name in map(patient_in, paths)]
+    subjects = Groups(SUBJECT, np.array(bits, np.uint64))
+    is_wanted = SUBJECT in (options.group, options.earlier_group) and subjects.bits.any()
+    # names that never repeat only number the files
+    return (subjects, *table.groups) if is_wanted or (subjects.sizes > 1).any() else table.groups
+
+
 def _with_patients(
     table: Table, patients: NDArray[np.uint64], options: ReadOptions
 ) -> tuple[Groups, ...]:
@@ -188,7 +206,8 @@ def _subjects(table: Table) -> NDArray[np.uint64]:
     return next(found, np.zeros(table.rows, np.uint64))
 
 
-def _has_file_names(column: Field, reason: str) -> bool:
+def names_images(column: Field) -> bool:
+    """Whether most cells of a column end as the files of images do."""
     return 2 * sum(map(media.is_image_name, column.sample)) > len(column.sample)
 
 
@@ -197,6 +216,6 @@ KIND = ColumnKind(
     convert=_convert,
     summary=ImageSummary,
     spec=ImageSpec,
-    claims=_has_file_names,
+    claims=lambda column, reason: names_images(column),
     sift=_sift,
 )

@@ -10,6 +10,7 @@ from p2pfl.media import Embedded
 from p2pfl.media.markup import is_html, visible_text
 from p2pfl.support.units import count_text
 from p2pfl.tables.cells.conversion import Converter, Field
+from p2pfl.tables.cells.editions import Rule
 from p2pfl.tables.cells.identifiers import FREE_TEXT
 from p2pfl.tables.columns.table import Kind
 from p2pfl.tables.kinds.embedding import Embeddings, EmbeddingSpec, EmbeddingSummary, embedder_of
@@ -63,7 +64,7 @@ def _without_markup(
     if not pages:
         return texts
     seen = f"{quoted(column.name)} has HTML in {count_text(len(pages), 'text')}"
-    if converter.options.keeps_old_media:
+    if not converter.options.follows(Rule.HTML_AS_SHOWN):
         converter.warnings.append(
             f"{seen}, and this model reads its tags as words, as release 0.4 did; a model that is "
             "trained in a new --state-dir reads only what a browser shows"

@@ -28,6 +28,7 @@ from p2pfl.learning.numpy_learner import Floats, Views
 from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.learning.validation import checked_update
 from p2pfl.ports import MODEL, Evaluation, Learner, State, Update, pack_json
+from p2pfl.tables.cells.editions import Rule
 from p2pfl.tables.columns.table import Numbers, Table
 from p2pfl.tables.model import scores
 from p2pfl.tables.model.encoding import Buckets, sparse_groups
@@ -259,7 +260,8 @@ def reading_of(config: TableConfig) -> dict[str, Any]:
 
 def media_entry(site: Site, spec: Spec) -> dict[str, Any]:
     """`MEDIA` and its value, if the model of this site has that entry."""
-    return {MEDIA: {"version": 2}} if spec.backbones and not site.options.keeps_old_media else {}
+    is_as_shown = site.options.follows(Rule.IMAGES_AS_SHOWN)
+    return {MEDIA: {"version": 2}} if spec.backbones and is_as_shown else {}
 
 
 def spelling_entry(site: Site) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.model_file import SavedModel, read_model
 from p2pfl.ports import unpack_json
 from p2pfl.support.text import printable
+from p2pfl.tables.cells.editions import EDITION, OF_0_4
 from p2pfl.tables.cells.embedders import Embedders
 from p2pfl.tables.cells.options import ReadOptions, Trained
 from p2pfl.tables.columns.table import Categories, Cells, Kind, Table, level_key, name_key
@@ -130,6 +131,7 @@ class Predictor:
         options = replace(
             self._combined(given),
             label=given.label or label.name,
+            is_for_score=True,
             task="classification" if self.spec.classes else "regression",
             negative=label.negative if isinstance(label, ClassLabel) else (),
         )
@@ -206,7 +208,7 @@ class Predictor:
             embedders=saved.embedders,
             pins=self.spec.backbones,
             classes=self.spec.classes,
-            keeps_old_media=saved.keeps_old_media,
+            edition=saved.edition,
             trained=Trained(
                 decimal=saved.decimal or saved.trained.decimal,
                 dates=saved.dates or saved.trained.dates,
@@ -283,7 +285,9 @@ def predictor_of(saved: SavedModel, path: Path, embedders: Embedders | None = No
         weights = Network(spec).layout.flatten(arrays)
         reading = dict(unpack_json(arrays[READING])) if READING in arrays else {}
         options = read_options(from_mapping(reading, TableConfig))
-        options = replace(options, keeps_old_media=_has_old_media(saved))
+        # the spec has settled the kinds of the columns, so editions differ only in their media
+        is_old = bool(spec.backbones) and _has_old_media(saved)
+        options = replace(options, edition=OF_0_4 if is_old else EDITION)
         spelling = dict(unpack_json(arrays[SPELLING])) if SPELLING in arrays else {}
         proven = from_mapping(spelling, TableConfig)
         options = replace(options, trained=Trained(decimal=proven.decimal, dates=proven.dates))

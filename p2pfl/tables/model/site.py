@@ -22,8 +22,9 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.numpy_learner import Floats
 from p2pfl.support.atomic_write import FileWatch
 from p2pfl.support.text import printable
+from p2pfl.tables.cells.editions import EDITION
 from p2pfl.tables.cells.embedders import Embedders
-from p2pfl.tables.cells.options import EDITION, ReadOptions, Trained
+from p2pfl.tables.cells.options import ReadOptions, Trained
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Column, Kind, Numbers, Table, level_key, name_key
 from p2pfl.tables.model import holdout, split
@@ -159,7 +160,6 @@ class Site:
             edition=earlier.edition if earlier else EDITION,
             earlier_group=earlier.group if earlier else None,
             earlier_layout=earlier.layout if earlier else "",
-            keeps_old_media=earlier is not None and earlier.edition < 3,
             classes=agreed.classes if agreed else classes,
         )
         self._watch: FileWatch | FolderWatch | None = None

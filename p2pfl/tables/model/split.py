@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.support import shell
-from p2pfl.tables.cells.options import EDITION
+from p2pfl.tables.cells.editions import EDITION, Rule, has_rule
 from p2pfl.tables.columns.schema import Record
 from p2pfl.tables.columns.table import HELD_OUT, UNASSIGNED, Groups, Table, name_key, text_hash
 from p2pfl.tables.model import holdout
@@ -111,7 +111,9 @@ def choose_split(
         private_spec: the pinned spec, if the site is private.
     """
     is_private = private_spec is not None
-    if earlier is not None and (earlier.is_private or earlier.edition == 1 or not is_private):
+    if earlier is not None and (
+        earlier.is_private or not is_private or not has_rule(earlier.edition, Rule.GROUPED_HOLDOUT)
+    ):
         split = earlier.model_copy(update={"is_private": is_private})
     elif private_spec is not None:
         patterns = math.prod(column.patterns for column in private_spec.columns)
@@ -168,6 +170,12 @@ def leaks(split: Split, table: Table, *, is_given: bool, is_resumed: bool) -> It
             "equal rows lie on both sides of the hold-out, so the score may be too high; remove "
             "the copies"
         )
+    elif not is_given and _lists_images(table):
+        again = " and a new --state-dir" if is_resumed else ""
+        yield (
+            "images are held out one by one, so the score may be too high if several show one "
+            f'patient or object; give --group COLUMN{again}, or --group "" if none do'
+        )
 
 
 def change(earlier: Split, split: Split, table: Table) -> str:
@@ -212,6 +220,11 @@ def _is_usable(groups: Groups, table: Table) -> bool:
     is_even = groups.sizes.max() <= _LARGEST_SHARE * table.rows
     is_feature = name_key(groups.name) in table.features
     return bool(is_even and len(groups.sizes) >= _GROUPS_MIN and not is_feature)
+
+
+def _lists_images(table: Table) -> bool:
+    """Whether a table names its images; the layout of a folder says which belong together."""
+    return table.sides is None and any(one.kind == "image" for one in table.features.values())
 
 
 def _has_many_copies(table: Table) -> bool:

@@ -12,6 +12,7 @@ from p2pfl.support import shell
 from p2pfl.tables.cells import identifiers
 from p2pfl.tables.cells.conversion import Converter, Field, stray_error
 from p2pfl.tables.cells.dates import readings, unix_date
+from p2pfl.tables.cells.editions import Rule
 from p2pfl.tables.cells.levels import Levels, count_levels
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import Categories, Column, Dates, Numbers
@@ -40,7 +41,8 @@ def guess(column: Field, converter: Converter) -> Column | str:
     Raises:
         ConfigError: a cell is a stray or ambiguous, or the column has too many levels.
     """
-    if converter.options.edition > 1 and (found := _special(column, converter)) is not None:
+    options = converter.options
+    if options.follows(Rule.TYPED_COLUMNS) and (found := _special(column, converter)) is not None:
         return found
     if column.look == "number":
         parsed = converter.parse_numbers(column)
@@ -63,12 +65,13 @@ def guess(column: Field, converter: Converter) -> Column | str:
             f"'NA' in {quoted(column.name)} counts as missing; if it is a code, give "
             f"{column.option('--not-missing', 'NA')}"
         )
-    return _category(levels)
+    return _category(levels, converter)
 
 
 def _special(column: Field, converter: Converter) -> Column | str | None:
     """Type persons, durations, stored categories and false dates; None for all else."""
-    if converter.options.edition > 2 and identifiers.holds_messages(column.name, column.sample):
+    has_messages = identifiers.holds_messages(column.name, column.sample, _word_counter(converter))
+    if has_messages and converter.options.follows(Rule.MESSAGES):
         return identifiers.FREE_TEXT
     is_called_person = identifiers.names_subject(column.name)
     if is_called_person and len(column.cells.distinct(_SUBJECTS_MIN)[0]) >= _SUBJECTS_MIN:
@@ -81,7 +84,7 @@ def _special(column: Field, converter: Converter) -> Column | str | None:
         return None if len(parsed.strays) else Numbers(column.name, parsed.values)
     is_coded = column.look == "number" and column.is_category
     is_version = column.look == "date" and not column.is_called_date and _has_versions(column)
-    return _category(count_levels(column)) if is_coded or is_version else None
+    return _category(count_levels(column), converter) if is_coded or is_version else None
 
 
 def _has_versions(column: Field) -> bool:
@@ -105,8 +108,11 @@ def _numbers_or_codes(column: Field, parsed: ParsedNumbers, converter: Converter
         return numbers
     seen = f"{quoted(column.name)} has zeros in front, as in {quoted(example)}"
     levels = count_levels(column)
-    if converter.options.edition > 1 and len(levels.column.levels) <= limits.LEVELS_MAX:
-        found = _category(levels) if levels.is_whole else None
+    if (
+        converter.options.follows(Rule.TYPED_COLUMNS)
+        and len(levels.column.levels) <= limits.LEVELS_MAX
+    ):
+        found = _category(levels, converter) if levels.is_whole else None
         if isinstance(found, Categories):
             option = column.option("--kind", "number")
             converter.notes.append(f"{seen}, so it holds codes; {option} makes it a quantity")
@@ -147,12 +153,18 @@ def has_slips(column: Field, parsed: ParsedNumbers) -> bool:
     return has_fractions or len(texts) <= 5 or len(parsed.strays) <= len(numbers) / 20
 
 
-def _category(levels: Levels) -> Categories | str:
+def _word_counter(converter: Converter) -> identifiers.WordCounter:
+    is_any_script = converter.options.follows(Rule.UNSPACED_TEXT)
+    return identifiers.count_words if is_any_script else identifiers.count_spaced_words
+
+
+def _category(levels: Levels, converter: Converter) -> Categories | str:
     column = levels.column
     filled = int(column.counts.sum())
     if unit := _unit(column.levels):
         return f"numbers with a unit, such as {unit}, which belongs in the header"
-    if reason := identifiers.why_no_category(column.name, column.levels, filled):
+    count = _word_counter(converter)
+    if reason := identifiers.why_no_category(column.name, column.levels, filled, count):
         return reason
     if identifiers.names_files(column.name, column.levels):
         return identifiers.FILE_NAMES

@@ -14,6 +14,7 @@ import numpy as np
 from p2pfl import media
 from p2pfl.errors import ConfigError
 from p2pfl.support.units import list_text
+from p2pfl.tables.cells.editions import Rule
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns.limits import CLASSES_MAX
 from p2pfl.tables.columns.table import HELD_OUT, SUBJECT, TRAINED, UNASSIGNED, Kind, level_key
@@ -78,7 +79,7 @@ def read_folder(
     if options.label is None:  # every file gets a prediction, wherever it lies
         scan = replace(scan, files=())
     else:
-        grid.notes.append(_layout_note(scan.layout.levels, files))
+        grid.notes.append(_layout_note(scan.layout.levels, files, options))
         grid.warnings += _cautions(scan, files, options)
     grid.notes += media.unused_notices(scan)
     typed = (f"{name}={scan.kind}", f"{label}=category", *options.kind)
@@ -104,8 +105,13 @@ def _hints(options: ReadOptions) -> media.Hints:
         given=options.layout,
         is_class=lambda name: level_key(name) in known,
         earlier=options.earlier_layout,
-        takes_first_folder=options.is_private or options.edition < 3,
+        takes_first_folder=options.is_private or _keeps_old_levels(options),
     )
+
+
+def _keeps_old_levels(options: ReadOptions) -> bool:
+    """A run has to keep its hold-out, but rows to score have none."""
+    return not (options.follows(Rule.FOLDER_LEVELS) or options.is_for_score)
 
 
 def _labelled(scan: media.Scan, options: ReadOptions) -> Sequence[media.ImageFile]:
@@ -125,9 +131,11 @@ def _labelled(scan: media.Scan, options: ReadOptions) -> Sequence[media.ImageFil
     return sorted(found, key=lambda one: one.split == "held_out")
 
 
-def _layout_note(levels: str, files: Sequence[media.ImageFile]) -> str:
+def _layout_note(levels: str, files: Sequence[media.ImageFile], options: ReadOptions) -> str:
     """Every name is shown, since only the user can tell whether one is that of a person."""
     classes = list_text(sorted({str(one.label) for one in files}), CLASSES_MAX)
+    if options.is_for_score:
+        return f"its folders are read as {levels}, with the classes {classes}"
     return f"its folders are read as --layout {levels}; these names are sent as classes: {classes}"
 
 
@@ -135,7 +143,7 @@ def _cautions(
     scan: media.Scan, files: Sequence[media.ImageFile], options: ReadOptions
 ) -> Iterator[str]:
     """Warnings of a layout that was guessed, and of classes that lie on one side only."""
-    if scan.layout.doubt and options.edition < 3:
+    if scan.layout.doubt and _keeps_old_levels(options):
         yield f"this run keeps its classes, but {scan.layout.doubt}"
     if scan.layout.caution and options.group != "":
         yield scan.layout.caution

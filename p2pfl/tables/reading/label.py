@@ -9,6 +9,7 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.tables.cells.conversion import Converter, Field, stray_error
+from p2pfl.tables.cells.editions import Rule
 from p2pfl.tables.cells.levels import count_levels
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import MISSING, Categories, Kind, Numbers, level_key
@@ -40,7 +41,7 @@ def read_label(column: Field, kind: Kind | None, converter: Converter) -> Number
         )
     if kind not in (None, "number", "category"):
         raise ConfigError(f"the label {quoted(column.name)} must be a number or a category")
-    is_current = converter.options.edition > 1
+    is_current = converter.options.follows(Rule.TYPED_COLUMNS)
     if kind == "number" or (kind is None and is_current and column.has_durations):
         return converter.numbers(column)
     if kind is None and column.look == "number":

@@ -24,6 +24,7 @@ from p2pfl.support import shell
 from p2pfl.support.text import printable
 from p2pfl.tables.cells import files, identifiers
 from p2pfl.tables.cells.conversion import PRIVATE_HINT, CellError, Converter, Field
+from p2pfl.tables.cells.editions import Rule
 from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns import limits
@@ -38,6 +39,7 @@ from p2pfl.tables.columns.table import (
     Table,
 )
 from p2pfl.tables.kinds import KINDS
+from p2pfl.tables.kinds.image import names_images
 from p2pfl.tables.kinds.protocol import Sift
 from p2pfl.tables.readers.delimited import read_csv
 from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
@@ -56,6 +58,7 @@ from p2pfl.tables.reading.groups import (
 from p2pfl.tables.reading.header import Header
 from p2pfl.tables.reading.label import look_alike, read_label, two_classes
 from p2pfl.tables.reading.leaks import leak_warnings
+from p2pfl.tables.reading.path_parts import ImagePaths
 from p2pfl.tables.reading.paths import has_table_ending, is_folder
 from p2pfl.tables.reading.sources import read_file
 
@@ -201,6 +204,11 @@ def _is_padding(grid: Grid, index: int) -> bool:
     return not grid.header[index] and not any(map(str.strip, grid.columns[index]))
 
 
+def _has_paths(column: Field, kind: Kind | None) -> bool:
+    """Whether a column names images, even if they are not learnt from."""
+    return kind == "image" or (kind is None and column.look == "category" and names_images(column))
+
+
 def _without_images(table: Table) -> dict[int, str]:
     """The rows that have no image, if the model reads nothing else; as `Table.unreadable`."""
     columns = table.features.values()
@@ -286,6 +294,7 @@ class _Reading:
     def _features(self) -> dict[str, Column]:
         found: dict[str, Column] = {}
         claimed: dict[int, tuple[Kind, Field]] = {}
+        path_parts = self._path_parts()
         for at in list(self._fields):
             field = self._fields.pop(at)
             key = self._header.keys[at]
@@ -294,7 +303,10 @@ class _Reading:
             else:
                 column = features.guess(field, self._converter)
             if not isinstance(column, str):
-                found[key] = column
+                if at in path_parts and self._withholds(key, field):
+                    self._left_out[field.name] = identifiers.FILE_NAMES
+                else:
+                    found[key] = column
                 continue
             self._left_out[field.name] = column
             if kind := next((name for name, one in KINDS.items() if one.claims(field, column)), ""):
@@ -311,6 +323,32 @@ class _Reading:
             found[self._header.keys[at]] = self._convert(self._header.keys[at], kind, field)
         self._point_out(list(claimed.values())[:_CLAIMS_NOTED], found.values())
         return found
+
+    def _path_parts(self) -> set[int]:
+        """The places of the columns that would publish a part of the images' paths."""
+        if self._label_at is None or self._options.is_for_score:
+            return set()
+        kinds = {at: self._kinds.get(self._header.keys[at]) for at in self._fields}
+        images = [at for at, one in self._fields.items() if _has_paths(one, kinds[at])]
+        others = [at for at in kinds if at not in images and kinds[at] != "text"]
+        if not (images and others):
+            return set()
+        paths = ImagePaths([self._fields[at] for at in images], self._converter.locate)
+        return {at for at in others if paths.are_repeated_in(self._fields[at])}
+
+    def _withholds(self, key: str, part: Field) -> bool:
+        """Decide on a part of the paths, and say so; the user, a spec or an old run may want it."""
+        seen = f"{quoted(part.name)} repeats a part of the images' paths"
+        if key not in self._kinds and self._options.follows(Rule.PATH_PARTS):
+            option = part.option("--kind", part.look)
+            self._converter.notes.append(f"{seen}, so it stays here; {option} learns from it")
+            return True
+        if not self._options.is_private:
+            self._warnings.append(
+                f"{seen}, and the frequent values of a feature are published; if they name "
+                f"persons, give --ignore {shell.quote(part.name)}"
+            )
+        return False
 
     def _point_out(self, claimed: list[tuple[Kind, Field]], found: Collection[Column]) -> None:
         """Say how to use what was left out; urgently if the rest, being constant, is of no use."""

@@ -24,6 +24,7 @@ from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.media import at_commit_of
 from p2pfl.ports import StoredModel, unpack_json
 from p2pfl.support import shell
+from p2pfl.tables.cells.editions import OF_0_3
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.history import RowHistory
 from p2pfl.tables.model.learner import ADOPTED
@@ -202,7 +203,7 @@ def _split_of(saved: dict[str, Any]) -> Split | None:
     if "table" not in saved:
         return None
     with suppress(ValidationError):
-        return Split.model_validate(saved.get("split", {"edition": 1}))
+        return Split.model_validate(saved.get("split", {"edition": OF_0_3}))
     return None
 
 

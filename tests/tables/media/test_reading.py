@@ -10,6 +10,7 @@ from p2pfl.config import TableConfig
 from p2pfl.errors import TaskError
 from p2pfl.ports import MODEL
 from p2pfl.tables.model.learner import MEDIA
+from p2pfl.tables.model.predictor import Predictor
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.model.split import Split
 from p2pfl.tables.reading.reading import is_table, read_for_prediction
@@ -381,3 +382,32 @@ def test_a_folder_of_texts_is_refused_beyond_its_limit(tmp_path, monkeypatch):
         put(tmp_path / name, b"word " * 12)
     with pytest.raises(TaskError, match="its texts have more than 100 characters"):
         site(tmp_path, text_model="hashed")
+
+
+@pytest.mark.parametrize("column", ["body", "subject"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "我的第{}个包裹到现在还没有送到",
+        "注文{}の荷物がまだ届いていません",
+        "พัสดุหมายเลข{}ของฉันยังมาไม่ถึงเลยครับ",
+    ],
+)
+def test_sentences_need_no_spaces_except_in_a_run_of_release_0_5(column, text):
+    rows = [
+        {column: text.format(at), "x": f"王小{chr(0x660E + at)}", "team": at % 2}
+        for at in range(40)
+    ]
+    table = site(rows, **HASHED).table
+    assert (table.features[column].kind, table.left_out) == ("text", {"x": "an identifier"})
+    with pytest.raises(TaskError, match=f"{column} is an identifier"):
+        Site(rows, TableConfig(**HASHED), earlier=Split(edition=3))
+
+
+def test_a_folder_that_is_only_scored_is_not_said_to_be_sent(tmp_path):
+    one = site(scans(tmp_path))
+    model = learner(one)
+    scored = Predictor(model.spec, model.initial(), one.options).read_labelled(
+        tmp_path, one.options
+    )
+    assert ["are sent" in str(table.notes) for table in (one.table, scored)] == [True, False]
