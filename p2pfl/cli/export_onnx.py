@@ -44,7 +44,7 @@ def export_onnx(
     from p2pfl.lan.storage.model_file import read_model
     from p2pfl.tables.model.predictor import predictor_of
     from p2pfl.tables.onnx.check import Checker
-    from p2pfl.tables.onnx.model import Conversion
+    from p2pfl.tables.onnx.model import AS_IN_TABLE, Conversion
     from p2pfl.tables.spec.spec import FACT
 
     check_new(out, overwrite=overwrite)
@@ -60,7 +60,8 @@ def export_onnx(
     file = conversion.file(export_metadata(saved.chosen) if saved.chosen else saved.about)
     checker = Checker(conversion, file)
     made_up = checker.on_made_up_rows()
-    notes = _notes_on_levels(predictor, further)
+    notes = [f"the unit of '{name}' is {unit}" for name, unit in conversion.converted.items()]
+    notes += _notes_on_levels(predictor, further)
     unit = "" if predictor.spec.classes else " standard deviations"
     own = _on_own_rows(checker, source, unit, notes)
     write_new(out, file)
@@ -70,7 +71,8 @@ def export_onnx(
     if as_json:
         checks = {"made_up_rows": asdict(made_up), "own_rows": own and asdict(own)}
         facts = {"file": str(out), "label": predictor.label, "classes": spec.classes}
-        echo(json.dumps(facts | {"columns": spec.kinds, "checks": checks, "notes": notes}))
+        inputs = {"columns": spec.kinds, "units": conversion.units}
+        echo(json.dumps(facts | inputs | {"checks": checks, "notes": notes}))
         return
     if not quiet:
         echo(
@@ -83,6 +85,8 @@ def export_onnx(
             rows += f" and {own.rows - own.unlisted_rows:,} of this site's"
             gap = max(gap, own.gap)
         echo(f"onnxruntime and `p2pfl predict` differ by at most {gap:.1e}{unit} on {rows}")
+        if AS_IN_TABLE in conversion.units.values():
+            echo(f"its numbers are {AS_IN_TABLE}")
     for note in notes:
         echo(f"note: {note}", err=True)
 

@@ -78,6 +78,24 @@ def test_mistakes_get_one_sentence_and_write_nothing(site, tmp_path, monkeypatch
     assert "exists" in refusal("export", site, out)
 
 
+def test_the_export_and_the_file_state_each_unit(tmp_path):
+    rows = [
+        {"Load": f"{at % 17}%", "stay": f"{at % 9}:30:00", "age": at % 7, "loss": f"{at}.5%"}
+        for at in range(60)
+    ]
+    train(write(tmp_path / "a.csv", rows), label="loss")
+    output("export", tmp_path / "a", tmp_path / "m.safetensors")
+    said = output("export", tmp_path / "m.safetensors", tmp_path / "m.onnx")
+    assert "the unit of 'Load' is a fraction: 0.553 for 55.3%" in said
+    about = open_session((tmp_path / "m.onnx").read_bytes()).get_modelmeta().custom_metadata_map
+    assert {name: unit.partition(":")[0] for name, unit in json.loads(about["units"]).items()} == {
+        "Load": "a fraction",
+        "stay": "hours",
+        "age": "as in the table, with percentages as fractions and durations in hours",
+        "prediction": "a fraction",
+    }
+
+
 def test_a_model_of_texts_is_refused(tmp_path):
     rows = [{"note": f"pump {at} leaks {at % 2} litres", "state": at % 2} for at in range(60)]
     train(write(tmp_path / "a.csv", rows), label="state", kind="note=text", text_model="hashed")

@@ -162,6 +162,7 @@ class Converter:
         warnings: receives sentences on what the user should look at.
         locate: finds the image of a cell.
         unreadable: receives `Table.unreadable`.
+        units: receives `Table.units`.
     """
 
     options: ReadOptions
@@ -172,6 +173,7 @@ class Converter:
     locate: Locator = inline
     unreadable: dict[int, str] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
+    units: dict[str, str] = field(default_factory=dict)
 
     @classmethod
     def of(cls, fields: Iterable[Field], options: ReadOptions, separator: str | None) -> Converter:
@@ -230,6 +232,7 @@ class Converter:
         if len(parsed.strays):
             raise stray_error(column, parsed, "a duration such as 36:30:00")
         self._note(f"the times in {quoted(column.name)} are read as hours")
+        self.units[name_key(column.name)] = "hours"
         return Numbers(column.name, parsed.values)
 
     def numbers(self, column: Field) -> Numbers:
@@ -347,6 +350,7 @@ class Converter:
                 f"{size:g}; write the column without percent signs",
             )
         self._note(f"percentages in {quoted(column.name)} are read as fractions: 5% is 0.05")
+        self.units[name_key(column.name)] = "fraction"
 
     def _order(self, column: Field) -> Order:
         possible, doubtful = column.orders

@@ -20,6 +20,7 @@ class Trained:
         decimal, dates: the spelling of its site; what a file proves goes before them.
         is_decimal_given: the site's user has named that mark, so predictions are written with it.
         sizes: by key, the typical absolute value of a column of numbers.
+        units: `Table.units` of its site, as far as they are known.
         has_level: whether the column of a key had a text as a level.
     """
 
@@ -27,6 +28,7 @@ class Trained:
     dates: Literal["dmy", "mdy", "ymd"] | None = None
     is_decimal_given: bool = True
     sizes: Mapping[str, float] = field(default_factory=dict)
+    units: Mapping[str, str] = field(default_factory=dict)
     has_level: Callable[[str, str], bool] = lambda key, text: False
 
 

@@ -258,6 +258,7 @@ class Table:
         unreadable: why some rows to predict can get no prediction, by their number.
         unlabelled: how many rows of the source were left out for lack of a label.
         spelling: the values for `--decimal` and `--dates` that the source proves, by those names.
+        units: by key, "fraction" or "hours" for numbers that are not read as they are written.
     """
 
     source: str
@@ -273,6 +274,7 @@ class Table:
     unlabelled: int = 0
     layout: str = ""
     spelling: Mapping[str, str] = field(default_factory=dict)
+    units: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def rows(self) -> int:

@@ -45,6 +45,8 @@ MEDIA = "media"
 """The JSON entry of a model of images or texts; without it, they are read as by release 0.4."""
 SPELLING = "spelling"
 """The JSON entry that holds `Table.spelling`; it stands apart from what the site's user gave."""
+UNITS = "units"
+"""The JSON entry that holds `Table.units`."""
 ADOPTED = "adopted"
 """The JSON entry of a checkpoint that holds `Site.adopted`."""
 
@@ -265,9 +267,10 @@ def media_entry(site: Site, spec: Spec) -> dict[str, Any]:
 
 
 def spelling_entry(site: Site) -> dict[str, Any]:
-    """`SPELLING` and its value, if there is one; none with privacy, as one row could decide it."""
-    spelling = dict(site.table.spelling)
-    return {SPELLING: spelling} if spelling and not site.options.is_private else {}
+    """`SPELLING` and `UNITS` with their values; none with privacy, as one row could decide them."""
+    entries = {SPELLING: site.table.spelling, UNITS: site.table.units}
+    known = {name: dict(entry) for name, entry in entries.items() if entry}
+    return {} if site.options.is_private else known
 
 
 def _warn_of_bounds(spec: Spec, table: Table) -> None:

@@ -27,7 +27,7 @@ from p2pfl.tables.cells.options import ReadOptions, Trained
 from p2pfl.tables.columns.table import Categories, Cells, Kind, Table, level_key, name_key
 from p2pfl.tables.kinds.category import CategorySpec
 from p2pfl.tables.model.encoding import Encoder, bucket_blocks
-from p2pfl.tables.model.learner import MEDIA, READING, SPELLING
+from p2pfl.tables.model.learner import MEDIA, READING, SPELLING, UNITS
 from p2pfl.tables.model.network import BUCKETS, Network
 from p2pfl.tables.model.site import read_options
 from p2pfl.tables.model.thresholds import chosen_classes, parse_thresholds
@@ -290,7 +290,9 @@ def predictor_of(saved: SavedModel, path: Path, embedders: Embedders | None = No
         options = replace(options, edition=OF_0_4 if is_old else EDITION)
         spelling = dict(unpack_json(arrays[SPELLING])) if SPELLING in arrays else {}
         proven = from_mapping(spelling, TableConfig)
-        options = replace(options, trained=Trained(decimal=proven.decimal, dates=proven.dates))
+        units = dict(unpack_json(arrays[UNITS])) if UNITS in arrays else {}
+        trained = Trained(decimal=proven.decimal, dates=proven.dates, units=units)
+        options = replace(options, trained=trained)
     except (ValueError, TypeError, RecursionError) as error:
         raise StateError(f"{path} is damaged: {error}") from None
     if not is_finite(weights):

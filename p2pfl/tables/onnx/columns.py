@@ -20,6 +20,8 @@ from p2pfl.tables.onnx.graph import Graph, Value
 
 _ISO_DATE = r"\d{4}-(0[1-9]|1[0-2])-(0[1-9]|[12]\d|3[01])"
 _ISO_TIME = r"([01]\d|2[0-3]):[0-5]\d(:[0-5]\d(\.\d+)?)?"
+_ISO_ZONE = r"Z|[-+]([01]\d|2[0-3])(:?[0-5]\d)?"
+_DAY_MINUTES = 1440
 _CALENDAR = (12, 7, 24)
 """The numbers of inputs for the month, the weekday and the hour."""
 _DAYS_OF_1970 = 719_468
@@ -82,21 +84,26 @@ def date(graph: Graph, spec: DateSpec) -> Encoded:
     is_missing = graph("Equal", spec.name, graph.text(""))
     text = graph("Where", is_missing, graph.text("1970-01-01"), spec.name)
     complaint = f"{spec.name} must be a date such as 2024-03-31 or 2024-03-31 14:05, or empty"
-    is_iso = graph("RegexFullMatch", text, pattern=f"{_ISO_DATE}([T ]{_ISO_TIME})?")
+    is_iso = graph("RegexFullMatch", text, pattern=f"{_ISO_DATE}([T ]{_ISO_TIME}({_ISO_ZONE})?)?")
     text = _required(graph, text, is_iso, complaint)
-    year, month, day, hour, minute, second = _fields(graph, text)
+    year, month, day, minutes, second = _fields(graph, text)
     first = _first_of_month(graph, year, month)
     whole_days = graph("Add", first, graph("Sub", day, 1))
-    exists = graph("Less", whole_days, _first_of_month(graph, year, graph("Add", month, 1)))
+    next_first = _first_of_month(graph, year, graph("Add", month, 1))
+    exists = graph("Less", whole_days, next_first)
     whole_days = _required(graph, whole_days, exists, f"{complaint}; its month has no such day")
-    minutes = graph("Add", graph("Mul", hour, 60), minute)
+    # in UTC it may be the day before or after, and so another month
+    whole_days = graph("Add", whole_days, _carry(graph, minutes, 0, _DAY_MINUTES))
+    month = graph("Add", month, _carry(graph, whole_days, first, next_first))
+    minutes = graph("Mod", minutes, _DAY_MINUTES)
     seconds = graph("Add", _double(graph, graph("Mul", minutes, 60)), second)
     days = graph("Add", _double(graph, whole_days), graph("Div", seconds, 86_400.0))
     parts = [_scaled(graph, spec, graph("Where", is_missing, np.nan, days))]
-    places = graph("Sub", month, 1), graph("Mod", whole_days, 7), hour
+    places = graph("Sub", month, 1), whole_days, graph("Div", minutes, 60)
     for size, place in zip(_CALENDAR, places, strict=True):
         one_hot = np.eye(size + 1, size, dtype=np.float32)
-        parts.append(graph("Gather", one_hot, graph("Where", is_missing, size, place)))
+        row = graph("Where", is_missing, size, graph("Mod", place, size))
+        parts.append(graph("Gather", one_hot, row))
     inputs = graph("Concat", *parts, axis=1)
     if not spec.buckets:
         return Encoded(inputs)
@@ -126,19 +133,48 @@ def _scaled(graph: Graph, spec: NumberSpec, values: Value) -> Value:
 
 
 def _fields(graph: Graph, text: Value) -> list[Value]:
-    """The fields of ISO texts from the year to the second, which alone is no integer."""
+    """The year, month, day, minutes and seconds of ISO texts; only the seconds are no integers.
 
-    def split(whole: Value, mark: str, count: int) -> list[Value]:
-        # an appended zero stands in for a piece that the text leaves out
-        padded = graph("StringConcat", whole, graph.text(f"{mark}0" * (count - 1)))
-        pieces = graph("StringSplit", padded, delimiter=mark, maxsplit=count)
-        return [graph("Gather", pieces, at, axis=1) for at in range(count)]
-
-    before, after = split(text, "T", 2)
+    The minutes are those since that day's midnight in UTC, and may lie outside of the day.
+    """
+    before, after = _split(graph, text, "T", 2)
     spaced = graph("StringConcat", graph("StringConcat", before, graph.text(" ")), after)
-    day, clock = split(spaced, " ", 2)
-    *whole, second = *split(day, "-", 3), *split(clock, ":", 3)
-    return [*(graph("Cast", one, to=TensorProto.INT64) for one in whole), _double(graph, second)]
+    day, clock = _split(graph, spaced, " ", 2)
+    clock, _ = _split(graph, clock, "Z", 2)
+    clock, east = _split(graph, clock, "+", 2)
+    clock, west = _split(graph, clock, "-", 2)
+    hour, minute, second = _split(graph, clock, ":", 3)
+    local = _minutes(graph, _integer(graph, hour), _integer(graph, minute))
+    minutes = graph("Add", local, graph("Sub", _offset(graph, west), _offset(graph, east)))
+    calendar = [_integer(graph, one) for one in _split(graph, day, "-", 3)]
+    return [*calendar, minutes, _double(graph, second)]
+
+
+def _split(graph: Graph, texts: Value, mark: str, count: int) -> list[Value]:
+    """The first pieces of each text; "0" stands in for one that a text leaves out."""
+    # the pieces of an empty batch would have no columns to take, so a row is added meanwhile
+    texts = graph("Concat", texts, graph.text(["0"]), axis=0)
+    padded = graph("StringConcat", texts, graph.text(f"{mark}0" * (count - 1)))
+    pieces = graph("StringSplit", padded, delimiter=mark, maxsplit=count)
+    return [graph("Slice", graph("Gather", pieces, at, axis=1), [0], [-1]) for at in range(count)]
+
+
+def _offset(graph: Graph, zone: Value) -> Value:
+    """The minutes of a zone that is written 05:30, 0530 or 05."""
+    first, second = (_integer(graph, one) for one in _split(graph, zone, ":", 2))
+    joined = _minutes(graph, graph("Div", first, 100), graph("Mod", first, 100))
+    is_joined = graph("RegexFullMatch", zone, pattern=r"\d{4}")
+    return graph("Where", is_joined, joined, _minutes(graph, first, second))
+
+
+def _minutes(graph: Graph, hours: Value, minutes: Value) -> Value:
+    return graph("Add", graph("Mul", hours, 60), minutes)
+
+
+def _carry(graph: Graph, values: Value, start: Value | int, end: Value | int) -> Value:
+    """-1 for values before the start, 1 for those from the end on, and else 0."""
+    is_after, is_before = graph("GreaterOrEqual", values, end), graph("Less", values, start)
+    return graph("Sub", _integer(graph, is_after), _integer(graph, is_before))
 
 
 def _first_of_month(graph: Graph, year: Value, month: Value) -> Value:
@@ -160,9 +196,13 @@ def _required(graph: Graph, values: Value, holds: Value, complaint: str) -> Valu
 
     ONNX has no assertion. An index out of range fails too, and the runtime then names the operator.
     """
-    index = graph("Cast", graph("Not", holds), to=TensorProto.INT64)
+    index = _integer(graph, graph("Not", holds))
     column, index = graph("Unsqueeze", values, [1]), graph("Unsqueeze", index, [1])
     return graph("Squeeze", graph("GatherElements", column, index, axis=1, name=complaint), [1])
+
+
+def _integer(graph: Graph, values: Value) -> Value:
+    return graph("Cast", values, to=TensorProto.INT64)
 
 
 def _float(graph: Graph, values: Value) -> Value:

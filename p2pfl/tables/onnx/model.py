@@ -12,7 +12,7 @@ from onnx import TensorProto, ValueInfoProto, helper
 from p2pfl import __version__
 from p2pfl.errors import ConfigError
 from p2pfl.tables.cells.missing import Missing
-from p2pfl.tables.columns.table import level_key
+from p2pfl.tables.columns.table import level_key, name_key
 from p2pfl.tables.kinds.category import CategorySpec
 from p2pfl.tables.kinds.date import DateSpec
 from p2pfl.tables.kinds.number import NumberSpec
@@ -31,6 +31,10 @@ _OPSETS = {"": 20, ML_DOMAIN: 2}
 """Opset 20 has brought the operators for texts, which dates need."""
 _IR_VERSION = 9
 _ROWS = "rows"
+_CONVERTED = {"fraction": "a fraction: 0.553 for 55.3%", "hours": "hours: 1.5 for 1:30:00"}
+AS_IN_TABLE = "as in the table, with percentages as fractions and durations in hours"
+"""Holds for every number; a workbook, a private site and an older model tell no more than this."""
+_TEXTS = {"category": "a text as in the table", "date": "ISO 8601; a zone is converted to UTC"}
 
 
 class Conversion:
@@ -43,6 +47,9 @@ class Conversion:
         spellings: for each category by its name, the texts that are listed, each with its level or
             with None if it is missing.
         codes: for each column of numbers by its name, those that mean "no value".
+        converted: the unit of each input, and of a predicted quantity, that is known to differ
+            from what the table's cells show.
+        units: the same for all of them.
 
     Raises:
         ConfigError: ONNX cannot express the model.
@@ -61,6 +68,17 @@ class Conversion:
                 self.spellings[column.name] = _spellings(column, missing[key], further.get(key, ()))
             elif not isinstance(column, DateSpec):
                 self.codes[column.name] = missing[key].numbers
+        sources = {name: name for name in self.codes}
+        if not spec.classes:
+            sources[PREDICTION] = spec.label.name
+        self.converted = {
+            name: text
+            for name, source in sources.items()
+            for unit, text in _CONVERTED.items()
+            if options.trained.units.get(name_key(source)) == unit
+        }
+        texts = {name: _TEXTS[kind] for name, kind in spec.kinds.items() if kind in _TEXTS}
+        self.units = texts | dict.fromkeys(sources, AS_IN_TABLE) | self.converted
 
     def file(self, about: Mapping[str, str]) -> bytes:
         """The content of the file, with `about` among its metadata."""
@@ -82,6 +100,8 @@ class Conversion:
             _tensor(name, TensorProto.DOUBLE if name in self.codes else TensorProto.STRING)
             for name in spec.kinds
         ]
+        for tensor in (*inputs, *outputs):
+            tensor.doc_string = self.units.get(tensor.name, "")
         model = helper.make_model(
             helper.make_graph(graph.nodes, spec.label.name, inputs, outputs, graph.constants),
             opset_imports=[helper.make_opsetid(*opset) for opset in _OPSETS.items()],
@@ -94,6 +114,7 @@ class Conversion:
             "format": FORMAT,
             "classes": json.dumps(spec.classes),
             "kinds": json.dumps(spec.kinds),
+            "units": json.dumps(self.units),
         }
         helper.set_model_props(model, {**about, **own})
         onnx.checker.check_model(model, full_check=True)

@@ -279,7 +279,7 @@ class _Reading:
         numbers = self._grid.row_numbers
         groups = self._groups()
         table = Table(source, numbers, found, label, self._left_out, tuple(notes), warnings, groups)
-        table = replace(table, spelling=self._converter.spelling)
+        table = replace(table, spelling=self._converter.spelling, units=self._converter.units)
         if label is None:
             return replace(table, unreadable=_without_images(table) | self._converter.unreadable)
         table = replace(table, unlabelled=rows - len(numbers))

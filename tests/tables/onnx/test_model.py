@@ -88,10 +88,25 @@ def test_the_calendar_is_right_across_centuries():
     assert run(predictor, rows)["probabilities"] == pytest.approx(wanted, abs=1e-5)
 
 
-@pytest.mark.parametrize("text", ["31.03.2024", "2024-13-01", "2023-02-29", "2024-03-31T10:00+02"])
+@pytest.mark.parametrize("text", ["31.03.2024", "2024-13-01", "2023-02-29", "2024-03-31T10:00+2"])
 def test_a_text_that_is_no_iso_date_is_an_error_that_names_the_column(text):
     with pytest.raises(Exception, match="seen must be a date such as 2024-03-31"):
         run(model("seen"), {"seen": ["2024-03-31", text]})
+
+
+@pytest.mark.parametrize("zone", ["Z", "+02", "-08:00", "+0530", "-0030", "+14:00"])
+def test_a_time_with_a_zone_is_converted_to_utc(zone):
+    days = "2024-01-01", "2024-02-29", "2024-03-01", "2024-10-05", "1969-12-31"
+    times = "T00:00", " 09:00:00", "T16:00", "T23:59:59.5"
+    predictor, rows = model("seen"), {"seen": [day + time + zone for day in days for time in times]}
+    wanted = predictor.predict_proba(rows)
+    assert run(predictor, rows)["probabilities"] == pytest.approx(wanted, abs=1e-5)
+
+
+@pytest.mark.parametrize("label", [TWO, THREE, COST])
+def test_an_empty_batch_gives_no_rows(label):
+    got = run(model(*USUAL, label=label), dict.fromkeys(USUAL, ()))
+    assert {len(one) for one in got.values()} == {0}
 
 
 def test_a_value_that_the_file_does_not_list_is_counted():
