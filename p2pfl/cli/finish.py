@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2pfl.cli.models import state_dir_argument
+from p2pfl.cli.models import saved_node_argument
 from p2pfl.cli.options import PARTIAL, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import P2pflError, StateError
@@ -32,7 +32,7 @@ Example:
   p2pfl report north --out report.html
 """
 )
-@state_dir_argument
+@saved_node_argument("state_dir", must_run=True)
 @quiet_option
 def finish(state_dir: Path, quiet: bool) -> None:
     """End the run now: all sites seal one model, and their nodes stop.

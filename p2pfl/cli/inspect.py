@@ -29,6 +29,7 @@ from p2pfl.support.text import json_text, nfc, one_line
 from p2pfl.support.units import size_text
 
 if TYPE_CHECKING:
+    from p2pfl.lan.credentials.certificates import Credentials
     from p2pfl.ports import PeerAnnouncement
 
 
@@ -172,7 +173,8 @@ def doctor(task: str | None, as_json: bool, join: str | None, **options: Any) ->
 
 
 @click.command(
-    epilog="\b\nExamples:\n  p2pfl status north\n  p2pfl status http://192.168.1.5:4000\n"
+    epilog="\b\nExamples:\n  p2pfl status\n  p2pfl status north\n"
+    "  p2pfl status http://192.168.1.5:4000\n"
     "  p2pfl status --json | jq .accuracy\n  p2pfl status --key-file swarm.key"
 )
 @running_node_argument
@@ -181,14 +183,32 @@ def doctor(task: str | None, as_json: bool, join: str | None, **options: Any) ->
 def status(
     which: str | None, interfaces: tuple[str, ...], as_json: bool, **keys: str | None
 ) -> None:
-    """Show what one node is doing; if none is named, every node that mDNS finds.
+    """Show what one node is doing, or list this device's nodes and studies.
 
+    Without a name, the list is followed by every node that mDNS finds; --json prints only those.
     Nodes of a swarm with a key reply only if you give the key, or name a node of this device.
     """
-    from p2pfl.cli.resolve import credentials_for, find_running
-    from p2pfl.lan.transport.status_request import request_statuses
+    from p2pfl.cli.own_nodes import own_node_lines
+    from p2pfl.cli.resolve import credentials_for
 
     credentials = credentials_for(which, **keys)
+    own = own_node_lines() if which is None and credentials is None and not as_json else []
+    if own:
+        echo("\n".join([*own, ""]))
+    try:
+        _print_statuses(which, interfaces, credentials, as_json=as_json)
+    except NetworkError as error:
+        if not own:
+            raise
+        echo(f"On the network, {one_line(str(error))}")
+
+
+def _print_statuses(
+    which: str | None, interfaces: Sequence[str], credentials: Credentials | None, *, as_json: bool
+) -> None:
+    from p2pfl.cli.resolve import find_running
+    from p2pfl.lan.transport.status_request import request_statuses
+
     seen = system.run(find_running(which, interfaces, credentials))
     addresses = [one.addresses[0] for one in seen]
     answers = system.run(request_statuses(addresses, credentials, _STATUS_TIMEOUT_S))

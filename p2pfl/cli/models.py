@@ -25,20 +25,22 @@ if TYPE_CHECKING:
     from p2pfl.lan.storage.checkpoint_file import CheckpointFile
 
 
-def saved_node_argument(name: str, metavar: str = "NAME|STATE_DIR") -> Callable[[F], F]:
+def saved_node_argument(
+    name: str, metavar: str = "NAME|STATE_DIR", *, must_run: bool = False
+) -> Callable[[F], F]:
     """An argument that names a node of this device; the command gets the path of its state."""
 
-    def resolved(ctx: click.Context, _: click.Parameter, given: Path | None) -> Path | None:
+    def resolved(ctx: click.Context, _: click.Parameter, given: str | None) -> Path | None:
         if given is None or ctx.resilient_parsing:
-            return given
+            return None if given is None else Path(given)
         from p2pfl.cli.resolve import path_of
 
-        return path_of(given)
+        return path_of(given, must_run=must_run)
 
     return click.argument(
         name,
         metavar=metavar,
-        type=click.Path(path_type=Path),
+        type=click.Path(path_type=str),
         callback=resolved,
         shell_complete=state_dirs,
     )

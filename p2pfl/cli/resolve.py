@@ -7,6 +7,7 @@ Every command reads it the same way, in this order:
     an address           192.168.1.5:4000, for commands that ask a running node
     a name on the LAN    through mDNS, for the same commands
 
+A word that fits two nodes of this device is refused, with the path of each.
 If no node matches, the error lists what was seen instead and which option to give.
 """
 
@@ -25,6 +26,7 @@ from p2pfl.lan.discovery.announcement import is_keyed, keyed_name
 from p2pfl.lan.discovery.mdns import browse
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, LOCK, default_path, is_in_use
 from p2pfl.ports import PeerAnnouncement
+from p2pfl.support import shell
 from p2pfl.support.text import nfc
 
 if TYPE_CHECKING:
@@ -33,33 +35,67 @@ if TYPE_CHECKING:
 BROWSE_S = 2.0
 
 
-def state_dir_of(which: str, swarm: str | None = None) -> Path | None:
+def state_dir_of(which: str, swarm: str | None = None, *, must_run: bool = False) -> Path | None:
     """The state directory that a word names; None if it names no node of this device.
 
-    Of several nodes with one name, the only one that runs is taken.
+    Args:
+        which: as it was typed, since `./north` is only a path and `north` is a name too.
+        must_run: the command is of no use with a stopped node, so one that runs goes first.
 
     Raises:
         ConfigError: several nodes have that name.
     """
     folder = Path(os.path.expanduser(which))  # noqa: PTH111 (pathlib raises for an unknown user)
     is_folder = bool(which) and os.path.isdir(folder)
-    if is_folder and _is_state_dir(folder):
-        return folder
-    named = _named(nfc(which), swarm)
-    named = [one for one in named if _is_running(one)] or named
-    if len(named) > 1:
-        choices = ", ".join(f"{one.parent.name}/{one.name}" for one in named)
-        raise ConfigError(f"several nodes here are called '{which}'; give one of {choices}")
-    return next(iter(named), folder if is_folder else None)
+    here = [folder] if is_folder and _is_state_dir(folder) else []
+    found = _distinct([*here, *_named(nfc(which), swarm)])
+    if must_run:
+        found = [one for one in found if is_running(one)] or found
+    if len(found) > 1:
+        paths = " or ".join(map(path_text, found))
+        raise ConfigError(
+            f"{len(found)} nodes here are called '{which}', as `p2pfl status` shows; give {paths}"
+        )
+    return next(iter(found), folder if is_folder else None)
 
 
-def path_of(given: Path) -> Path:
+def path_of(given: str, *, must_run: bool = False) -> Path:
     """The state directory that a word names, or else the word as the path of a file.
 
     Raises:
         ConfigError: as `state_dir_of`.
     """
-    return given if os.path.isfile(given) else state_dir_of(str(given)) or given
+    found = None if os.path.isfile(given) else state_dir_of(given, must_run=must_run)
+    return found or Path(given)
+
+
+def as_path(state_dir: str | Path) -> str:
+    """A word for a state directory that cannot be taken for a node's name."""
+    path = Path(os.path.expanduser(state_dir))  # noqa: PTH111
+    return str(path) if path.anchor else f".{os.sep}{path}"
+
+
+def path_text(state_dir: Path) -> str:
+    """The same, as it is typed in a shell."""
+    return shell.quote(as_path(state_dir))
+
+
+def own_state_dirs() -> list[Path]:
+    """All that a name can find: those in the current folder, and this user's default ones."""
+    found: list[Path] = []
+    with suppress(OSError):
+        found += sorted(Path().iterdir())
+    with suppress(OSError, StateError):
+        found += sorted(default_path("any", "any").parent.parent.glob("*/*"))
+    return _distinct([path for path in found if _is_state_dir(path)])
+
+
+def _distinct(paths: Sequence[Path]) -> list[Path]:
+    """The first of the paths that lead to each directory."""
+    found: dict[str, Path] = {}
+    for path in paths:
+        found.setdefault(os.path.realpath(path), path)
+    return list(found.values())
 
 
 def _named(which: str, swarm: str | None) -> list[Path]:
@@ -77,7 +113,8 @@ def _is_state_dir(path: Path) -> bool:
     return os.path.isfile(path / IDENTITY)
 
 
-def _is_running(state_dir: Path) -> bool:
+def is_running(state_dir: Path) -> bool:
+    """Whether a node runs there; False if that cannot be told."""
     try:
         return is_in_use(state_dir)
     except OSError:
@@ -93,7 +130,7 @@ def credentials_for(which: str | None, **keys: str | None) -> Credentials | None
     if which is None or any(value is not None for value in keys.values()):
         return observer(**keys)
     with suppress(ConfigError):  # it is then asked without a key, and says what it needs
-        if (state_dir := state_dir_of(which)) is not None:
+        if (state_dir := state_dir_of(which, must_run=True)) is not None:
             return saved_credentials(state_dir)
     return None
 
@@ -113,9 +150,9 @@ async def find_running(
     """
     if which is None:
         return await discover(interfaces, credentials, swarm=swarm)
-    state_dir = state_dir_of(which, swarm)
+    state_dir = state_dir_of(which, swarm, must_run=True)
     is_path = "/" in which or os.sep in which
-    if state_dir is not None and (is_path or state_dir == Path(which) or _is_running(state_dir)):
+    if state_dir is not None and (is_path or state_dir == Path(which) or is_running(state_dir)):
         return [PeerAnnouncement((_address_in(state_dir),))]
     if ":" in which or which in ("", "localhost") or numeric_host(which) is not None:
         return [PeerAnnouncement((address_of(which, credentials),))]
@@ -140,7 +177,7 @@ def _address_in(state_dir: Path) -> str:
     """
     from p2pfl.lan.storage.journal import last_address
 
-    if os.path.isfile(state_dir / LOCK) and not _is_running(state_dir):
+    if os.path.isfile(state_dir / LOCK) and not is_running(state_dir):
         raise _stopped(state_dir)
     address = last_address(state_dir / JOURNAL)
     if address is None:

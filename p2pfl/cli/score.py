@@ -116,10 +116,10 @@ def _path_and_choice(word: str) -> tuple[Path, str | None]:
     """Read MODEL or NODE:NAME; a path that exists may have a colon of its own."""
     from p2pfl.cli.resolve import path_of
 
-    whole = path_of(Path(word))
+    whole = path_of(word)
     node, _, choice = word.rpartition(":")
     is_choice = bool(node and choice) and Path(choice).name == choice
-    return (path_of(Path(node)), choice) if is_choice and not whole.exists() else (whole, None)
+    return (path_of(node), choice) if is_choice and not whole.exists() else (whole, None)
 
 
 def _overlap(path: Path, table: Table) -> Overlap | None:

@@ -80,11 +80,11 @@ def stats(
     has to approve. --question, --out and --tsv are for such a node.
     """
     from p2pfl.cli.asking import is_roster_node
-    from p2pfl.cli.resolve import state_dir_of
+    from p2pfl.cli.resolve import as_path, state_dir_of
     from p2pfl.cli.stats_text import report_lines
 
     if which is None and keys["cert"] is None and keys["state_dir"] is not None:
-        which = keys["state_dir"]
+        which = as_path(keys["state_dir"])
     state_dir = None if which is None else state_dir_of(which, swarm)
     if state_dir is not None and is_roster_node(state_dir) and mistakes is None:
         _summed(state_dir, columns, number, answers.Output(out, as_tsv, as_json, overwrite))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from p2pfl.lan.discovery.announcement import keyed_name
 from p2pfl.lan.storage.identity import JOURNAL, StateDir, default_path
 from p2pfl.lan.storage.journal import read
 from p2pfl.ports import PeerAnnouncement
-from tests.cli.commands import json_output, refusal
+from tests.cli.commands import json_output, output, refusal
 
 KEY = SwarmKey.new()
 KEYED, OTHER = keyed_name(KEY.tag), keyed_name(SwarmKey.new().tag)
@@ -114,23 +115,44 @@ def opened(swarm, name):
     return StateDir.open(default_path(swarm, name), swarm=swarm, layout=None)
 
 
-def test_a_name_means_the_one_node_that_has_it_or_runs(home):
+def test_a_name_means_the_one_node_that_has_it(home):
     opened("kitchen", "anna").close()
     assert state_dir_of("anna") == default_path("kitchen", "anna")
     assert [state_dir_of(word) for word in ("boris", "*", "attic/anna", "kitchen/")] == [None] * 4
     with opened("attic", "anna"):
-        assert state_dir_of("anna") == default_path("attic", "anna")
-    with pytest.raises(ConfigError, match="give one of attic/anna, kitchen/anna"):
-        state_dir_of("anna")
+        assert state_dir_of("anna", must_run=True) == default_path("attic", "anna")
+        said = refusal("predict", "anna", "new.csv")
+    assert all(str(default_path(swarm, "anna")) in said for swarm in ("attic", "kitchen"))
     assert state_dir_of("kitchen/anna") == state_dir_of("anna", "kitchen")
 
 
-def test_a_state_directory_wins_over_a_name_but_another_folder_does_not(home):
+def test_a_name_that_fits_a_state_directory_and_another_node_is_refused(home, monkeypatch):
     opened("kitchen", "anna").close()
     Path("anna").mkdir()
     assert state_dir_of("anna") == default_path("kitchen", "anna")
     StateDir.open(Path("anna"), swarm="attic", layout=None).close()
+    for command in ("predict", "export"):
+        assert f"give .{os.sep}anna or " in refusal(command, "anna", "new.npz")
+        assert "are called" not in refusal(command, "./anna", "new.npz")
+    monkeypatch.chdir(default_path("kitchen", "anna").parent)
     assert state_dir_of("anna") == Path("anna")
+
+
+def test_status_without_a_name_lists_the_nodes_of_this_device(home, monkeypatch):
+    async def browse(*_):
+        return []
+
+    monkeypatch.setattr(resolve, "browse", browse)
+    assert "no node was seen" in refusal("status")
+    for name in ("anna", "broken"):
+        StateDir.open(Path(name), swarm="attic", layout=None).close()
+    Path("broken/identity.json").write_text("{")
+    with opened("kitchen", "anna"):
+        here, broken, default = (line.split() for line in output("status").splitlines()[2:5])
+    assert here == [f".{os.sep}anna", "swarm", "'attic'", "not", "running"]
+    assert "unknown:" in broken
+    assert default[-2:] == ["'kitchen'", "running"]
+    assert "no node was seen" in refusal("status", "--json")
 
 
 @pytest.mark.slow
