@@ -20,7 +20,7 @@ from annotated_types import Ge, Gt, Le, Lt
 from pydantic import BaseModel, BeforeValidator
 from pydantic.fields import FieldInfo
 
-from p2pfl.cli import cli
+from p2pfl.cli import cli, full_help
 from p2pfl.config import DeviceConfig, NodeConfig
 from p2pfl.config.auto import AUTO, WithAuto
 from p2pfl.scenario import spec
@@ -130,8 +130,8 @@ def scenario_page() -> str:
 
 
 def commands_page() -> str:
-    """Return the page on the commands as Markdown, in the order of `p2pfl --help`."""
-    listed = cli.get_help(click.Context(cli, terminal_width=200))
+    """Return the page on the commands as Markdown, in the order of `p2pfl --help-all`."""
+    listed = full_help(click.Context(cli, terminal_width=200))
     lines = [COMMANDS_HEAD, "| command | what it does |", "|---|---|"]
     lines += [f"| `{name}` | {what} |" for name, what in _COMMAND.findall(listed)]
     return "\n".join([*lines, "", "<!-- commands -->", ""])

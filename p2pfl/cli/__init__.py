@@ -17,7 +17,7 @@ import click
 from click.shell_completion import CompletionItem
 
 import p2pfl
-from p2pfl.cli.help_sections import COMMANDS, write_sections
+from p2pfl.cli.help_sections import COMMANDS, MAIN_COMMANDS, write_sections
 from p2pfl.cli.options import INTERRUPTED, gc_paused
 from p2pfl.cli.output import echo, prepare_streams
 from p2pfl.cli.secrets import check_arguments
@@ -45,7 +45,7 @@ _COMMANDS = {
     "init": ("p2pfl.cli.files", "Write a task file to start from."),
     "peek": ("p2pfl.cli.peek", "Show what a neighbour could read of your training data."),
     "peers": ("p2pfl.cli.inspect", "List the nodes that mDNS sees on this LAN now."),
-    "status": ("p2pfl.cli.inspect", "Show what one node is doing."),
+    "status": ("p2pfl.cli.inspect", "Show what a node is doing, or list those of this device."),
     "page": ("p2pfl.cli.page", "Print or open the URL of a running node's web page."),
     "watch": ("p2pfl.cli.watch", "Show the swarm live in the terminal."),
     "doctor": ("p2pfl.cli.inspect", "Explain why two nodes do not see each other."),
@@ -67,6 +67,7 @@ _COMMANDS = {
     "export": ("p2pfl.cli.files", "Save a node's trained model for use elsewhere."),
     "completion": ("p2pfl.cli.completion", "Print the Tab completion script for a shell."),
 }
+_SHOWS_ALL = "p2pfl.help_all"
 
 
 class _LazyGroup(click.Group):
@@ -103,7 +104,23 @@ class _LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         rows = {name: (name, text) for name, (_, text) in _COMMANDS.items()}
-        write_sections(formatter, COMMANDS, rows)
+        if ctx.meta.get(_SHOWS_ALL):
+            write_sections(formatter, COMMANDS, rows)
+        else:
+            shown = " ".join(MAIN_COMMANDS.values()).split()
+            write_sections(formatter, MAIN_COMMANDS, {name: rows[name] for name in shown})
+
+
+def full_help(ctx: click.Context) -> str:
+    """Return the help of `p2pfl` with every command."""
+    ctx.meta[_SHOWS_ALL] = True
+    return ctx.get_help()
+
+
+def _print_full_help(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
+    if is_given and not ctx.resilient_parsing:
+        echo(full_help(ctx))
+        ctx.exit()
 
 
 class _Formatter(logging.Formatter):
@@ -119,10 +136,18 @@ class _Formatter(logging.Formatter):
 @click.group(
     cls=_LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    epilog="Start with `p2pfl demo`, then `p2pfl samples` for tables to train on.",
+    epilog="Start with `p2pfl demo`. `p2pfl --help-all` lists all commands.",
 )
 @click.version_option(p2pfl.__version__, prog_name="p2pfl")
 @click.option("-v", "--verbose", count=True, help="Log more; -vv includes debug messages.")
+@click.option(
+    "--help-all",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_full_help,
+    help=f"Show all {len(_COMMANDS)} commands and exit.",
+)
 def cli(verbose: int) -> None:
     """Put a node on every device you have; they find each other, train one model together, and
     none of them is in charge."""

@@ -10,15 +10,23 @@ import click
 Sections: TypeAlias = Mapping[str, str]
 """Title -> the names in that section, separated by spaces."""
 
+MAIN_COMMANDS: Sections = {
+    "Train on your devices": "node init status doctor export",
+    "Experiment": "demo run sweep",
+    "Work with other sites": "study join report predict",
+}
+"""What `p2pfl --help` shows."""
+
 COMMANDS: Sections = {
-    "Get started": "demo samples node finish init spec backbones",
-    "Work with other sites": "study invite join",
-    "Use the result": "report predict score serve models export restore",
+    "Train on your devices": "node init finish models export restore",
     "Watch and troubleshoot": "status stats page watch peers doctor",
+    "Experiment": "demo run sweep replay record topology",
+    "Tables, images and text": "samples spec backbones predict score serve",
+    "Work with other sites": "study invite join report",
     "Access and privacy": "key id cert evidence peek",
     "Secure sums": "roll-call questions regress train",
-    "Experiments": "run sweep replay record topology",
 }
+"""What `p2pfl --help-all` shows."""
 
 NODE_OPTIONS: Sections = {
     "To begin with": "--swarm --join --name --members --minutes",

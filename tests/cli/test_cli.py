@@ -43,7 +43,8 @@ COMMANDS = dict(walk(cli))
 
 def help_of(name: str) -> str:
     """Return a command's help, checking that it fits 80 columns without truncation."""
-    result = CliRunner().invoke(cli, [*name.split(), "--help"], terminal_width=80)
+    words = [*name.split(), "--help"] if name else ["--help-all"]
+    result = CliRunner().invoke(cli, words, terminal_width=80)
     assert result.exit_code == 0
     for line in result.output.splitlines():
         assert len(line) <= 80, line

@@ -11,12 +11,19 @@ from p2pfl.cli import cli
 @pytest.mark.parametrize(
     ("command", "first", "other"),
     [
-        ([], "Get started:\n  demo ", ["completion"]),
-        (["node"], "To begin with:\n  --swarm ", ["-h,"]),
+        (["--help-all"], "Train on your devices:\n  node ", ["completion"]),
+        (["node", "--help"], "To begin with:\n  --swarm ", ["-h,"]),
     ],
 )
 def test_beginners_come_first_and_everything_has_its_section(command, first, other):
-    text = CliRunner().invoke(cli, [*command, "--help"]).output
+    text = CliRunner().invoke(cli, command).output
     assert first in text
     last_section = text.partition("Other:\n")[2].partition("\n\n")[0]
     assert re.findall(r"^  (\S+)", last_section, re.M) == other
+
+
+def test_the_first_help_has_a_dozen_commands_and_leads_to_the_rest():
+    text = CliRunner().invoke(cli, ["--help"]).output
+    shown = re.findall(r"^  ([a-z-]+)  ", text.partition("Train on")[2], re.M)
+    assert (len(shown), shown[0]) == (12, "node")
+    assert "`p2pfl --help-all`" in text
