@@ -2,10 +2,13 @@
 
 A line is printed only if it differs from the last one of its topic. Changes of state are told at
 once. Figures, which change all the time, are told ever more rarely, and not while the swarm rests.
+The score is told only when it has moved.
 """
 
 from __future__ import annotations
 
+import math
+import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -16,7 +19,9 @@ from p2pfl.support.units import list_text, size_text
 
 _PAUSE_MIN_S = 5.0
 _PAUSE_MAX_S = 60.0
-_PAUSE_PER_UPTIME = 0.2
+_MOVED_SHARE = 0.01
+"""A score that stays this close to the one that was told last only wavers."""
+_FIGURE = re.compile(r"(?<= )-?\d+(?:\.\d+)?(?:e[-+]\d+)?")
 _NAMES_SHOWN = 6
 _RUN_STEADY_S = 3.0
 """While sites agree on a spec, a run waits for somebody else every second."""
@@ -86,6 +91,7 @@ class NodeNews:
         self._run = "", 0.0  # how it stands, and since when
         self._sealed_by: Sequence[str] | None = None
         self._figures_at = _PAUSE_MIN_S
+        self._score = ""
 
     def lines(self, status: Status, now: float) -> list[str]:
         """What is new in a status; `now` is in seconds since the start."""
@@ -97,9 +103,9 @@ class NodeNews:
         is_resting = status["state"] == "resting"
         is_due = now >= self._figures_at and (self._verbose or not is_resting)
         if is_due or (is_resting and not was_resting):
-            pause_s = min(max(_PAUSE_PER_UPTIME * now, _PAUSE_MIN_S), _PAUSE_MAX_S)
+            pause_s = min(max(now, _PAUSE_MIN_S), _PAUSE_MAX_S)
             self._figures_at = now + (_PAUSE_MIN_S if self._verbose else pause_s)
-            lines += self._changed(_figures(status, verbose=self._verbose or self._is_log))
+            lines += self._score_lines(status) + self._changed(_figures(status))
             lines += self._comparisons()
         return lines + self._run_lines(run_text(status), now) + self._changed(_states(status))
 
@@ -120,6 +126,14 @@ class NodeNews:
             return []  # the last lines tell it
         self._sealed_by = result.get("sites")
         return self._changed({"result": _result_text(status)})
+
+    def _score_lines(self, status: Status) -> list[str]:
+        score = _score_text(status)
+        if not (self._verbose or _has_moved(self._score, score)):
+            return []
+        self._score = score
+        is_detailed = self._verbose or self._is_log
+        return self._changed({"score": _protocol_text(status) if is_detailed else score})
 
     def _run_lines(self, text: str, now: float) -> list[str]:
         if text != self._run[0]:
@@ -151,12 +165,19 @@ def _result_text(status: Status) -> str:
     return f"result so far: {text}" if is_interim else f"result: {text}"
 
 
-def _figures(status: Status, *, verbose: bool) -> dict[str, str]:
+def _has_moved(before: str, now: str) -> bool:
+    """Whether two lines differ in a word, or noticeably in a figure."""
+    if _FIGURE.split(before) != _FIGURE.split(now):
+        return True
+    pairs = zip(_FIGURE.findall(before), _FIGURE.findall(now), strict=True)
+    return not all(math.isclose(float(old), float(new), rel_tol=_MOVED_SHARE) for old, new in pairs)
+
+
+def _figures(status: Status) -> dict[str, str]:
     plan_left = status["plan_left"]
     is_downloading = status["state"] == "downloading"
     downloaded = f"downloading the swarm's model: {status['downloaded'] or 0:.0%}"
     return {
-        "score": _protocol_text(status) if verbose else _score_text(status),
         "exchanges": _failure_text(status["exchanges"]),
         "plan": "" if plan_left is None else f"data plan: {size_text(plan_left)} left",
         "download": downloaded if is_downloading else "",

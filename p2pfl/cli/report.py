@@ -70,6 +70,8 @@ def report(
         echo(f"wrote {out}: model {made.model_id}{signed}")
         for name, value, remark in wording.headline(made):
             echo(f"  {name}: {value}{f' ({remark})' if remark else ''}")
+        if made.overall.focus and "auc" in made.overall.scores:
+            echo("  This AUC pools the sites' records; a node prints the mean of the sites' AUCs.")
     for alert in alerts(made) if has_failed or not (quiet or as_json) else ():
         echo(
             one_line(f"{'p2pfl' if has_failed else 'note'}: {alert.title}. {alert.text}"), err=True

@@ -1,5 +1,7 @@
 """What a running node tells its terminal."""
 
+import pytest
+
 from p2pfl.cli.inspect import format_status
 from p2pfl.cli.node_news import NodeNews
 from p2pfl.cli.watch_view import View
@@ -65,6 +67,17 @@ def test_the_protocols_figures_are_for_verbose_and_for_logs():
         line == "cycle 7  age 140  accuracy 0.900  auc 0.95  peers 0  exchanges 0  staleness 0.50"
     )
     assert told(NodeNews(is_log=True), [5]) == [line]
+
+
+@pytest.mark.parametrize("is_log", [False, True])
+def test_a_score_is_told_when_it_has_moved_and_not_while_it_wavers(is_log):
+    def times(accuracy):
+        news = NodeNews(is_log=is_log)
+        return [now for now in range(240) if told(news, [now], cycles=now, accuracy=accuracy(now))]
+
+    assert times(lambda now: 0.9 + now % 7 / 1000) == [5]
+    assert times(lambda now: 0.9 - now / 10_000) == [5, 140]
+    assert times(lambda now: now / 240) == [5, 10, 20, 40, 80, 140, 200]
 
 
 def test_a_resting_swarm_is_silent_though_its_score_wavers():

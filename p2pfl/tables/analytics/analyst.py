@@ -24,14 +24,14 @@ from p2pfl.node import Node
 from p2pfl.tables.analytics.alone import STEPS_MIN, Alone
 from p2pfl.tables.analytics.checks import find_warnings
 from p2pfl.tables.analytics.classes import differing_classes
-from p2pfl.tables.analytics.comparison import Predictions, compare, main_name, scores_text
+from p2pfl.tables.analytics.comparison import Predictions, Verdict, compare, verdict, verdict_text
 from p2pfl.tables.analytics.drift import DriftWatch
 from p2pfl.tables.analytics.findings import Findings, Noised, Profile
 from p2pfl.tables.analytics.label_profile import label_profile
 from p2pfl.tables.analytics.left_out import left_out_columns
 from p2pfl.tables.analytics.noised import release_once
 from p2pfl.tables.analytics.own_findings import Saved, load_own, save_own, with_own
-from p2pfl.tables.analytics.report import left_out_sentences, worst_first
+from p2pfl.tables.analytics.report import left_out_sentences
 from p2pfl.tables.analytics.sites import KnownSite, SiteReader
 from p2pfl.tables.model.figures.records import Gain
 from p2pfl.tables.model.learner import TableLearner
@@ -50,7 +50,6 @@ _PAUSE_PER_REVIEW = 20.0
 _NODE_STEPS_PER_STEP = 5
 """After `STEPS_MIN`, the model alone takes a step for so many of the node, until it has enough."""
 _BLOCK_STEPS = 250
-_SITES_SHOWN = 6
 _WARNINGS_MAX = 20
 
 
@@ -78,6 +77,7 @@ class Analyst:
         self._warned: set[tuple[str, str]] = set()
         self._news: dict[str, str] = {}
         self._told: dict[str, str] = {}
+        self._verdict: Verdict | None = None
 
     def release(self, budget: BudgetFile) -> None:
         """Pay for a private site's statistics, unless that is done; before the node runs."""
@@ -225,7 +225,9 @@ class Analyst:
             return
         if scores is not None:
             self._update(scores=scores)
-            self._news["home"] = scores_text(scores)
+            if verdict(scores) != self._verdict:  # its figures waver, and `p2pfl stats` has them
+                self._verdict = verdict(scores)
+                self._news["home"] = f"together or alone, so far: {verdict_text(scores)}"
 
     def _train_alone(self, learner: TableLearner, steps: int) -> Alone:
         """The model of the learner's present rows, after so many steps or enough; blocks."""
@@ -254,8 +256,6 @@ class Analyst:
         self._tell_left_out(sites, name)
         if line := differing_classes(site for site in sites if not site.apart):
             self._news["classes"] = line
-        if line := _ranking_line(sites):
-            self._news["ranking"] = line
         return time.thread_time() - began
 
     def _tell_left_out(self, sites: list[KnownSite], own_name: str) -> None:
@@ -277,15 +277,3 @@ class Analyst:
         if count <= _WARNINGS_MAX:
             more = " (`p2pfl stats` lists further ones)" if count == _WARNINGS_MAX else ""
             log.warning("%s%s", text, more)
-
-
-def _ranking_line(sites: list[KnownSite]) -> str:
-    ranked = worst_first(sites)
-    if len(ranked) < 2:
-        return ""
-    shown = [
-        f"{one.site} " + ("(too few rows)" if one.swarm.main is None else f"{one.swarm.main:.2f}")
-        for one in ranked[:_SITES_SHOWN]
-    ]
-    more = ", ..." if len(ranked) > _SITES_SHOWN else ""
-    return f"the swarm's {main_name(ranked[0])} at each site, worst first: {', '.join(shown)}{more}"
