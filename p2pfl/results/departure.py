@@ -8,8 +8,9 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.seal import SITES_MAX, Seal
 from p2pfl.results.rules import wording
+from p2pfl.results.rules.phases import TRAINS, Phase
 from p2pfl.results.rules.roster import can_seal
-from p2pfl.results.rules.sealing import Phase, Sealing
+from p2pfl.results.rules.sealing import Sealing
 
 _PARTING_S = 1.0
 """For this node's last statement to spread."""
@@ -24,12 +25,10 @@ class Departure:
 
     Attributes:
         is_stopping: a stop condition of this node holds.
-        had_ended: the run had ended before this node was started, so it only hands out the result.
     """
 
     def __init__(self, sealing: Sealing, peers: PeerTable, config: NodeConfig, now: float) -> None:
         self.is_stopping = False
-        self.had_ended = sealing.final is not None
         self._sealing = sealing
         self._peers = peers
         self._wait_s = 60 * config.stop.wait_minutes
@@ -43,9 +42,14 @@ class Departure:
         self._received_at = now
 
     @property
+    def had_ended(self) -> bool:
+        """Whether the run had ended before this node was started."""
+        return self._sealing.phase is Phase.HANDING_OUT
+
+    @property
     def halts_training(self) -> bool:
         """Whether further steps could no longer enter the result."""
-        return self.is_stopping or self._sealing.phase in (Phase.ENDING, Phase.ENDED)
+        return self.is_stopping or self._sealing.phase not in TRAINS
 
     @property
     def is_parting(self) -> bool:
@@ -121,7 +125,6 @@ class Departure:
             reason = self._after_end(final, now)
         else:
             self._ended_at = math.inf
-            self.had_ended = False
             reason = self._after_stop(now)
         self._leaves_at = min(self._leaves_at, now + _PARTING_S) if reason else math.inf
         return reason if now >= self._leaves_at else ""
@@ -134,7 +137,7 @@ class Departure:
             return f"{self._own_reason}; no model is sealed, as there are over {SITES_MAX} sites"
         if sealing.members:  # as in robust mode, where one site's request ends nothing
             return f"{self._own_reason}, but the run has not ended" if now >= self._stops_at else ""
-        is_sealed = sealing.has_wanted_seal and not sealing.better_seals()
+        is_sealed = sealing.has_wanted_seal and not sealing.seals.better()
         is_spread = is_sealed and result is not None and not self.lacking(result)
         return self._own_reason if is_spread or now >= self._stops_at else ""
 

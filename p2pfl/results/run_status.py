@@ -8,8 +8,8 @@ from typing import Any
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import name_of_run
 from p2pfl.core.results.seal import SITES_MAX, Receipt, Seal
+from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.roster import Roster, is_behind_old_host
-from p2pfl.results.rules.sealing import Phase
 from p2pfl.results.sealer import Sealer
 from p2pfl.support.units import count_text, list_text
 

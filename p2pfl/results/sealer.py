@@ -35,7 +35,9 @@ from p2pfl.results.result_store import ResultStore
 from p2pfl.results.rules.average import RunningAverage
 from p2pfl.results.rules.ends import ENDS, Ends
 from p2pfl.results.rules.ledger import Ledger
-from p2pfl.results.rules.sealing import Phase, Sealing, Situation, Step
+from p2pfl.results.rules.phases import Phase
+from p2pfl.results.rules.proposer import Proposer, Step
+from p2pfl.results.rules.sealing import Sealing, Situation, Terms
 from p2pfl.results.rules.statement import STATEMENT, Proposal, Statement, shifted
 from p2pfl.support.text import printable
 
@@ -95,6 +97,7 @@ class Sealer:
     _ends: Reader[Ends] = field(default_factory=lambda: Reader(ENDS))
     _averaged_trainers: frozenset[str] = frozenset()
     departure: Departure = field(init=False)
+    _proposer: Proposer = field(init=False)
     _answers: Answers = field(init=False)
     _average: RunningAverage = field(default_factory=RunningAverage)
     _statements: Reader[Statement] = field(default_factory=lambda: Reader(STATEMENT))
@@ -127,14 +130,14 @@ class Sealer:
             is_robust=config.fault_model == "byzantine",
             statements={self.me: first},
         )
-        self.sealing = Sealing(
-            ledger,
-            self.peers,
-            self._situation(),
+        terms = Terms(
+            run=first.run,
             wait_s=60 * config.stop.wait_minutes,
             is_costly=learner.layout.size > LARGE_VALUES,
-            result_at=self.results.sealed.provenance.at if self.results.sealed else math.inf,
         )
+        result_at = self.results.sealed.provenance.at if self.results.sealed else math.inf
+        self.sealing = Sealing(ledger, self.peers, terms, self._situation(), result_at)
+        self._proposer = Proposer(self.sealing)
         self.departure = Departure(self.sealing, self.peers, config, self.clock())
         if not learner.has_data:
             self.hosting = Hosting(
@@ -204,9 +207,9 @@ class Sealer:
         if self.hosting is not None and self.hosting.resume(ends, self.clock()):
             sealing.state(result=None)
         while True:
-            if len(self.peers.trainers()) >= SITES_MAX:
-                self._withdraw()
             self._observe()
+            if sealing.situation.is_crowded:
+                self._withdraw()
             self._move_models()
             await self._adopt()
             self._propose()
@@ -220,9 +223,8 @@ class Sealer:
     # --- statements ------------------------------------------------------------------------------
 
     def _is_leaving(self) -> bool:
-        departure = self.departure
-        has_just_ended = self.sealing.final is not None and not departure.had_ended
-        return self.hosting is None and (departure.is_stopping or has_just_ended)
+        has_just_ended = self.sealing.phase is Phase.ENDED
+        return self.hosting is None and (self.departure.is_stopping or has_just_ended)
 
     def _observe(self) -> None:
         sealing, documents = self.sealing, self.documents
@@ -243,6 +245,7 @@ class Sealer:
             is_paused=self.throttle.is_paused,
             finished=self.finished(),
             has_outgrown_result=self.has_outgrown_seal(),
+            is_crowded=len(self.peers.trainers()) >= SITES_MAX,
             now=self.clock(),
             today=self.results.today(),
         )
@@ -255,7 +258,6 @@ class Sealer:
 
     def _withdraw(self) -> None:
         """Leave the room of statements to the other documents of a large swarm."""
-        self.sealing.withdraw()
         if self.documents.exclude(STATEMENT.name) and self.config.stop.members:
             log.warning("over %d sites seal no model, so this run cannot end with one", SITES_MAX)
 
@@ -280,7 +282,7 @@ class Sealer:
         """Get the weights of the open proposal and of a better seal, and pass on what is here."""
         sealing, ledger, copies = self.sealing, self.sealing.ledger, self.copies
         sources: dict[bytes, list[str]] = {}
-        for seal in [*filter(None, [ledger.result]), *sealing.better_seals()]:
+        for seal in [*filter(None, [ledger.result]), *sealing.seals.better()]:
             holders = [one for one in ledger.holders(seal) if one != self.me]
             if holders and seal.candidate.layout == ledger.own.layout:
                 sources[seal.candidate.model] = holders
@@ -289,7 +291,7 @@ class Sealer:
             proposer, proposal = opened
             sites = [site.node for site in proposal.candidate.sites]
             sources[proposal.base] = [proposer, *sites]
-        held = [seal.candidate.model for seal in sealing.better_seals()]
+        held = [seal.candidate.model for seal in sealing.seals.better()]
         records = (ledger.own.result, ledger.own.proposal, opened[1] if opened else None)
         held += [record.candidate.model for record in records if record is not None]
         if ledger.own.proposal is not None and ledger.own.proposal.drafts:
@@ -318,7 +320,7 @@ class Sealer:
         """Store the best seal whose model is here, if it ranks above the result."""
         if self.clock() < self._write_due:
             return
-        for seal in self.sealing.better_seals():
+        for seal in self.sealing.seals.better():
             model = seal.candidate.model
             if self.sealing.ledger.has_stored(self.me, model) and self.copies.get(model) is None:
                 is_written = await self.results.reseal(seal)
@@ -337,14 +339,14 @@ class Sealer:
     # --- proposing and answering -----------------------------------------------------------------
 
     def _propose(self) -> None:
-        step = self.sealing.to_propose()
+        step = self._proposer.to_propose()
         own = self.sealing.ledger.own
         if step is Step.FRESH:
             self.sealing.state(proposal=self._fresh())
         elif step is Step.NEXT_DRAFT and own.proposal is not None:
             self.sealing.state(proposal=self._next_draft(own.proposal))
         elif step is Step.FINAL:
-            candidate = self.sealing.final_candidate()
+            candidate = self._proposer.final_candidate()
             self.sealing.state(proposal=Proposal(candidate, candidate.model))
 
     def _fresh(self) -> Proposal:
@@ -358,7 +360,7 @@ class Sealer:
         sealing.pace.on_proposal(state.own_steps, self._situation().traffic_bytes, cost)
         is_averaged = self._average.is_usable(state.age, state.lineage, state.cycle_steps)
         trainers = self.trained_by(self._averaged_trainers if is_averaged else None)
-        candidate = sealing.fresh_candidate(model, trainers)
+        candidate = self._proposer.fresh_candidate(model, trainers)
         return Proposal(candidate, model, drafts=self._answers.drafts_among(candidate.sites))
 
     def _next_draft(self, draft: Proposal) -> Proposal:
@@ -370,7 +372,7 @@ class Sealer:
         if not shift:  # a new base, which all have to fetch
             self.sealing.pace.on_further_draft(2 * base.nbytes + _ROUND_BYTES // 3)
         model = self.copies.add(shifted(base, at, shift))
-        candidate = self.sealing.next_draft(draft.candidate, model)
+        candidate = self._proposer.next_draft(draft.candidate, model)
         return Proposal(candidate, self.copies.add(base), at, shift, drafts)
 
     async def _answer(self) -> None:
@@ -378,7 +380,7 @@ class Sealer:
         if proposal is None:
             return
         candidate, own = proposal.candidate, self.sealing.ledger.own
-        facts = self.sealing.facts_for(candidate)
+        facts = self._proposer.facts_for(candidate)
         if candidate.layout != own.layout and own.result is not None:
             self.sealing.on_answer(
                 candidate, self._answers.answer_again(candidate, own.result, facts)

@@ -23,7 +23,7 @@ from unittest.mock import patch
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.results.rules.sealing import Phase
+from p2pfl.results.rules.phases import Phase
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.program import Program
 from p2pfl.sim.world import World
@@ -317,7 +317,7 @@ class Search:
 def _ends_by_itself(site):
     """Whether a site runs, and waits neither for sites to come nor to hand out its result."""
     sealer = site.node and site.node.sealer
-    return sealer and not (sealer.sealing.phase is Phase.GATHERING or sealer.departure.had_ended)
+    return sealer and sealer.sealing.phase not in (Phase.GATHERING, Phase.HANDING_OUT)
 
 
 def failures_of(seed):

@@ -6,7 +6,7 @@ from p2pfl.core.results import provenance
 from p2pfl.core.results.seal import Seal
 from p2pfl.results.credit import Credit
 from p2pfl.results.result_store import ResultStore
-from p2pfl.results.rules.sealing import Sealing
+from p2pfl.results.rules.known_seals import KnownSeals
 from p2pfl.results.sealer import Sealer
 from tests.sim.seal_fuzz import failures_of
 
@@ -24,8 +24,8 @@ async def stating_without_writing(results, weights, seal, found):
     return True
 
 
-def taking_any_other_seal(sealing):
-    return [seal for seal in sealing.seals if seal != sealing.ledger.own.result]
+def taking_any_other_seal(seals):
+    return [seal for seal in seals.current if seal != seals._ledger.own.result]
 
 
 def crediting_the_signers(sealer, keys=None):
@@ -34,7 +34,7 @@ def crediting_the_signers(sealer, keys=None):
 
 PLANTED = {
     "is not on its disk": (ResultStore, "keep_sealed", stating_without_writing),
-    "has lost its result": (Sealing, "better_seals", taking_any_other_seal),
+    "has lost its result": (KnownSeals, "better", taking_any_other_seal),
     "would export another model": (provenance.Sealed, "is_agreed", False),
     "status 0 and two models": (Seal, "shortfall", ""),
     "credits a site that has not trained": (Sealer, "trained_by", crediting_the_signers),

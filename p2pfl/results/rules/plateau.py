@@ -16,12 +16,14 @@ class Plateau:
 
     Args:
         steps: this node's count when the era's sites came together.
+        era: see `Candidate.era`; -1 before the first seal.
 
     Attributes:
         is_reached: the loss has stopped falling.
     """
 
-    def __init__(self, steps: int) -> None:
+    def __init__(self, steps: int, era: int = -1) -> None:
+        self.era = era
         self.is_reached = False
         self._began = steps
         self._least_gain = math.nan

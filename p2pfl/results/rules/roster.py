@@ -46,6 +46,11 @@ class Roster:
         """Of `sites`."""
         return tuple(site.node for site in self.sites)
 
+    @property
+    def company(self) -> tuple[str, ...]:
+        """A value that changes when sites come, go or pause."""
+        return *self.ids, *self.unable, *self.awaited
+
     def unsigned(self, missing_as: Why) -> tuple[Unsigned, ...]:
         """The sites that a candidate names besides its signers."""
         unable = [Unsigned(*site, Why.UNABLE) for site in sorted(self.unable.items())]

@@ -1,0 +1,104 @@
+"""What the site with the lowest id proposes, and when.
+
+Nobody is elected: when the proposer dies, the next id proposes, and two proposers at once only cost
+a round.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from enum import Enum, auto
+
+from p2pfl.core.results.seal import Candidate, Fact
+from p2pfl.results.rules.candidates import Candidates
+from p2pfl.results.rules.phases import SIGNS, Phase
+from p2pfl.results.rules.sealing import Sealing
+from p2pfl.results.rules.statement import Proposal
+
+_FIRST_TIMEOUT_S = 30.0
+"""For a proposal; it doubles with each that runs out, since a model may take hours to move."""
+
+
+class Step(Enum):
+    """What a node is to propose."""
+
+    FRESH = auto()
+    NEXT_DRAFT = auto()
+    FINAL = auto()
+
+
+class Proposer:
+    """Ask `to_propose` after each `Sealing.observe`, and state the candidate for its step."""
+
+    def __init__(self, sealing: Sealing) -> None:
+        self._sealing = sealing
+        self._candidates = Candidates(sealing.ledger, sealing.attendance)
+        self._proposed_at = -math.inf
+        self._timeout_s = _FIRST_TIMEOUT_S
+        self._sealed_number = 0
+
+    def to_propose(self) -> Step | None:
+        """What this node is to propose now."""
+        sealing = self._sealing
+        ledger, situation, signers = sealing.ledger, sealing.situation, sealing.signers()
+        if sealing.phase not in SIGNS or not signers or signers[0].node != ledger.me:
+            return None
+        if sealing.seals.number > self._sealed_number:
+            self._sealed_number, self._timeout_s = sealing.seals.number, _FIRST_TIMEOUT_S
+        if (proposal := self._own_open_proposal()) is not None:
+            if situation.now - self._proposed_at <= self._timeout_s:
+                is_answered = len(ledger.answers(proposal.candidate)) == len(signers)
+                return Step.NEXT_DRAFT if proposal.drafts and is_answered else None
+            self._timeout_s *= 2
+        if sealing.phase is Phase.ENDING:
+            if sealing.seals.better() and sealing.seconds_in_phase < _FIRST_TIMEOUT_S:
+                return None  # its model is on the way
+            return Step.FRESH if sealing.last_seal() is None else Step.FINAL
+        # A site that is alone has no traffic by which sealing could be paced.
+        traffic_bytes = situation.traffic_bytes if len(signers) > 1 else math.inf
+        is_due = sealing.pace.is_due(situation.steps, traffic_bytes, situation.now)
+        return Step.FRESH if (is_due or sealing.is_wanted()) and sealing.can_seal() else None
+
+    def fresh_candidate(self, model: bytes, trainers: Mapping[str, str]) -> Candidate:
+        """Return the candidate for `Step.FRESH`, with these weights and their trainers by id."""
+        sealing, situation = self._sealing, self._sealing.situation
+        self._proposed_at = situation.now
+        return self._candidates.fresh(
+            model,
+            trainers,
+            age=situation.age,
+            today=situation.today,
+            drops_missing=sealing.phase is Phase.ENDING and sealing.misses_only_visitors(),
+            best=sealing.seals.best,
+        )
+
+    def next_draft(self, draft: Candidate, model: bytes) -> Candidate:
+        """Return the candidate for `Step.NEXT_DRAFT`, which differs only in its weights."""
+        self._proposed_at = self._sealing.situation.now
+        return replace(draft, number=self._sealing.ledger.next_number(), model=model)
+
+    def final_candidate(self) -> Candidate:
+        """Return the candidate for `Step.FINAL`."""
+        sealing, situation = self._sealing, self._sealing.situation
+        base, is_sure = sealing.last_seal(), sealing.seals.is_sure_of_result
+        assert base is not None
+        self._proposed_at = situation.now
+        return self._candidates.final(
+            base, sealing.signers(), sealing.ending, today=situation.today, is_sure=is_sure
+        )
+
+    def facts_for(self, candidate: Candidate) -> tuple[Fact, ...]:
+        """Return what this site's receipt for a candidate says of the run."""
+        return self._candidates.facts_for(candidate, self._sealing.seals.current)
+
+    def _own_open_proposal(self) -> Proposal | None:
+        """This node's proposal, as long as it can still be sealed."""
+        sealing = self._sealing
+        opened = sealing.open_proposal()
+        if opened is None or opened[0] != sealing.ledger.me:
+            return None
+        candidate = opened[1].candidate
+        is_outdated = bool(candidate.ending) and sealing.phase is not Phase.ENDING
+        return None if is_outdated or candidate.sites != sealing.signers() else opened[1]
