@@ -1,6 +1,11 @@
-"""`0.1/` and `0.2/` hold what those releases wrote. Their keys protect nothing."""
+"""Each folder such as `0.1/` holds what that release wrote. Its keys protect nothing.
 
+Where a JSON file had the absolute path of the folder, it has `$HERE/`.
+"""
+
+import json
 import logging
+import os
 import shutil
 from pathlib import Path
 
@@ -26,7 +31,11 @@ def notices(caplog):
 def release(request, tmp_path, monkeypatch):
     """The name of a release, in a working directory with a copy of its files."""
     folder = shutil.copytree(HERE / request.param, tmp_path / "files")
-    (folder / "sweep/finished").rename(folder / "sweep/runs")  # git ignores the name
+    for finished in folder.glob("sweep/finished"):
+        finished.rename(folder / "sweep/runs")  # git ignores the name
+    here = json.dumps(f"{folder}{os.sep}").strip('"').encode()
+    for file in folder.rglob("*.json"):
+        file.write_bytes(file.read_bytes().replace(b"$HERE/", here))
     for key in folder.rglob("*.key"):
         key.chmod(0o600)
     monkeypatch.chdir(folder)
