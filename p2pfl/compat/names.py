@@ -13,7 +13,17 @@ def _moved(old: str, new: str, modules: str) -> dict[str, str]:
     return {f"{before}.{name}": f"p2pfl.{new}.{name}" for name in modules.split()}
 
 
-MOVED: Mapping[str, str] = {
+def _under_moved_packages(moved: Mapping[str, str]) -> dict[str, str]:
+    """The paths that `from old_package import module` asks for: they begin with the new package."""
+    asked = {}
+    for old, new in moved.items():
+        package, _, name = old.rpartition(".")
+        if package in moved and (path := f"{moved[package]}.{name}") != new:
+            asked[path] = new
+    return asked
+
+
+MOVED: dict[str, str] = {
     **_moved("lan", "lan.credentials", "certificates invitation keys revocations"),
     **_moved("lan", "lan.discovery", "diagnostics mdns"),
     **_moved("lan", "lan.storage", "budget_file checkpoint_file identity journal"),
@@ -106,11 +116,13 @@ MOVED: Mapping[str, str] = {
     **_moved("node.results", "results", "sealer"),
     **_moved("node.training", "results", "keeper model_writer result_store shared_model"),
     **_moved("core.lockstep", "lockstep.rules", "absences arithmetic coding ending notes rounds"),
+    **_moved("core.lockstep", "core.replication", "blobs"),
     **_moved("node.lockstep", "lockstep", "links member wording"),
     **_moved("core.sums", "sums.rules", "accounts archive calls in_memory messages protocol"),
     **_moved("core.sums", "sums.rules", "question respondent roll_call session wording"),
 }
 """Modules that moved as a whole: old path -> new."""
+MOVED |= _under_moved_packages(MOVED)
 
 NOW_PACKAGES = frozenset(
     [

@@ -17,7 +17,7 @@ TRANSLATED = ("option node --page", *(f"call p2pfl.learning.{name}" for name in 
 """No signature shows that these work; `test_old_programs.py` uses them."""
 
 
-@pytest.mark.parametrize("release", ["0.2", "0.3"])
+@pytest.mark.parametrize("release", ["0.2", "0.3", "0.4", "0.5"])
 def test_everything_that_a_release_documented_works_without_a_notice(release, notices):
     lines = (HERE / release / "surface.txt").read_text().splitlines()
     assert [found for line in lines if (found := problem(line))] == []
@@ -60,7 +60,9 @@ def test_what_0_1_documented_works_or_is_on_the_upgrade_page():
 
 def test_a_moved_module_is_the_same_under_its_old_path(notices):
     for old, new in names.MOVED.items():
-        assert importlib.import_module(old) is importlib.import_module(new)
+        package, _, name = old.rpartition(".")
+        from_package = getattr(__import__(package, fromlist=[name]), name)
+        assert from_package is importlib.import_module(old) is importlib.import_module(new)
         assert sys.modules[new].__spec__.name == new
     assert problem("name p2pfl.lan.checkpoint_file.export") is None
     assert notices() == []
