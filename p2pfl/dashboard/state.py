@@ -176,6 +176,9 @@ class DashboardState:
                 self._on_refusal(host, event.detail, None, f"{event.peer}: {event.detail}")
             case Notice():
                 self._add_entry(event.kind, event.peer, event.detail)
+            case Fault(kind="training" | "evaluation" | "data" | "bug"):
+                # All members can read the entries, and the text of such an error may quote a cell.
+                self._add_entry("fault", None, f"{event.kind}: this node's own log has the error")
             case Fault():
                 self._add_entry("fault", None, f"{event.kind}: {event.detail}")
             case Evaluated():

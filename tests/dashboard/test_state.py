@@ -140,6 +140,7 @@ def test_faults_and_notices_appear_once() -> None:
         Notice(2.0, "suspended", "too many faults, most recently clip", CHLOE),
         Notice(3.0, "resynced", "refused by all: 5 models"),
         Fault(5.0, "checkpoint", "not written"),
+        Fault(5.0, "data", "'Meier' is no number"),
         Notice(6.0, "throttled", "training paused"),
     )
     assert dashboard.timeline[1:] == [
@@ -147,6 +148,7 @@ def test_faults_and_notices_appear_once() -> None:
         ("suspended", CHLOE, "too many faults, most recently clip"),
         ("resynced", None, "refused by all: 5 models"),
         ("fault", None, "checkpoint: not written"),
+        ("fault", None, "data: this node's own log has the error"),
         ("throttled", None, "training paused"),
     ]
 
