@@ -14,6 +14,7 @@ from typing import Any
 
 from p2pfl import media
 from p2pfl.config import DeviceConfig
+from p2pfl.config.sections import StopConfig
 from p2pfl.study.dry_check import Fit
 from p2pfl.study.settings import has_roster_file
 from p2pfl.study.study import Study
@@ -92,7 +93,7 @@ def make_screen(
         parts["Label"] = _label(spec, fit)
         parts["Used"] = _used(spec)
         parts["Not used"] = _unused(fit, config)
-        parts["Warnings"] = _warnings(study, spec, fit)
+        parts["Warnings"] = _warnings(study, spec, fit, config)
         is_summed = study.method == "sums"
         if is_summed:
             parts["Questions"] = _questions(study, config)
@@ -112,7 +113,11 @@ def _amendment(earlier: Study, study: Study) -> Iterator[str]:
     before, now = earlier.model_dump(), study.model_dump()
     changed = [key.replace("task_file", "the code") for key in now if before[key] != now[key]]
     what = f"It differs in {names_text(changed)}." if changed else "Only its wording differs."
-    yield f'This replaces the study "{earlier.name}", {earlier.digest[:8]}, at this site. {what}'
+    replaces = f'This replaces the study "{earlier.name}", {earlier.digest[:8]}, at this site'
+    if (earlier.name, earlier.id) != (study.name, study.id):
+        yield f"{replaces}, but is another study. Another --state-dir would keep both."
+    else:
+        yield f"{replaces}{'' if study.id else ', since it has that name and no id'}. {what}"
     has_more_epsilon = (study.epsilon or math.inf) > (earlier.epsilon or math.inf)
     if has_more_epsilon or (earlier.method, study.method) == ("sums", "model"):
         yield (
@@ -125,7 +130,7 @@ def _amendment(earlier: Study, study: Study) -> Iterator[str]:
         yield "Secure sums cannot take back what the earlier study has sent of these rows."
     if earlier.method == "sums":
         yield "The earlier results stay in the state directory, and count for later warnings."
-        yield "Digits that were typed here for the earlier study need not be read again."
+        yield "You need not type a site's digits again, but a new site has to hear yours."
     else:
         yield "Training starts anew. Earlier results are kept in a folder of the state directory."
 
@@ -150,7 +155,10 @@ def _company(study: Study, config: DeviceConfig) -> Iterator[str]:
     else:
         yield "Your --roster says who the others are. They must give it too, or they wait forever."
     if config.fault_model == "byzantine":
-        yield "Training is guarded against a minority of members that lie."
+        yield (
+            "Received models are filtered and clipped. That stops crude forgeries by a few "
+            "members, but neither a backdoor nor a well-informed attacker."
+        )
 
 
 def _your_data(study: Study, config: DeviceConfig, fit: Fit) -> Iterator[str]:
@@ -199,12 +207,17 @@ def _unused(fit: Fit, config: DeviceConfig) -> Iterator[str]:
         yield f"{list_text(unused, _UNUSED_SHOWN)}. Neither their values nor their names leave."
 
 
-def _warnings(study: Study, spec: Spec, fit: Fit) -> Iterator[str]:
+def _warnings(study: Study, spec: Spec, fit: Fit, config: DeviceConfig) -> Iterator[str]:
     table = fit.table
     for warning in table.warnings:
         yield f"{warning}."
     if study.is_pinned:
         yield from (f"{sentence}." for _, sentence in outside_sentences(table, spec))
+    elif not config.table.share_stats:
+        yield (
+            "The study gives no ranges, so the columns are scaled by the other sites' statistics. "
+            "If no site shares any, the model may be worse than your own."
+        )
     for key, column in table.features.items():
         listed = spec.features[key]
         if column.is_missing.all():
@@ -227,6 +240,10 @@ def _of_model(spec: Spec, config: DeviceConfig) -> Iterator[str]:
         groups = config.table.subgroup
         by_group = f", also by {names_text(groups)}" if groups else ""
         yield f"The number of rows in all and in each class, and the model's scores{by_group}."
+        yield (
+            "For the report: each column's importance, warnings about the data, and how often or "
+            "how far the model errs in groups of held-out rows (its calibration)."
+        )
         yield "The score of a model that this site trains alone, for comparison."
     else:
         yield "The number of rows and the model's overall score, but no statistic of a column."
@@ -241,9 +258,11 @@ def _statistics(spec: Spec) -> Iterator[str]:
     if kinds:
         yield (
             f"For each used column: its missing values, the counts and means of groups of "
-            f"{CELL_ROWS} rows or more, and how it goes with the label and changes over time. That "
-            "is no privacy guarantee."
+            f"{CELL_ROWS} rows or more, a number's sum of squares, and how it goes with the label "
+            "and changes over time. That is no privacy guarantee."
         )
+    if not spec.classes:
+        yield "Bounds between which all values of the label lie."
     if "category" in kinds:
         yield (
             f"The values of a category that {CELL_ROWS} rows or more share, and a short "
@@ -301,7 +320,7 @@ def _of_task(config: DeviceConfig) -> Iterator[str]:
         yield "The number of rows, and the model's scores."
     yield (
         "The names of classes and columns that the program gives and, if it sets swarm_scaling, "
-        f"counts and means of groups of {CELL_ROWS} rows or more."
+        f"sums of squares, and counts and means of groups of {CELL_ROWS} rows or more."
     )
     yield _presence(config)
 
@@ -335,4 +354,10 @@ def _end(study: Study, config: DeviceConfig) -> Iterator[str]:
         unit = "minute" if minutes == 1 else "minutes"
         text += f", or {minutes:g} {unit} after the first site has started"
     yield f"{text}. Every site then has the same model, and a report."
+    yield "A person at any site can end it sooner for all, with `p2pfl finish`."
+    if config.stop.wait_minutes < (usual := StopConfig().wait_minutes):
+        yield (
+            f"An absent site is awaited for {usual:g} minutes. Your --wait-minutes only shortens "
+            "how long this site passes the result on."
+        )
     yield "If a site is missing by then, the report says that the result is partial."

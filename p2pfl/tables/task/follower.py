@@ -199,6 +199,13 @@ class SpecFollower:
         if self._is_pinned:
             return Offer(spec=self.spec, is_pinned=True)
         self._warn_of_pins(own, offers)
+        is_unscaled = all(site.is_withheld for site in fellows) and len(fellows) > 1
+        if is_unscaled and not any(one.is_pinned for one in offers.values()):
+            self._warn(
+                "no site so far shares statistics, so the columns are not scaled and the model "
+                "may be worse than a site's own; one site needs --share-stats, or all need ranges "
+                "from a study or --spec"
+            )
         if age > _YOUNG_AGE:
             offers = self._with_same_layers(
                 {at: one for at, one in offers.items() if not misfit(own, one.spec)}
