@@ -165,6 +165,9 @@ def _screen_text(screen: Screen) -> str:
 
 def _screen_lines(screen: Screen, width: int) -> Iterator[str]:
     """Lay out the screen. Every line of the author's has a mark, so none can pass for ours."""
+    from p2pfl.study.study import JOINERS
+
+    as_in_a_terminal = dict(zip(map(ord, JOINERS), (" ", ""), strict=True))
     if screen.code:
         yield "The study's program:"
         for number, line in enumerate(screen.code.rstrip("\n").split("\n"), 1):
@@ -174,7 +177,8 @@ def _screen_lines(screen: Screen, width: int) -> Iterator[str]:
         yield ""
     yield f'Study "{screen.name}", digest {screen.digest}. Its author writes:'
     for words in (screen.purpose, screen.contact and f"Contact: {screen.contact}"):
-        yield from textwrap.wrap(words, width, initial_indent="  > ", subsequent_indent="  > ")
+        quoted = words.translate(as_in_a_terminal)
+        yield from textwrap.wrap(quoted, width, initial_indent="  > ", subsequent_indent="  > ")
     yield ""
     for part in screen.parts:
         heading = part.heading

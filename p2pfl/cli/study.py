@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,10 +17,6 @@ from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.support import shell
-
-if TYPE_CHECKING:
-    from p2pfl.lan.credentials.keys import SwarmKey
-    from p2pfl.study import Study
 
 
 @click.command(
@@ -114,24 +109,33 @@ def invite_to_study(
 ) -> None:
     """Write the invitation to the study at `path`, and say what to do with it."""
     from p2pfl.lan.addresses import parse
+    from p2pfl.lan.credentials.keys import SwarmKey
     from p2pfl.study import invite_to, load_study
+    from p2pfl.study.keys import earlier_key, keep_key
     from p2pfl.support.atomic_write import atomic_write
 
     found = load_study(path)
     out = out or Path(f"{found.name}.study")
     check_new(out, overwrite=overwrite, inputs=(path,))
-    invitation = invite_to(found, _key_for(found, out, key_file), hosts)
+    earlier = earlier_key(found, out)
+    key = SwarmKey.load(Path(key_file)) if key_file else earlier or SwarmKey.new()
+    invitation = invite_to(found, key, hosts)
     try:
         with atomic_write(out, private=True) as file:
             file.write(f"{invitation.text}\n".encode())
     except OSError as error:
         raise ConfigError(f"cannot write {out}: {error.strerror}") from None
+    keep_key(found, key)
+    if earlier not in (None, key):
+        echo("warning: earlier invitations to this study have another key; replace them", err=True)
     if as_json:
         facts = {"file": str(out), "digest": found.digest, "swarm": found.swarm}
         echo(json.dumps(facts | {"access": "keyed", "addresses": invitation.addresses}))
         return
     echo(f'wrote {out}: study "{found.name}", digest {found.digest}')
     echo("It holds the key, so send it only to the sites, by a confidential channel.")
+    if earlier is None and not key_file:
+        echo("The key is new: an invitation that is made on another computer will not go with it.")
     guard = " --fault-model byzantine" if found.fault_model == "byzantine" else ""
     for host in hosts:
         name, port = parse(host)
@@ -140,20 +144,6 @@ def invite_to_study(
     echo(f"At each site:\n  p2pfl join {_quoted(out)}{data} --name SITE")
     if not hosts:
         echo("Without --host, the sites find each other only on one local network.")
-
-
-def _key_for(found: Study, out: Path, key_file: str | None) -> SwarmKey:
-    """Make a new key, unless sites may hold this very study with an earlier one already."""
-    from p2pfl.lan.credentials.keys import SwarmKey
-    from p2pfl.study import read_invitation
-
-    if key_file is not None:
-        return SwarmKey.load(Path(key_file))
-    with suppress(ConfigError):
-        earlier, invitation = read_invitation(out)
-        if earlier.digest == found.digest and invitation.key is not None:
-            return invitation.key
-    return SwarmKey.new()
 
 
 def _quoted(path: Path) -> str:

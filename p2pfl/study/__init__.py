@@ -3,6 +3,8 @@
     study.py       what the file may say, and its digest
     draft.py       writes a first file from one site's data
     inviting.py    puts it into an invitation, and reads that
+    keys.py        the one key of all its invitations
+    task_file.py   what a study's program finds beside itself
     settings.py    a site's configuration under the study, and the options that it refuses
     dry_check.py   whether a site's data fit
     screen.py      what a site is told before it approves
@@ -12,10 +14,10 @@
 Nothing here opens a socket, and nothing runs a task file before it is approved.
 """
 
+from p2pfl.study.approval import state_dir_for
 from p2pfl.study.inviting import invite_to, invited, read_invitation
 from p2pfl.study.joining import Checked, check
 from p2pfl.study.screen import Part, Screen
-from p2pfl.study.settings import state_dir_for
 from p2pfl.study.study import Study, load_study, parse_study
 
 __all__ = [

@@ -32,12 +32,13 @@ from p2pfl.lan.storage.identity import (
     QUESTIONS,
     STUDY_FOLDER,
     change_swarm,
+    default_path,
     locked,
     swarm_of,
 )
 from p2pfl.study.own_choices import OwnChoices
-from p2pfl.study.settings import SPEC_FILE, TASK_FOLDER
 from p2pfl.study.study import Study, parse_study
+from p2pfl.study.task_file import place_data
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
 from p2pfl.tables.spec.spec_file import spec_text
@@ -45,6 +46,8 @@ from p2pfl.tables.task.resuming import EMBEDDINGS
 
 APPROVAL = "approval.json"
 STUDY_FILE = "study.toml"
+SPEC_FILE = "spec.toml"
+TASK_FOLDER = "task"
 _EARLIER = "earlier-"
 _STAYS = (NODE_KEY, IDENTITY, LOCK, EMBEDDINGS, QUESTIONS, protection.PROTECTION, STUDY_FOLDER)
 
@@ -92,6 +95,14 @@ def approved_study(state_dir: Path) -> Study | None:
         return parse_study(read_bounded(state_dir / STUDY_FOLDER / STUDY_FILE).decode())
     except (OSError, UnicodeDecodeError, ConfigError):
         return None
+
+
+def state_dir_for(study: Study, site: str) -> Path:
+    """Return a site's default state directory, which an amendment shares and no other study."""
+    usual = default_path(f"{study.name}-study", site)
+    apart = default_path(f"{study.name}-study-{study.id or 'without-id'}", site)
+    holder = approved_study(usual)
+    return apart if os.path.isdir(apart) or (holder and holder.id != study.id) else usual
 
 
 def check_owner(state_dir: Path, study: Study, site: str, before: Approval | None) -> None:
@@ -148,7 +159,7 @@ def write_node_files(state_dir: Path, study: Study, data: Path | None) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
         _write(folder / Path(str(study.task)).name, study.code)
         if data is not None:
-            _link(folder / (study.data or data.name), data)
+            place_data(folder / (study.data or data.name), data)
 
 
 def _foreign_names(state_dir: Path) -> tuple[str, ...]:
@@ -179,11 +190,3 @@ def _set_aside(state_dir: Path, study: Study, found: tuple[str, ...], data: Path
 def _write(path: Path, text: str) -> None:
     with atomic_write(path, private=True) as file:
         file.write(text.encode())
-
-
-def _link(link: Path, data: Path) -> None:
-    link.unlink(missing_ok=True)
-    try:
-        link.symlink_to(data, target_is_directory=data.is_dir())
-    except OSError:  # Windows allows symbolic links only in its developer mode
-        link.hardlink_to(data)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ast
 import os
-import re
+import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,7 +20,7 @@ from p2pfl import media
 from p2pfl.config import TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import read_study_file
-from p2pfl.study.study import NAME_MAX
+from p2pfl.study.study import ID_LINE, NAME_MAX, is_mark
 from p2pfl.tables.cells.identifiers import names_identifier
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.reading.description import outline
@@ -31,6 +31,7 @@ from p2pfl.tables.spec.spec import ClassLabel
 
 _HEADER = """\
 # A study, which every site reads and approves. Edit it, then: p2pfl invite {file}
+{id} (keep this line in an amendment; change the id for another study)
 """
 _HINTS_FOR_TABLES = """\
 # Further keys, if you need them:
@@ -67,7 +68,8 @@ class Draft:
         """Return the study's text; `words` may give its name, purpose and contact."""
         values: dict[str, Any] = {"name": self.name, "purpose": self.purpose, "contact": ""}
         values |= {key: value for key, value in words.items() if value is not None}
-        return f"{_HEADER.format(file=file)}{_lines(values | {'sites': sites})}{self.body}"
+        header = _HEADER.format(file=file, id=ID_LINE + secrets.token_hex(4))
+        return f"{header}{_lines(values | {'sites': sites})}{self.body}"
 
 
 def draft_for_data(source: Path, config: TableConfig) -> Draft:
@@ -141,7 +143,8 @@ def _backbone(backbone: media.Backbone | None) -> dict[str, Any]:
 
 
 def _as_name(text: str) -> str:
-    return "-".join(re.findall(r"\w+", text.lower()))[:NAME_MAX] or "study"
+    words = "".join(one if one.isalnum() or one == "_" or is_mark(one) else " " for one in text)
+    return "-".join(words.lower().split())[:NAME_MAX] or "study"
 
 
 def _lines(values: Mapping[str, Any]) -> str:

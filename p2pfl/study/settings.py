@@ -15,7 +15,8 @@ from p2pfl.config import DeviceConfig, PrivacyConfig, TableConfig
 from p2pfl.config.configuring import put
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage import state_files
-from p2pfl.lan.storage.identity import STUDY_FOLDER, default_path
+from p2pfl.lan.storage.identity import STUDY_FOLDER
+from p2pfl.study.approval import SPEC_FILE, TASK_FOLDER, state_dir_for
 from p2pfl.study.own_choices import OwnChoices
 from p2pfl.study.study import Study
 from p2pfl.support.text import nfc
@@ -24,10 +25,7 @@ from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.spec.spec import ClassLabel
 from p2pfl.tables.task.resuming import with_earlier_options
 
-SPEC_FILE = "spec.toml"
 ROSTER_FILE = "roster.toml"
-TASK_FOLDER = "task"
-"""These lie in the `STUDY_FOLDER` of the state directory, once the study is approved."""
 
 _OWN = (
     *("name", "state_dir", "bind", "port", "advertise", "peers", "mdns", "interfaces"),
@@ -44,17 +42,12 @@ _OF_THE_STUDY = tuple(
     for key in ("label", "negative", "kind", "spec", "outline", "holdout", "subgroup")
 )
 _OWN_WITH_SUMS = ("roster", "approve_all")
-_SMALLER_IS_STRICTER = ("privacy.epsilon", "privacy.delta", "stop.minutes")
+_SMALLER_IS_STRICTER = ("privacy.epsilon", "privacy.delta")
 
 
 def has_roster_file(config: DeviceConfig) -> bool:
     """Whether a site of a study with secure sums has given a `--roster` of its own."""
     return Path(config.roster or "").parts[-2:] != (STUDY_FOLDER, ROSTER_FILE)
-
-
-def state_dir_for(study: Study, site: str) -> Path:
-    """Return a site's default state directory. An amended study has the same, to keep its id."""
-    return default_path(f"{study.name}-study", site)
 
 
 def configure(study: Study, data: Path | None, own: Mapping[str, Any]) -> DeviceConfig:
@@ -155,11 +148,14 @@ def _check_agrees(study: Study, agreed: DeviceConfig, key: str, value: Any) -> N
                 "the study has no epsilon, and a private site cannot mix with the others; ask for "
                 "an amended study, or send less with --no-share-stats"
             )
-        if key == "stop.minutes" and study.method == "sums":
-            raise ConfigError("secure sums end with their questions; leave --minutes out")
         if theirs is None or number <= theirs:
             return
-    raise ConfigError(f"{key} is {_shown(value)}, but the study has {_shown(theirs)}; leave it out")
+    advice = "leave it out"
+    if key == "stop.minutes":
+        advice = (
+            "leave --minutes out, since a time limit holds for all sites. Ctrl-C pauses this one"
+        )
+    raise ConfigError(f"{key} is {_shown(value)}, but the study has {_shown(theirs)}; {advice}")
 
 
 def with_reading_options(

@@ -27,6 +27,7 @@ from p2pfl.lan.credentials.invitation import (
     study_text,
 )
 from p2pfl.lan.credentials.keys import STUDY, kind_of
+from p2pfl.study.task_file import check_stands_alone
 from p2pfl.sums.rules.question import Roster
 from p2pfl.support.toml import parse_toml
 from p2pfl.support.units import list_text
@@ -39,6 +40,11 @@ from p2pfl.tables.sums.listed import Listed, parse_listed
 NAME_MAX = 31
 """The swarm's name has room for this, a dash and the digest."""
 
+ID_LINE = "# study id: "
+"""The id stands in a comment, because sites with release 0.5 refuse a key that they do not know."""
+JOINERS = "\u200c\u200d"
+"""The non-joiner and the joiner, which Persian and the Indic scripts need within words."""
+
 _LABEL_KEYS = ("name", "kind", "classes", "negative", "range")
 _COLUMN_KEYS = ("name", "kind", "range", "levels", "model", "digest", "dimensions")
 _SCALES = {
@@ -49,20 +55,32 @@ _SCALES = {
 _NAMES_SHOWN = 20
 _BLANK_LETTERS = re.compile("[\u034f\u115f\u1160\u17b4\u17b5\u3164\uffa0\U000e0100-\U000e01ef]")
 """These count as letters or marks, so Python allows them in names, but they show nothing."""
+_SPELT_JOINER = re.compile(f"(?<=[\u0600-\u0dff])[{JOINERS}]")
+"""A joiner after a letter of the scripts from Arabic to Sinhala, whose shape it changes."""
 
 
 def _one_paragraph(text: str) -> str:
     return " ".join(text.split())
 
 
+def is_mark(character: str) -> bool:
+    """Whether it is a vowel sign or an accent, as in Hindi or Thai; those count as no letters."""
+    is_selector = "VARIATION SELECTOR" in unicodedata.name(character, "")
+    return unicodedata.category(character) in ("Mn", "Mc") and not is_selector
+
+
+def _without_marks(name: str) -> str:
+    return name[:1] + "".join(one for one in name[1:] if not is_mark(one))
+
+
 def _site_name(text: str) -> str:
-    if not re.fullmatch(r"\w[\w.-]*( [\w.-]+)*", text):
+    if not re.fullmatch(r"\w[\w.-]*( [\w.-]+)*", _without_marks(text)):
         raise ValueError("a site's name has only letters, digits, spaces, dots and dashes")
     return text
 
 
 def _study_name(text: str) -> str:
-    if not re.fullmatch(r"\w[\w-]*", text):
+    if not re.fullmatch(r"\w[\w-]*", _without_marks(text)):
         raise ValueError("a study's name is one word of letters, digits and dashes")
     return text
 
@@ -113,6 +131,12 @@ class Study(Frozen):
     def digest(self) -> str:
         """The 32 hex digits that identify this very text."""
         return study_digest(self._text)
+
+    @property
+    def id(self) -> str:
+        """What tells it from other studies of its name; amendments keep it. It may be empty."""
+        found = re.search(rf"(?m)^{ID_LINE}(\w+)", self._text)
+        return found[1] if found else ""
 
     @property
     def swarm(self) -> str:
@@ -222,11 +246,12 @@ def parse_study(text: str, where: str = "the study") -> Study:
     try:
         if (size := len(text.encode(errors="replace"))) > STUDY_BYTES_MAX:
             raise ConfigError(f"it has {size:,} bytes, at most {STUDY_BYTES_MAX:,} fit; shorten it")
-        _check_visible(text)
+        _check_visible(_SPELT_JOINER.sub("", text))
         values = parse_toml(text)
         if values.get("format", 1) != 1:
             raise ConfigError("it is in a format that this p2pfl does not read; upgrade p2pfl")
-        for value in _texts_in(values):  # TOML can spell any character as an escape
+        prose = {key: _SPELT_JOINER.sub("", str(values.get(key))) for key in ("purpose", "contact")}
+        for value in _texts_in(values | prose):  # TOML can spell any character as an escape
             _check_visible(value, f"the text '{value[:30]}'")
     except ConfigError as error:
         raise ConfigError(f"{where}: {error}") from None
@@ -248,7 +273,10 @@ def load_study(path: Path) -> Study:
     text = read_study_file(path, "study")
     if kind_of(text) is STUDY:
         raise ConfigError(f"{path} is an invitation already; give the study's .toml file")
-    return parse_study(with_task_file(text, path), str(path))
+    study = parse_study(with_task_file(text, path), str(path))
+    if study.task is not None:
+        check_stands_alone(study.code, path.parent / study.task)
+    return study
 
 
 def with_task_file(text: str, path: Path) -> str:

@@ -2,6 +2,7 @@
 
 import select
 import socket
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,7 +12,16 @@ from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.study import check, parse_study, read_invitation
 from tests.build.roster import until
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
-from tests.study.studies import LABEL, LOOPBACK, RANGES, checked, invitation_to, said, task_keys
+from tests.study.studies import (
+    LABEL,
+    LOOPBACK,
+    RANGES,
+    checked,
+    invitation_to,
+    said,
+    task_keys,
+    text_of,
+)
 from tests.tables.made_up import patients, write
 
 PRIVATE = {"epsilon": 3, "columns": RANGES}
@@ -53,6 +63,8 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
         (PRIVATE, {"privacy": {"delta": 1e-3}}, "privacy.delta is 0.001"),
         (PRIVATE, {"privacy": {"test": "public"}}, "privacy.test is public"),
         (PRIVATE, {"privacy": {"members": 1}}, "privacy.members is 1, but the study has 2"),
+        ({}, {"stop": {"minutes": 1}}, "a time limit holds for all sites"),
+        ({"minutes": 5}, {"stop": {"minutes": 4}}, "a time limit holds for all sites"),
         (SUMS, {"stop": {"minutes": 6}}, "leave --minutes out"),
         ({}, {"name": "east"}, "no site 'east'; give --name with one of north, south"),
     ],
@@ -161,6 +173,45 @@ def test_a_task_runs_after_approval_as_it_was_shown_and_finds_the_sites_data(tmp
     assert (tmp_path / "ran").exists()
 
 
+@pytest.mark.parametrize("refused", [["symlink_to"], ["symlink_to", "hardlink_to"]])
+def test_a_task_finds_a_folder_that_cannot_be_linked(tmp_path, monkeypatch, refused):
+    def refuse(*_, **__):
+        raise PermissionError
+
+    for name in refused:
+        monkeypatch.setattr(Path, name, refuse)
+    (data := tmp_path / "ours").mkdir()
+    code = TASK.replace('with_name("d.npz")', 'with_name("scans") / "d.npz"')
+    own = {"name": "north", "state_dir": str(data / "state")}
+    site = check(invitation_to(**task_keys(code, data="scans")), data, own)
+    site.approve()
+    for rows in (30, 40):
+        np.savez(data / "d.npz", x=np.zeros((rows, 2)), y=np.arange(rows) % 2)
+        assert site.prepare().learner.samples == rows
+
+
+def test_studies_with_one_name_stand_side_by_side_and_each_can_be_amended(tmp_path):
+    table = write(tmp_path / "north.csv", patients(99))
+
+    def join(file):
+        output("invite", file, "--overwrite")
+        site = check(read_invitation(tmp_path / "state.study")[1], table, {"name": "north"})
+        site.approve()
+        return site
+
+    files = [written(tmp_path / "by-hand.toml", text_of(name="state"))]
+    for name in ("a.toml", "b.toml"):
+        output("study", table, "--label", "state", "--sites", "north,south", "--out", name)
+        files.append(tmp_path / name)
+    sites = [join(file) for file in files]
+    assert sites[0].state_dir.parent.name == "state-study"
+    assert all(site.is_approved and not said(site, "Amended") for site in sites)
+    for file, site in zip(files, sites, strict=True):
+        amended = join(written(file, f"minutes = 5\n{file.read_text()}"))
+        assert amended.state_dir == site.state_dir
+        assert "differs in minutes" in said(amended, "Amended")
+
+
 def test_an_approval_holds_for_one_study_one_site_and_one_file(tmp_path):
     invitation = invitation_to()
     first = checked(tmp_path, invitation)
@@ -189,6 +240,7 @@ async def test_a_restart_keeps_sending_less_and_the_screen_says_so(tmp_path):
     again = checked(tmp_path, invitation)
     assert not again.config.table.share_stats
     assert "no statistic of a column" in said(again, "Leaves")
+    assert "If no site shares any" in said(again, "Warnings")
 
 
 def test_a_start_that_fails_after_the_approval_does_not_lose_the_sites_options(tmp_path):

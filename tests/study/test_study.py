@@ -1,6 +1,7 @@
 """The study's file, its draft and its invitation."""
 
 import codecs
+import shutil
 
 import pytest
 
@@ -16,6 +17,7 @@ from tests.tables.made_up import patients, write
 @pytest.fixture(autouse=True)
 def _in_an_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "user"))
 
 
 @pytest.mark.parametrize(
@@ -37,6 +39,9 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
         ({"questions": ["stats"]}, "'questions' does nothing"),
         ({"purpose": "fine\u202eenif"}, "invisible character U\\+202E"),
         ({"purpose": "clears the screen\x1b[2J"}, "invisible character U\\+001B"),
+        ({"purpose": "fi\u200cne"}, "invisible character U\\+200C"),
+        (task_keys("x = 'می\u200cشود'"), "invisible character U\\+200C"),
+        ({"sites": ["north", "north\ufe00"]}, "only letters"),
         ({"purpose": "long " * 200_000}, "at most 500,000"),
         (task_keys("# coding: utf-7\nx = 1"), "names an encoding"),
         (task_keys("x\u3164 = 1"), "invisible character U\\+3164"),
@@ -91,6 +96,33 @@ def test_the_same_study_keeps_its_key_and_an_amended_one_gets_another(tmp_path):
         keys.append(Invitation.parse("wards.study").key)
     assert keys[0] == keys[1] != keys[2]
     assert "exists" in refusal("invite", "study.toml")
+
+
+def test_all_invitations_from_one_file_have_one_key(tmp_path):
+    (tmp_path / "study.toml").write_text(text_of())
+    (tmp_path / "post").mkdir()
+    assert "The key is new" in output("invite", "study.toml", "--out", "north.study")
+    shutil.rmtree(tmp_path / "user")  # as after release 0.5, which kept no key
+    for out in ("south.study", "post/west.study"):
+        assert "The key is new" not in output("invite", "study.toml", "--out", out)
+        assert Invitation.parse(out).key == Invitation.parse("north.study").key
+
+
+def test_names_and_purposes_may_be_spelt_as_their_languages_need():
+    sites, purpose = ("दिल्ली", "เชียงใหม่"), "پیش\u200cبینی"
+    study, _ = invited(invitation_to(name="निदान", sites=sites, purpose=purpose).text)
+    assert (study.sites, study.purpose) == (sites, purpose)
+
+
+@pytest.mark.parametrize("line", ["import helpers", "def model():\n    from nets.small import net"])
+def test_a_task_that_imports_a_file_beside_it_gets_no_invitation(tmp_path, line):
+    (tmp_path / "t.py").write_text(f"import numpy\n{line}\n")
+    output("study", "t.py", "--sites", "a,b")
+    output("invite", "study.toml")
+    (tmp_path / "nets").mkdir()
+    for name in ("helpers.py", "nets/small.py"):
+        (tmp_path / name).touch()
+    assert "the sites get only t.py" in refusal("invite", "study.toml", "--overwrite")
 
 
 def test_the_digest_covers_the_task_file_which_arrives_unchanged_and_has_not_run(tmp_path):
