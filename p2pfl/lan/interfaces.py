@@ -69,6 +69,20 @@ _PREFIXES = {
 }
 """Name patterns on Linux, macOS and Windows; `br0` is omitted, as servers use it for the LAN."""
 
+_DRIVERS = {
+    Verdict.VIRTUAL: (
+        *("hyper-v virtual", "virtualbox", "vmware virtual", "wi-fi direct", "hosted network"),
+        "loopback",
+    ),
+    Verdict.TUNNEL: (
+        *("vpn", "tunnel", "wireguard", "wintun", "tap-", "tailscale", "zerotier", "hamachi"),
+        *("anyconnect", "cisco secure", "pangp", "fortinet", "juniper", "sonicwall", "zscaler"),
+        *("check point", "citrix virtual", "sophos", "nordlynx", "wan miniport", "isatap"),
+    ),
+}
+"""Parts of drivers' descriptions on Windows, where a VPN may be named "Ethernet 3". "Virtual" alone
+would also match the only adapter of a virtual machine."""
+
 
 @dataclass(frozen=True, slots=True)
 class Interface:
@@ -80,6 +94,7 @@ class Interface:
         addresses: those that can be bound, each with its network, in the system's order.
         verdict: used, or why not.
         is_up: switched on, and its cable or radio has a link.
+        driver: its description on Windows; empty elsewhere.
     """
 
     name: str
@@ -87,6 +102,7 @@ class Interface:
     addresses: tuple[Address, ...]
     verdict: Verdict
     is_up: bool = True
+    driver: str = ""
 
     def __str__(self) -> str:
         """As `eth0 (192.168.1.5, fd00::5)`."""
@@ -123,7 +139,8 @@ def select(
         found: all interfaces with their own verdicts.
         wanted: interface names or addresses; empty leaves the verdicts as they are. An interface
             that is wanted by address only keeps just the wanted addresses. `lo` is the loopback
-            interface, whatever the system calls it.
+            interface, whatever the system calls it. On Windows, case does not matter, and a
+            driver stands for its interface.
         needs_all: if False, one existing entry of `wanted` is enough.
 
     Raises:
@@ -131,7 +148,7 @@ def select(
     """
     if not wanted:
         return tuple(found)
-    wanted = [_loopback_name(found) if want == "lo" else want for want in wanted]
+    wanted = [_name_of(want, found) for want in wanted]
     normalised = {want: _normalise(want) for want in wanted}
     chosen, matched = [], set()
     for interface in found:
@@ -153,8 +170,13 @@ def select(
     return tuple(chosen)
 
 
-def _loopback_name(found: Iterable[Interface]) -> str:
-    return next((one.name for one in found if one.verdict is Verdict.LOOPBACK), "lo")
+def _name_of(want: str, found: Iterable[Interface]) -> str:
+    for one in found:
+        if want == "lo" and one.verdict is Verdict.LOOPBACK:
+            return one.name
+        if one.driver and want.casefold() in (one.name.casefold(), one.driver.casefold()):
+            return one.name
+    return want
 
 
 def usable(found: Iterable[Interface]) -> tuple[Interface, ...]:
@@ -187,21 +209,20 @@ def survey(wanted: Sequence[str] = (), *, needs_all: bool = True) -> tuple[Inter
     Raises:
         NetworkError: a wanted interface does not exist, or interfaces cannot be listed.
     """
-    gathered: dict[str, tuple[int, list[Address]]] = {}
+    gathered: dict[tuple[str, str], tuple[int, list[Address]]] = {}
     try:
         adapters = list(ifaddr.get_adapters(include_unconfigured=True))
     except OSError as error:
         raise NetworkError(f"the system does not list its network interfaces: {error}") from error
     for adapter in adapters:
-        # An alias such as `eth0:1` is another address of `eth0`.
-        name = adapter.nice_name.split(":", 1)[0]
-        index, addresses = gathered.setdefault(name, (adapter.index or 0, []))
+        index, addresses = gathered.setdefault(_name_and_driver(adapter), (adapter.index or 0, []))
         addresses += [address for ip in adapter.ips if _can_bind(address := _address(ip, index))]
     found = []
-    for name, (index, addresses) in sorted(gathered.items(), key=lambda item: item[1][0]):
-        kernel, bindable = _kernel_verdicts(name), tuple(addresses)
+    for (name, driver), (index, addresses) in sorted(gathered.items(), key=lambda item: item[1][0]):
+        bindable = tuple(addresses)
+        kernel = _driver_verdicts(name, driver, bindable) if driver else _kernel_verdicts(name)
         result = verdict(name, bindable, kernel)
-        found.append(Interface(name, index, bindable, result, Verdict.DOWN not in kernel))
+        found.append(Interface(name, index, bindable, result, Verdict.DOWN not in kernel, driver))
     return select(found, wanted, needs_all=needs_all)
 
 
@@ -284,6 +305,20 @@ def _can_bind(address: Address) -> bool:
     except OSError:
         return False
     return True
+
+
+def _name_and_driver(adapter: ifaddr.Adapter) -> tuple[str, str]:
+    """Windows knows an adapter by a GUID, and only its addresses carry the name that users see."""
+    if adapter.name == adapter.nice_name:
+        return adapter.name.split(":", 1)[0], ""  # the alias `eth0:1` is another address of `eth0`
+    return next((ip.nice_name for ip in adapter.ips), adapter.nice_name), adapter.nice_name
+
+
+def _driver_verdicts(name: str, driver: str, addresses: Sequence[Address]) -> set[Verdict]:
+    """Tell an interface's kind on Windows, whose built-in VPNs name no driver and no subnet."""
+    if name == driver and any(address.network.num_addresses == 1 for address in addresses):
+        return {Verdict.TUNNEL}
+    return {kind for kind, parts in _DRIVERS.items() if any(p in driver.lower() for p in parts)}
 
 
 def _kernel_verdicts(name: str) -> set[Verdict]:

@@ -2,6 +2,7 @@
 
 from ipaddress import ip_interface
 
+import ifaddr
 import pytest
 
 from p2pfl.errors import NetworkError
@@ -160,3 +161,39 @@ def test_this_device_has_a_loopback_that_is_skipped_unless_wanted() -> None:
 def test_lo_is_the_loopback_interface_whatever_the_system_calls_it() -> None:
     mac = (made("lo0", "127.0.0.1/8"), made("en0", "192.168.1.5/24", index=2))
     assert [interface.name for interface in usable(select(mac, ["lo"]))] == ["lo0"]
+
+
+ON_WINDOWS = {
+    "WLAN": ("Realtek 8822CE Wireless LAN", Verdict.USED),
+    "Ethernet": ("Microsoft Hyper-V Network Adapter", Verdict.USED),  # inside a virtual machine
+    "Ethernet 2": ("Mellanox ConnectX-4 Virtual Ethernet Adapter", Verdict.USED),
+    "Ethernet 3": ("VirtualBox Host-Only Ethernet Adapter", Verdict.VIRTUAL),
+    "vEthernet (Default Switch)": ("Hyper-V Virtual Ethernet Adapter #2", Verdict.VIRTUAL),
+    "Ethernet 4": ("Cisco AnyConnect Virtual Miniport Adapter", Verdict.TUNNEL),
+    "LAN-Verbindung": ("TAP-Windows Adapter V9", Verdict.TUNNEL),
+    "office": ("WireGuard Tunnel", Verdict.TUNNEL),
+    "Clinic": ("Clinic", Verdict.TUNNEL),
+}
+
+
+@pytest.fixture
+def _windows(monkeypatch):
+    adapters = [
+        ifaddr.Adapter(
+            f"{{{at}}}", driver, [ifaddr.IP(f"10.0.{at}.1", 32 if name == driver else 24, name)], at
+        )
+        for at, (name, (driver, _)) in enumerate(ON_WINDOWS.items())
+    ]
+    monkeypatch.setattr(ifaddr, "get_adapters", lambda **_: adapters)
+    monkeypatch.setattr("p2pfl.lan.interfaces._can_bind", lambda _: True)
+
+
+@pytest.mark.usefixtures("_windows")
+def test_on_windows_the_driver_decides_the_kind():
+    assert {one.name: (one.driver, one.verdict) for one in survey()} == ON_WINDOWS
+
+
+@pytest.mark.usefixtures("_windows")
+@pytest.mark.parametrize("wanted", ["office", "OFFICE", "WireGuard Tunnel"])
+def test_on_windows_an_interface_is_chosen_by_its_name_or_its_driver(wanted):
+    assert [one.name for one in usable(survey([wanted]))] == ["office"]

@@ -32,11 +32,13 @@ from p2pfl.lan.credentials.certificates import Credentials, format_utc
 from p2pfl.lan.discovery import site_diagnostics
 from p2pfl.lan.discovery.announcement import incompatibility, is_keyed, keyed_name
 from p2pfl.lan.discovery.mdns import browse
+from p2pfl.lan.discovery.system_advice import advice
 from p2pfl.lan.interfaces import Interface, Verdict, multicast_addresses, scoped, survey, usable
 from p2pfl.lan.transport import status_request
 from p2pfl.lan.transport.status_request import OUTCOME_TEXTS, StatusReply, request_statuses
 from p2pfl.node.member_status import OUTBOUND_ONLY
 from p2pfl.ports import PeerAnnouncement
+from p2pfl.support import shell
 from p2pfl.support.text import printable
 
 Grade: TypeAlias = Literal["ok", "info", "wrong"]
@@ -53,7 +55,7 @@ FINDINGS = """
 used | ok | interface | {it} is used
 skipped | info | interface | {it} is skipped: {it.verdict}
 optional | info | interface | {it} is skipped: {it.verdict}
-    → --interface {it.name} uses it
+    → --interface {quoted} uses it
 unknown | wrong | interfaces | {why}
     → choose one of the known interfaces
 unusable | wrong | interface | {why}
@@ -62,8 +64,7 @@ port free | ok | port 5353 | no other mDNS responder on this device
 port shared | ok | port 5353 | another mDNS responder (avahi, systemd-resolved, a node) is on it
     too; both work
 port taken | wrong | port 5353 | another program holds UDP 5353 for itself
-    → find it with `ss -ulpn sport = 5353`; for avahi set disallow-other-stacks=no in
-    /etc/avahi/avahi-daemon.conf and restart it
+    → find it with {system.free_mdns}
 both families | ok | addresses | IPv4 and IPv6
 link-local | info | addresses | only link-local addresses: nodes must be on the same cable or radio
 one family | info | addresses | {has} only: nodes that have only {lacks} cannot be reached
@@ -74,14 +75,14 @@ too many groups | wrong | multicast | {name} cannot join {group}: {why}
     → raise the limit: `sudo sysctl net.ipv4.igmp_max_memberships=256`
 heard | ok | announcement | own announcement on {name} ({source}) is heard back
 unheard | wrong | announcement | own announcement on {name} ({source}) is not heard back
-    → allow multicast DNS in this device's firewall: `sudo ufw allow 5353/udp`, or
-    `sudo firewall-cmd --permanent --add-service=mdns && sudo firewall-cmd --reload`
+    → allow multicast DNS in this device's firewall: {system.allow_mdns}{system.permission}
 connects | ok | connections | {host} takes connections of this device; whether a firewall keeps
     others out shows only while a node runs here
 cannot connect | wrong | connections | {host} does not take connections: {why}
-    → allow incoming TCP connections of p2pfl in this device's firewall
+    → allow incoming TCP connections of p2pfl in this device's firewall{system.permission}
 barred | wrong | connections | {who} cannot connect to this device's node, and nobody ever has
-    → a firewall of this device drops what comes in: allow TCP {port} ({allow})
+    → a firewall of this device drops what comes in: allow TCP {port}
+    ({system.allow_port}){system.permission}
 copied | wrong | identity | the state of this device's node was copied to another device, or is
     from a backup
     → stop it (of two copies, one), delete identity.json in its state directory, and start it
@@ -113,7 +114,7 @@ not reached | wrong | peer | {why}
 nobody | info | peers | no other node was seen within {seconds:g} s
     → if one runs: start both with the same --interface network; switch off 'client isolation' (also
     'AP isolation', guest network) in the router; allow UDP 5353 in the other device's firewall; or
-    name it with --peer HOST:PORT, which needs no multicast
+    name it with --peer HOST:PORT, which needs no multicast{system.permission}
 other swarm | info | peer | {who} is of another swarm, '{theirs}'
     → if it should learn with this one, start both with --swarm {swarm}
 open swarm | info | peer | {who} is of an open swarm, '{theirs}'
@@ -129,7 +130,7 @@ other model | wrong | peer | {who}: {why}
 answers | ok | {topic} | {who} answers at {where}
 
 clock | wrong | {topic} | {why}
-    → set the clocks of both devices (`timedatectl set-ntp true`); in a strict swarm the certificate
+    → set the clocks of both devices ({system.set_clock}); in a strict swarm the certificate
     may also have expired: `p2pfl id` there, then `p2pfl cert issue`
 keyed | wrong | {topic} | {why}
     → it is in a swarm with a key: give the same to this command ({key})
@@ -139,7 +140,7 @@ proxy | wrong | {topic} | {why}
     → correct that, or list the host in NO_PROXY if it can be reached without the proxy
 cut | wrong | {topic} | {why}
     → large packets are lost on the way (a VPN, a mesh, jumbo frames): lower the MTU of one of the
-    two devices, as in `sudo ip link set dev eth0 mtu 1280`
+    two devices, as in {system.lower_mtu}
 silent | wrong | {topic} | {why}
     → a firewall drops it: allow TCP {port} there ({allow}); or the router isolates its clients
     ('client isolation', 'AP isolation', guest network): switch that off
@@ -148,7 +149,7 @@ refused | wrong | {topic} | {why}
     address); if it does run, its firewall rejects us: allow TCP {port} there ({allow})
 unreachable | wrong | {topic} | {why}
     → connect both devices to the same network; if they are, a firewall forbids it: allow TCP {port}
-    there ({allow})
+    there ({allow}){system.permission}
 stranger | wrong | {topic} | {why}
     → something else has taken that port: restart the node there with another --port
 """
@@ -178,8 +179,9 @@ class Finding:
 def _finding(check: str, *, port: int = 0, **facts: object) -> Finding:
     """Build the finding named `check` from its template in `FINDINGS`."""
     topic, verdict, text, fix = _TABLE[check]
-    commands = f"`sudo ufw allow {port}/tcp`, or `sudo firewall-cmd --add-port={port}/tcp`"
-    facts |= {"port": port, "allow": commands, "key": _KEY}
+    system = advice(port)
+    at_peer = f"on {system.name}: {system.allow_port}; on other systems, ask `p2pfl doctor` there"
+    facts |= {"port": port, "system": system, "allow": at_peer, "key": _KEY}
     return Finding(topic.format(**facts), verdict, text.format(**facts), fix.format(**facts))
 
 
@@ -294,7 +296,10 @@ def interface_findings(found: Sequence[Interface]) -> list[Finding]:
     """Report which interfaces are used, and why the others are skipped."""
     checks = {Verdict.USED: "used"}
     checks |= dict.fromkeys((Verdict.LOOPBACK, Verdict.VIRTUAL, Verdict.TUNNEL), "optional")
-    findings = [_finding(checks.get(one.verdict, "skipped"), it=one) for one in found]
+    findings = [
+        _finding(checks.get(one.verdict, "skipped"), it=one, quoted=shell.quote(one.name))
+        for one in found
+    ]
     try:
         usable(found)
     except NetworkError as error:

@@ -25,6 +25,7 @@ from p2pfl.lan.discovery.diagnostics import (
     peer_findings,
     render,
 )
+from p2pfl.lan.discovery.system_advice import advice
 from p2pfl.lan.interfaces import Interface, Verdict
 from p2pfl.lan.transport import status_request
 from p2pfl.lan.transport.status_request import StatusReply
@@ -172,7 +173,7 @@ def test_a_firewall_of_this_device_is_known_by_the_attempts_of_others(
     there = status("10.0.0.2:1", refusals=theirs)
     found = own_findings(status("10.0.0.1:4000", **ours), [there])
     assert [finding.verdict for finding in found] == ["wrong"] * is_found
-    assert all("sudo ufw allow 4000/tcp" in finding.fix for finding in found)
+    assert all(advice(4000).allow_port in finding.fix for finding in found)
 
 
 async def test_a_copied_identity_is_found_though_nobody_else_is_seen() -> None:
@@ -207,7 +208,7 @@ async def test_a_visible_peer_that_refuses_is_wrong_and_the_firewall_is_named() 
     port = address.split(":")[1]
     assert finding.verdict == "wrong"
     assert f"cannot be reached: {address} refuses the connection" in finding.text
-    assert f"`sudo ufw allow {port}/tcp`" in finding.fix
+    assert advice(port).allow_port in finding.fix
 
 
 @pytest.mark.parametrize(

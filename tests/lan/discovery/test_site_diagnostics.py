@@ -6,6 +6,7 @@ import pytest
 
 from p2pfl.lan.discovery import site_diagnostics
 from p2pfl.lan.discovery.diagnostics import _findings, own_findings, render, site_findings
+from p2pfl.lan.discovery.system_advice import advice
 from tests.lan.discovery.test_diagnostics import NODE, status
 from tests.lan.names import resolve_only
 from tests.lan.test_interfaces import ETH0, made
@@ -72,7 +73,7 @@ async def test_a_proxy_that_is_not_used_is_no_error(url, text, monkeypatch):
 def test_a_node_that_its_own_lan_cannot_call_has_a_firewall():
     theirs = status("10.0.0.2:1", members=[alive(NODE, reach="outbound-only")])
     (finding,) = own_findings(status("10.0.0.1:4000"), [theirs])
-    assert "sudo ufw allow 4000/tcp" in finding.fix
+    assert advice(4000).allow_port in finding.fix
 
 
 @pytest.mark.parametrize(
