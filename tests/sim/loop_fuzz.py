@@ -6,13 +6,16 @@ of a program raises or hangs, and loops that end together get results that have 
 """
 
 import asyncio
+from dataclasses import replace
 
 import numpy as np
 
 from p2pfl.core.parameters import LARGE_VALUES
+from p2pfl.loop.runtime import RUNTIME
 from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join
 from tests.sim.mishaps import Mishaps, check_disk, checked, conditions_of, pick
+from tests.sim.stalls import Stalls, check_recovery
 
 FAULTS_S = 12.0
 CALM_S = 45.0
@@ -44,12 +47,16 @@ class _Run:
         self._running = set()
         self._results = {}
         self.mishaps = Mishaps(self.world, rng, self._start, keeps_state=self._keeps_state)
+        # longer ones would outlast the time for which the outcome of an exchange is kept
+        total_s = 20.0 if self._keeps_state else 200.0
+        self._stalls = Stalls(self.world, seed, self.mishaps.story, FAULTS_S, total_s)
 
     async def script(self):
         async with asyncio.TaskGroup() as self._programs:
             await self.mishaps.happen(FAULTS_S)
+            failures = await check_recovery(self.world)
         hosts = self.world.hosts
-        failures = [failure for host in hosts for failure in check_disk(host)]
+        failures += [failure for host in hosts for failure in check_disk(host)]
         for host in hosts:
             provenance = self._results.get(host)
             if provenance is None or len(provenance.contributors) < len(hosts):
@@ -74,7 +81,15 @@ class _Run:
             self._running.add(host)
             self._programs.create_task(run())
 
+    def _charge_stalls_as_cpu_time(self, host):
+        """A machine that swaps does that."""
+        runtime = RUNTIME.get()
+        timing = runtime.timing
+        cpu_clock = self._stalls.stalling(host, lambda: timing.cpu_clock() + host.clock_ahead_s)
+        RUNTIME.set(replace(runtime, timing=replace(timing, cpu_clock=cpu_clock)))
+
     def _program(self, host):
+        self._charge_stalls_as_cpu_time(host)
         rng = self.world.rng("program", host.place, host.starts)
         weights = np.zeros(self._size, np.float32)
         with join(weights, resume=True, **(PLAIN if self._is_plain else {})) as swarm:

@@ -14,6 +14,7 @@ import numpy as np
 from p2pfl.tables.spec.spec_file import spec_of_model
 from tests.sim.mishaps import Mishaps, check_disk, checked, conditions_of, pick
 from tests.sim.sites import Sites
+from tests.sim.stalls import Stalls
 from tests.tables.made_up import patients
 
 FAULTS_S = 20.0
@@ -59,6 +60,7 @@ class _Run:
         self.mishaps = Mishaps(
             self.world, rng, self.world.start, self._grow, self._lose_state, self._leave_for_days
         )
+        Stalls(self.world, seed, self.mishaps.story, FAULTS_S, total_s=200.0)
 
     def _grow(self, host):
         if host in self._rows:
