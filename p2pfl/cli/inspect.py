@@ -307,7 +307,9 @@ def _member(member: Mapping[str, Any], neighbours: Sequence[str]) -> dict[str, s
     return {
         "member": f"{member.get('name') or '?'} ({member['node'][:8]})",
         "address": (member["addresses"] or ["?"])[0],
-        "status": ", ".join(filter(None, (member["status"], member.get("reach")))),
+        "status": ", ".join(
+            filter(None, (member["status"], member.get("stall"), member.get("reach")))
+        ),
         "own steps": f"{member['own_steps']:,}",
         "heard": f"{member['heard_ago_s']:.1f} s ago",
         "neighbour": "yes" if member["node"] in neighbours else "",

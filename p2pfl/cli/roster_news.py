@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.cli.asking import command_for
-from p2pfl.cli.node_news import Attendance
+from p2pfl.dashboard.attendance import Attendance
 from p2pfl.sums.rules import wording
 from p2pfl.sums.rules.archive import Record
 from p2pfl.sums.service import Sums

@@ -37,6 +37,8 @@ _EVENTS = {"happened": "timeline", "merged": "latest exchanges"}
 _COLOURS = {
     "training": "green",
     "alone": "yellow",
+    "idle": "yellow",
+    "not mixing": "yellow",
     "throttled": "cyan",
     "suspect": "bold yellow",
     "dead": "bold red",

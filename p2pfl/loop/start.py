@@ -16,6 +16,7 @@ import numpy as np
 from p2pfl.core.parameters import Layout, Vector, squared
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, Provenance
+from p2pfl.lan.storage.model_file import LOOP_STARTS
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.node import Node
 from p2pfl.node.training.kept_models import KeptModels
@@ -23,9 +24,6 @@ from p2pfl.ports import Checkpoint, pack_json, unpack_json
 
 log = logging.getLogger(__name__)
 
-_STARTS = "starts"
-"""Entry of the learner's state: digests of the weights with which the program has joined, and a
-sample of the first ones."""
 _SAMPLE = 256
 _WARM_UP = 0.25
 """Weights that have come less than this share of the checkpoint's way are still the first ones."""
@@ -57,10 +55,10 @@ class LoopStart:
         digest = blake2b(own.data, digest_size=8).hexdigest()
         known = []
         first = _sample(own).tolist()
-        if saved is not None and _STARTS in saved.learner:
-            known, first = unpack_json(saved.learner[_STARTS])
+        if saved is not None and LOOP_STARTS in saved.learner:
+            known, first = unpack_json(saved.learner[LOOP_STARTS])
         digests = [*(other for other in known if other != digest), digest]
-        self._learner.notes = {_STARTS: pack_json([digests[-_STARTS_KEPT:], first])}
+        self._learner.notes = {LOOP_STARTS: pack_json([digests[-_STARTS_KEPT:], first])}
         is_untrained = looks_untrained(layout, own)
         if saved is not None and self._resume is not False:
             if self._resume or is_untrained or digest in known or np.allclose(own, saved.weights):

@@ -112,7 +112,7 @@ def join(
         add_updates: False averages them; by default only those of Adam and its kin are added.
         processor: the tokenizer or processor of a lockstep's model of transformers; it is stored
             for `p2pfl export --pretrained`, and never sent.
-        quiet: do not print the node's address and what it shares.
+        quiet: do not print the node's address, what it shares, and who comes and goes.
 
     Raises:
         ConfigError: an option or the model cannot be used.
@@ -474,7 +474,7 @@ class Swarm:
         start = self._make_start(self._learner)
         choose = start.choose if self._share is None else start.choose_for_lockstep
         ready = replace(ready, choose_start=choose)
-        thread = NodeThread(self._runtime, ready, self._learner, start.check)
+        thread = NodeThread(self._runtime, ready, self._learner, start.check, quiet=self._quiet)
         self._loop = self._make_loop(model, thread)
         self._thread = thread
         self._state = thread.state

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
+import sys
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from contextlib import suppress
@@ -14,20 +16,23 @@ from p2pfl.build import Prepared
 from p2pfl.config import StopConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector
+from p2pfl.dashboard.attendance import Attendance
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.runtime import Runtime
-from p2pfl.node import Node
+from p2pfl.node import Node, member_status
 from p2pfl.node.status import describe
 from p2pfl.node.training.privacy import Spending
 from p2pfl.node.training.stop import stop_reason
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.results.keeper import Keeper
+from p2pfl.support.text import printable
 
 T = TypeVar("T")
 SYNC_TIMEOUT_S = 10.0
 """How long `Swarm.sync` waits for the node, and again for its exchanges."""
 WATCH_S = 0.1
 _SYNC_ROUNDS = 2
+_WATCHES_PER_NEWS = 10
 
 
 class NodeThread:
@@ -35,6 +40,7 @@ class NodeThread:
 
     Args:
         watch: is called with the node several times a second, and when it stops.
+        quiet: do not print who comes and goes.
 
     Attributes:
         node: the node; only its own thread may change it.
@@ -47,9 +53,16 @@ class NodeThread:
     """
 
     def __init__(
-        self, runtime: Runtime, ready: Prepared, learner: LoopLearner, watch: Callable[[Node], None]
+        self,
+        runtime: Runtime,
+        ready: Prepared,
+        learner: LoopLearner,
+        watch: Callable[[Node], None],
+        *,
+        quiet: bool = True,
     ) -> None:
         self._watch = watch
+        self._quiet = quiet
         self.pid = os.getpid()
         self.is_finished = False
         self._learner = learner
@@ -132,13 +145,23 @@ class NodeThread:
     async def _attend(self, node: Node) -> None:
         if node.lockstep is not None:  # it has nothing to watch, and each waking costs the loop
             await asyncio.Event().wait()
-        while True:
+        attendance = Attendance()
+        for watches in itertools.count(1):
+            if not self._quiet and watches % _WATCHES_PER_NEWS == 0:
+                _tell(attendance.changes(member_status.rows(node), node.clock()))
             self._learner.has_peers = node.peers.has_partner()
             self.is_finished |= _is_met(self._until, node)
             try:
                 await asyncio.sleep(WATCH_S)
             finally:
                 self._watch(node)
+
+
+def _tell(news: str) -> None:
+    """Print a line among those of the program; a closed terminal must not stop the node."""
+    if news:
+        with suppress(OSError, ValueError):
+            sys.stderr.write(f"p2pfl: {printable(news)}\n")
 
 
 def _is_met(until: StopConfig, node: Node) -> bool:

@@ -14,6 +14,8 @@ from p2pfl.node.peers.rpc import ANOTHER_NODE
 OUTBOUND_ONLY = "outbound-only"
 HOST = "cannot call us"
 """The `reach` of a member over a one-way link; that of an indirect one is "via NAME"."""
+IDLE, NOT_MIXING = "idle", "not mixing"
+"""The states of a connected node that has long added no steps, or whose exchanges all fail."""
 
 _CONNECTION_FAULTS = (Outcome.UNREACHABLE, Outcome.TIMEOUT, ANOTHER_NODE)
 
@@ -25,11 +27,15 @@ def rows(node: Components) -> list[dict[str, Any]]:
     members = {member.node: member for member in node.members.members()}
     for peer in indirect.keys() - members.keys():
         members[peer] = Member(peer, (), Status.DEAD, now, now)
+    reports = node.status.gossip.others() if node.status else ()
+    states = {report.status.node: report.values.get("state") for report in reports}
     found = []
     for peer, member in sorted(members.items()):
         row = _row(node, member, now)
         if peer in indirect:
             row |= _vouched(node, indirect[peer], now)
+        is_stalled = row["status"] == Status.ALIVE and states.get(peer) in (IDLE, NOT_MIXING)
+        row["stall"] = states[peer] if is_stalled else ""
         found.append(row)
     return found
 

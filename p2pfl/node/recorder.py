@@ -96,10 +96,13 @@ class Recorder:
 
     Attributes:
         counters: totals since the node started.
+        failing_s: for how long every exchange has failed, as of the latest one.
     """
 
     def __init__(self, journal: Journal, clock: Clock, limit: int) -> None:
         self.counters = Counters(limit)
+        self.failing_s = 0.0
+        self._failing_since = math.inf
         self._journal = journal
         self._clock = clock
 
@@ -113,7 +116,8 @@ class Recorder:
 
     def fault(self, kind: events.FaultKind, detail: str) -> None:
         """Record a non-fatal error of this node."""
-        log.warning("%s: %s", kind, detail)
+        # an exchange stays unresolved whenever a peer vanishes, and nobody can act on that
+        log.log(logging.INFO if kind == "unresolved" else logging.WARNING, "%s: %s", kind, detail)
         self.counters.faults[kind] += 1
         self._journal.record(events.Fault(self._clock(), kind, detail))
 
@@ -142,9 +146,12 @@ class Recorder:
         distance = mixed.norm.norm / mixed.weight if mixed.norm and mixed.weight else None
         outcome = str(mixed.outcome)
         self.counters.exchange(role, outcome, mixed.staleness, distance)
+        now = self._clock()
+        self._failing_since = math.inf if outcome in ACCEPTED else min(self._failing_since, now)
+        self.failing_s = max(now - self._failing_since, 0.0)
         self._journal.record(
             events.Exchanged(
-                self._clock(),
+                now,
                 peer,
                 role,
                 outcome,

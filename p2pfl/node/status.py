@@ -25,10 +25,12 @@ from p2pfl.support.units import size_text
 
 NO_DATA = "no data"
 """The state of a member without data."""
+_OVERDUE_S, _OVERDUE_CYCLES = 30.0, 10
+"""A node that has contributed nothing for both of these does not count as training."""
 
 
 def state_of(node: Components) -> str:
-    """Return the node's current activity as one word."""
+    """Return the node's current activity in a word or two."""
     if node.responder.is_leaving:
         return "leaving"
     if node.throttle.throttled and not node.throttle.is_only_rate_limited:
@@ -43,7 +45,16 @@ def state_of(node: Components) -> str:
         return "resting"
     if node.progress.cycles == 0:
         return "starting"
-    return "alone" if node.peers.is_alone() else "training"
+    return "alone" if node.peers.is_alone() else _state_in_company(node)
+
+
+def _state_in_company(node: Components) -> str:
+    """Tell a node whose steps reach its peers from one that is merely connected."""
+    overdue_s = max(_OVERDUE_S, _OVERDUE_CYCLES * node.state.cycle_s)
+    if node.clock() - node.progress.last_cycle_at > overdue_s:
+        return member_status.IDLE
+    is_failing = node.mode.takes_exchanges and node.recorder.failing_s > overdue_s
+    return member_status.NOT_MIXING if is_failing else "training"
 
 
 def format_metrics(found: Evaluated | Evaluation | None) -> str:

@@ -12,7 +12,7 @@ from p2pfl.core.parameters.parameters import OPAQUE
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import Seal
 from p2pfl.errors import ConfigError, StateError, WireError
-from p2pfl.lan.storage.model_file import SavedModel
+from p2pfl.lan.storage.model_file import LOOP_STARTS, SavedModel
 from p2pfl.lan.storage.provenance_text import SEAL, time_text
 from p2pfl.report.estimates import Estimate
 from p2pfl.report.pooling import Overall, pool
@@ -189,9 +189,12 @@ def _seal_of(saved: SavedModel, path: Path) -> Seal:
         )
     if SEAL not in saved.about:
         then = "try again" if saved.chosen else "export the model again"
+        if LOOP_STARTS in (saved.chosen.saved.learner if saved.chosen else saved.arrays):
+            how = "a loop seals only in lockstep: give `p2pfl.join` members=N and steps=S"
+        else:
+            how = "run `p2pfl node` of 0.4 or later with --members N at all N sites until they end"
         raise ConfigError(
-            f"the model of {path} is not sealed, so there is nothing to report; run `p2pfl node` "
-            f"of 0.4 or later with --members N at all N sites until they end, then {then}"
+            f"the model of {path} is not sealed, so there is nothing to report; {how}, then {then}"
         )
     try:
         return decode_seal(saved.about[SEAL])

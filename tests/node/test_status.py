@@ -275,3 +275,16 @@ async def test_disabled_status_is_neither_sent_nor_stored(swarm: Swarm) -> None:
         assert status(swarm, name)["overall"]["mean_accuracy"] == pytest.approx(0.5)
         (report,) = status(swarm, name)["reports"]
         assert report["name"] != "0b"
+
+
+@virtual
+async def test_a_node_whose_exchanges_all_fail_says_that_it_is_not_mixing(swarm, monkeypatch):
+    nodes = [swarm.start(name, Quadratic(TARGET)) for name in "12"]
+    await asyncio.sleep(2)
+    for node in nodes:
+        monkeypatch.setattr(node.state, "max_reply_weight", lambda: 0.0)
+    await asyncio.sleep(35)
+    assert nodes[0].responder.status()["state"] == "not mixing"
+    monkeypatch.undo()
+    await asyncio.sleep(2)
+    assert nodes[0].responder.status()["state"] == "training"

@@ -16,6 +16,8 @@ const ACTIVITY = {
   training: "training",
   alone: "training alone, until another node joins",
   starting: "starting",
+  idle: "connected, but this node has long added no training steps",
+  "not mixing": "training, but this node's exchanges fail",
   throttled: "paused by this node's limits",
   waiting: "waiting for enough nodes before it spends its privacy budget",
   spent: "this node's private training has ended",

@@ -22,6 +22,8 @@ export const STATES = {
   training: ["trains and mixes", circle(1)],
   alone: ["trains, and has nobody to mix with", circle(1) + circle(0.45)],
   starting: ["has not finished its first cycle", "M0-1.25L1.25 0L0 1.25L-1.25 0Z"],
+  idle: ["is connected, but has long added no training steps", square],
+  "not mixing": ["trains and is connected, but its exchanges fail", circle(1) + circle(0.45)],
   throttled: ["is paused by its throttle settings", square],
   waiting: ["keeps its privacy budget until enough nodes are there", square],
   spent: ["has ended its private training; mixes, does not train", circle(1)],

@@ -22,6 +22,10 @@ from p2pfl.ports import MODEL, State, pack_json, with_prefix
 
 _UNPACKED_BYTES_MAX = 1 << 30
 
+LOOP_STARTS = "starts"
+"""Entry of the learner's state: digests of the weights with which the program has joined, and a
+sample of the first ones."""
+
 
 @dataclass(frozen=True)
 class SavedModel:
