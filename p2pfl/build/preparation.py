@@ -283,4 +283,5 @@ def load_task(config: DeviceConfig, *, allow_code: bool) -> tuple[Task, Shard | 
     settings = config.model_dump(include={"learning_rate", "batch_size", "device", "precision"})
     settings["is_private"] = config.privacy.is_on
     settings["is_precision_given"] = "precision" in config.model_fields_set
-    return with_hyperparameters(find_task(config.task, allow_code=allow_code), **settings), shard
+    task = find_task(config.task, allow_code=allow_code, seed=config.data_seed)
+    return with_hyperparameters(task, **settings), shard

@@ -215,9 +215,11 @@ class DeviceConfig(NodeConfig):
     partition: str = Field(
         "iid",
         description="how those parts are drawn: iid, dirichlet:ALPHA, classes:K, quantity:ALPHA, "
-        "shift:SIGMA or drawn:ALPHA; with :min=N samples at least",
+        "shift:SIGMA, drawn:ALPHA or owners; with :min=N samples at least",
     )
-    data_seed: int = Field(0, ge=0, description="seed of the partition, equal on all nodes")
+    data_seed: int = Field(
+        0, ge=0, description="seed of the partition and of a task's loading, equal on all nodes"
+    )
     seed: int | None = Field(
         None, ge=0, description="seed of batch order and peer selection; random if not given"
     )

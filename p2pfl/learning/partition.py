@@ -15,6 +15,8 @@ partition and seed give the same shards (with the same major version of numpy).
                   own: feature j is scaled by a lognormal(S/2) and moved by a N(0, S) number
     drawn:A       label skew as in dirichlet, but each node draws exactly the minimum of samples
                   from all there are, whoever else has them
+    owners        the data's own split: the owners that a task names, such as writers, are dealt to
+                  the nodes in sorted order, each with all its samples, however few
 
 Hsu, Qi, Brown, arXiv:1909.06335 (Dirichlet mixes per node); McMahan et al., AISTATS 2017,
 arXiv:1602.05629 (few classes per node); Li, Diao, Chen, He, ICDE 2022, arXiv:2102.02079 (the
@@ -43,6 +45,7 @@ Labels: TypeAlias = NDArray[Any]
 Shares: TypeAlias = NDArray[np.float64]
 """(count, groups): each node's weight for each group of samples; only relations count."""
 
+OWNERS = "owners"
 MINIMUM = 10
 """Samples every shard has at least, unless a partition says otherwise: fewer are not a batch."""
 _SHIFT_STREAM = 1
@@ -113,6 +116,7 @@ RULES: dict[str, Rule] = {
     "quantity": Rule(sizes, 0.5),
     "shift": Rule(equal, 0.5),
     "drawn": Rule(dirichlet, 0.1, by_class=True),
+    OWNERS: Rule(equal, None),
 }
 
 
@@ -143,6 +147,8 @@ class Partition:
             raise ConfigError(f"partition '{self.rule}:{value:g}' needs a number > 0")
         elif rule.whole and value != math.floor(value):
             raise ConfigError(f"partition '{self.rule}:{value:g}' needs a whole number")
+        if self.rule == OWNERS and self.minimum != MINIMUM:
+            raise ConfigError(f"partition '{OWNERS}' takes no minimum: no sample leaves its owner")
         if self.minimum < 1:
             raise ConfigError(f"partition minimum is {self.minimum}, must be >= 1")
 
@@ -218,7 +224,9 @@ def parse_shard(text: str, partition: str = "iid", seed: int = 0) -> Shard:
     return Shard(int(found[1]) - 1, int(found[2]), parse_partition(partition), seed)
 
 
-def shards(y: Labels, count: int, partition: Partition, seed: int) -> list[Indices]:
+def shards(
+    y: Labels, count: int, partition: Partition, seed: int, owners: Labels | None = None
+) -> list[Indices]:
     """All shards, each sorted: disjoint, together all of `range(n)`, none below the minimum.
 
     Those of `drawn` have samples in common instead, and exactly the minimum of them.
@@ -228,10 +236,13 @@ def shards(y: Labels, count: int, partition: Partition, seed: int) -> list[Indic
         count: number of shards, >= 1.
         partition: the rule.
         seed: of the split; the same at every node.
+        owners: (n,) names or numbers, for the rule of that name.
 
     Raises:
         TaskError: too few samples, or labels that the rule cannot use.
     """
+    if partition.rule == OWNERS:
+        return _by_owner(owners, len(y), count)
     rule, least, is_drawn = RULES[partition.rule], partition.minimum, partition.rule == "drawn"
     if len(y) < count * least and not is_drawn:
         raise TaskError(
@@ -262,6 +273,25 @@ def shifted(x: NDArray[Any], shard: Shard) -> NDArray[np.float32]:
     offset = rng.normal(0, sigma, shape).astype(np.float32)
     scale = rng.lognormal(0, sigma / 2, shape).astype(np.float32)
     return x * scale + offset
+
+
+def _by_owner(owners: Labels | None, samples: int, count: int) -> list[Indices]:
+    if owners is None:
+        raise TaskError(
+            f"partition '{OWNERS}' needs a task file whose owners() names the owner of each "
+            "training sample; a scenario splits a table with task.split_by"
+        )
+    if owners.shape != (samples,):
+        raise TaskError(
+            f"owners() gives shape {owners.shape}, expected one for each of {samples} samples"
+        )
+    try:
+        names, codes = np.unique(owners, return_inverse=True)
+    except TypeError:
+        raise TaskError("owners() must give only texts or only numbers, and none missing") from None
+    if len(names) < count:
+        raise TaskError(f"{len(names)} owners cannot give {count} nodes data; take fewer nodes")
+    return _classes(codes % count, OWNERS)
 
 
 def _distribute(groups: list[Indices], shares: Shares, rng: np.random.Generator) -> list[Indices]:
@@ -303,9 +333,14 @@ def _top_up(parts: list[Indices], minimum: int) -> list[Indices]:
     return parts
 
 
+def has_classes(y: Labels) -> bool:
+    """Whether the targets are one class per sample, as the rules of label skew need."""
+    return y.ndim == 1 and np.issubdtype(y.dtype, np.integer)
+
+
 def _classes(y: Labels, rule: str) -> list[Indices]:
     """The indices of each class that occurs, by ascending class."""
-    if y.ndim != 1 or not np.issubdtype(y.dtype, np.integer):
+    if not has_classes(y):
         raise TaskError(
             f"partition '{rule}' needs one integer class per sample, y has dtype {y.dtype} and "
             f"shape {y.shape}; use 'iid' or 'quantity'"

@@ -5,13 +5,14 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from p2pfl.core.wire.fields import brief_repr
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.scaling import Scaling
+from p2pfl.learning.seeding import Generators
 from p2pfl.learning.validation import Arrays, Metrics
 from p2pfl.ports import Learner
 
@@ -45,6 +46,7 @@ class Task:
         columns: with privacy, the names of a table's columns that are used, and are public.
         record_ids: with privacy, () or (what `train_data` gave) -> an id for each record, which
             stays with it; a record with a new id gets a budget of its own.
+        owners: () -> the owner of each training sample, for the partition `owners`.
         swarm_scaling: x is standardised by each column's mean and deviation over all sites.
         scaling_in_use: those figures; set by the node, not in the file.
         reload_every_s: pause after which `train_data` is called again, > 0.
@@ -53,6 +55,7 @@ class Task:
         is_precision_given: float32 then applies to a frozen base of half precision too; likewise.
         path: the user's file, None for a built-in task.
         digest: `source_digest` of that file as it was loaded, or of a built-in task's name.
+        generators: the global ones as that file has left them; its functions draw from copies.
 
     Raises:
         TaskError: a constant is out of bounds.
@@ -79,6 +82,7 @@ class Task:
     preprocessing: Any = None
     columns: Any = None
     record_ids: Any = None
+    owners: Any = None
     swarm_scaling: bool = False
     scaling_in_use: Scaling | None = None
     reload_every_s: float | None = None
@@ -88,6 +92,7 @@ class Task:
     is_precision_given: bool = False
     path: Path | None = None
     digest: str = ""
+    generators: Generators = field(default_factory=lambda: Generators(0), compare=False)
 
     def __post_init__(self) -> None:
         def require(names: Iterable[str], holds: Callable[[Any], bool], bound: str) -> None:

@@ -9,9 +9,11 @@ from __future__ import annotations
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from copy import copy
 from pathlib import Path
 
 from p2pfl.errors import P2pflError, TaskError
+from p2pfl.learning.seeding import Generators
 from p2pfl.ports import Learner, Wrapper
 
 _EXTRAS = {"torch": "torch", "sklearn": "all", "mlxtend": "all"}
@@ -57,13 +59,24 @@ def _reason(error: BaseException) -> str:
 
 
 class UserLearner(Wrapper):
-    """Wraps the `Learner` of the task file at `path`, so that exceptions become `TaskError`."""
+    """Wraps the `Learner` of the task file at `path`, so that exceptions become `TaskError`.
 
-    def __init__(self, inner: Learner, path: Path | None) -> None:
+    Its steps draw from global generators with the node's `seed`. Its initial weights and all its
+    evaluations draw from `swarm_seed`, so that measuring changes no run.
+    """
+
+    def __init__(self, inner: Learner, path: Path | None, swarm_seed: int, seed: int) -> None:
         super().__init__(inner)
-        self.initial = user_errors("model()", path)(inner.initial)
-        self.step = user_errors("training", path)(inner.step)
-        self.evaluate = user_errors("evaluation", path)(inner.evaluate)
+        own, common = Generators(seed), Generators(swarm_seed)
+
+        @contextmanager
+        def running(where: str, generators: Generators | None = None) -> Iterator[None]:
+            with (generators or copy(common)).in_use(), user_errors(where, path):
+                yield
+
+        self.initial = running("model()")(inner.initial)
+        self.step = running("training", own)(inner.step)
+        self.evaluate = running("evaluation")(inner.evaluate)
         self.restore = user_errors("resuming from the checkpoint", path)(Wrapper(inner).restore)
 
 

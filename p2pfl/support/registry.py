@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Callable, Iterable
+from os.path import realpath
 from typing import TypeVar
 
 from p2pfl.errors import ConfigError
@@ -59,4 +60,4 @@ class Registry(dict[str, T]):
 def _definition(function: Callable[..., object] | None) -> tuple[str, str] | None:
     """The file and the name under which a function was defined."""
     code = getattr(function, "__code__", None)
-    return None if code is None else (code.co_filename, code.co_qualname)
+    return None if code is None else (realpath(code.co_filename), code.co_qualname)

@@ -27,7 +27,7 @@ def problems(draw):
     size = draw(st.integers(count * minimum, count * minimum + 200))
     classes = draw(st.integers(1, 8))
     y = np.random.default_rng(draw(st.integers(0, 99))).integers(classes, size=size)
-    rule = draw(st.sampled_from(sorted(RULES.keys() - {"drawn"})))
+    rule = draw(st.sampled_from(sorted(RULES.keys() - {"drawn", "owners"})))
     parameter = None
     if rule in ("dirichlet", "quantity", "shift"):
         parameter = draw(st.sampled_from([0.001, 0.1, 0.5, 10.0, 1000.0]))
@@ -48,7 +48,7 @@ def test_shards_are_disjoint_complete_not_too_small_and_always_the_same(problem,
         np.testing.assert_array_equal(once, again)
 
 
-@pytest.mark.parametrize("rule", sorted(RULES))
+@pytest.mark.parametrize("rule", sorted(RULES.keys() - {"owners"}))
 def test_another_seed_gives_other_shards(rule):
     one, other = (shards(BALANCED, 5, Partition(rule), seed) for seed in (0, 1))
     assert any(not np.array_equal(a, b) for a, b in zip(one, other, strict=True))

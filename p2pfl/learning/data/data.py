@@ -162,7 +162,7 @@ def labels(data: Data, partition: Partition) -> NDArray[Any]:
     return data[1] if isinstance(data, tuple) else data.labels(RULES[partition.rule].by_class)
 
 
-def shard_of(data: Data, shard: Shard | None) -> Data:
+def shard_of(data: Data, shard: Shard | None, owners: NDArray[Any] | None = None) -> Data:
     """One node's part of the data; all of them if `shard` is None.
 
     Raises:
@@ -170,7 +170,7 @@ def shard_of(data: Data, shard: Shard | None) -> Data:
     """
     if shard is None:
         return data
-    parts = shards(labels(data, shard.partition), shard.count, shard.partition, shard.seed)
+    parts = shards(labels(data, shard.partition), shard.count, shard.partition, shard.seed, owners)
     mine = subset(data, parts[shard.index])
     if shard.partition.rule != "shift":
         return mine

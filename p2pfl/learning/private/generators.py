@@ -9,25 +9,23 @@ from __future__ import annotations
 
 import random  # noqa: TID251 (the task may use it)
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 import numpy as np
+
+from p2pfl.learning.seeding import changing_states
 
 _TWISTER_BYTES = 624 * 4
 _TORCH_STATE_BYTES = 5056
 _TORCH_WORDS = slice(3, 3 + 624)
 """Where torch's CPU state, read as 64-bit words, has those of its Mersenne Twister."""
 
-_one_at_a_time = threading.RLock()
-"""Another node of this process must not put a known state back during our step."""
-
 
 @contextmanager
 def secret_generators(random_bytes: Callable[[int], bytes]) -> Iterator[None]:
     """Give the generators of `random`, `numpy.random` and torch fresh states inside the block."""
-    with _one_at_a_time, ExitStack() as afterwards:
+    with changing_states, ExitStack() as afterwards:
         afterwards.callback(random.setstate, random.getstate())
         random.seed(random_bytes(32))
         afterwards.callback(np.random.set_state, np.random.get_state(legacy=False))

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pfl.learning.pytorch.device import seeded
+from p2pfl.learning.seeding import numpy_seeded
 
 
 @contextmanager
@@ -25,27 +25,11 @@ def common_draws(seed: int, *, is_exact: bool = False) -> Iterator[None]:
         is_exact: uniform values must be equal bit for bit, as a frozen `lora_A` is hashed.
     """
     with ExitStack() as stack:
-        stack.enter_context(_numpy_seeded(seed))
+        stack.enter_context(numpy_seeded(seed))
         if is_exact and not _rounds_once():
             stack.enter_context(_FusedUniform())  # type: ignore[no-untyped-call]
         stack.enter_context(seeded(seed))
         yield
-
-
-@contextmanager
-def _numpy_seeded(seed: int) -> Iterator[None]:
-    legacy: Any = np.random  # the stubs lack its functions for the global generator
-    own = legacy.get_bit_generator()
-    if own.seed_seq is None:  # as `numpy.random.seed` leaves it
-        yield
-        return
-    common = legacy.MT19937(seed)
-    legacy.set_bit_generator(common)
-    try:
-        yield
-    finally:
-        if common.seed_seq is not None:  # else `model()` has seeded it, for what follows too
-            legacy.set_bit_generator(own)
 
 
 def _fused(unit: Tensor, low: float, high: float) -> Tensor:

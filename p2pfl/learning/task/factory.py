@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from copy import copy
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -15,18 +16,20 @@ import numpy as np
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import swarm_seed
-from p2pfl.learning.data.data import Data, as_arrays, count, shard_of, subset
+from p2pfl.learning.data.data import Data, as_arrays, count, subset
 from p2pfl.learning.data.scaling import Scaling
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
-from p2pfl.learning.partition import Shard
+from p2pfl.learning.partition import OWNERS, Shard
 from p2pfl.learning.private import private_data
+from p2pfl.learning.seeding import Generators, numpy_seeded
+from p2pfl.learning.task.held_out import DrawnData, read_test
 from p2pfl.learning.task.loading import (
     PrivateReloading,
     Reloading,
     call_data,
     checked,
-    read_data,
+    own_part,
     setting_value,
 )
 from p2pfl.learning.task_type import Task
@@ -68,21 +71,35 @@ def build_learner(
         )
     parts = prepare(replace(task, is_private=mechanism is not None), swarm, threads)
     parts = replace(parts, compares_outputs=True)
-    train = shard_of(parts.train, shard)
+    train = own_part(task, parts.train, shard)
     if mechanism is not None and shard is None:  # a shard's records depend on all the others
         mechanism.ids = parts.ids
     learner = parts.learner(train, seed, parts.model, mechanism)
     learner.task_digest = task.digest
+    if task.path is not None and (parts.repeats_draws or parts.generators.has_drawn):
+        learner = cast(Learner, DrawnData(learner, task))
     if task.reload_every_s is None:
         return learner
-    if mechanism is not None:
-        return cast(Learner, PrivateReloading(learner, parts.task, parts.schema, train, mechanism))
-    return cast(Learner, Reloading(learner, parts.task, parts.schema, shard, train))
+    if mechanism is None:
+        reloading = Reloading(learner, parts.task, parts.schema, shard, train)
+    else:
+        reloading = PrivateReloading(learner, parts.task, parts.schema, train, mechanism)
+    if not (parts.repeats_draws or (shard and shard.partition.rule == OWNERS)):
+        reloading.generators = copy(parts.generators)  # no other function relies on its draws
+    return cast(Learner, reloading)
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared(LoadedTask):
-    """A task's loaded and validated model and data, from which learners are built."""
+    """A task's loaded and validated model and data, from which learners are built.
+
+    Attributes:
+        generators: the global ones as loading the data has left them.
+        repeats_draws: both data functions compute one random split.
+    """
+
+    generators: Generators = field(default_factory=lambda: Generators(0))
+    repeats_draws: bool = False
 
     def learner(
         self, train: Data, seed: int, model: Any = None, mechanism: Mechanism | None = None
@@ -100,7 +117,7 @@ class Prepared(LoadedTask):
         """
         task = self.task
         learner: Learner
-        with user_errors("model()", task.path):
+        with copy(self.generators).in_use(), user_errors("model()", task.path):
             model = _model(task, self.swarm_seed) if model is None else model
             if mechanism is not None:
                 self._check_private(model)
@@ -116,7 +133,9 @@ class Prepared(LoadedTask):
                 learner = SklearnLearner(self, train, seed, model)
             else:
                 learner = NumpyLearner(self, train, seed, mechanism)
-        return learner if task.path is None else cast(Learner, UserLearner(learner, task.path))
+        if task.path is None:
+            return learner
+        return cast(Learner, UserLearner(learner, task.path, self.swarm_seed, seed))
 
     def _check_private(self, model: Any) -> None:
         task = self.task
@@ -147,7 +166,7 @@ class Prepared(LoadedTask):
                 f"{task.name}: learner() gives {describe(inner)} without 'use'; with "
                 "reload_every_s, the new data are passed to its method use(train)"
             )
-        learner = cast(Learner, UserLearner(inner, task.path))
+        learner = cast(Learner, UserLearner(inner, task.path, self.swarm_seed, seed))
         learner.layout = Layout(inner.layout.entries, {**self.facts, **inner.layout.facts})
         learner.samples = count(train)
         return learner
@@ -165,7 +184,8 @@ def prepare(
     Raises:
         TaskError: the user's code raised, or what it gives cannot be used; one sentence.
     """
-    given, ids = call_data(task, "train_data", is_start=True)
+    generators = copy(task.generators)
+    given, ids = call_data(task, "train_data", generators, is_start=True)
     train, schema = checked(task, "train_data", given)
     del given
     if task.swarm_scaling and task.scaling_in_use is None:
@@ -176,11 +196,11 @@ def prepare(
         train = scaling.apply(train, task.name)
     if ids is not None:
         train, ids = private_data.with_labels(train, ids)
-    test, _ = read_data(task, "test_data", schema)
+    test, repeats_draws = read_test(task, train, schema, generators)
     if test_rows is not None and count(test) > test_rows:
         test = subset(test, np.random.default_rng(0).choice(count(test), test_rows, replace=False))
     start = swarm_seed(swarm)
-    with user_errors("model()", task.path):
+    with copy(generators).in_use(), user_errors("model()", task.path):
         model = _model(task, start)
     if task.learner is None and not is_module(model):
         _check_without_torch(task, model)
@@ -194,7 +214,8 @@ def prepare(
     revealing = private_data.revealing_names(task, schema, preprocessing)
     if task.is_private and not revealing:
         private_data.warn_of_computed_names(task, schema)
-    return Prepared(task, start, model, train, test, schema, facts, ids, revealing)
+    parts = Prepared(task, start, model, train, test, schema, facts, ids, revealing)
+    return replace(parts, generators=generators, repeats_draws=repeats_draws)
 
 
 def _check_without_torch(task: Task, model: Any) -> None:
@@ -220,7 +241,8 @@ def _check_without_torch(task: Task, model: Any) -> None:
 def _model(task: Task, start: int) -> Any:
     """Call `model()`, with the global generators seeded by the swarm's seed."""
     if "torch" not in sys.modules:
-        model = task.model()
+        with numpy_seeded(start):
+            model = task.model()
         if "torch" not in sys.modules:
             return model
     # torch may have come in with the call itself: drawn again, now from the seed

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from copy import copy
 from inspect import isfunction
 from typing import TYPE_CHECKING, Any
 
@@ -12,8 +13,9 @@ import numpy as np
 from p2pfl.core.privacy.budget import Hashes
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.data import Data, Schema, as_data, count, fingerprints, shard_of, subset
-from p2pfl.learning.partition import Shard
+from p2pfl.learning.partition import OWNERS, Labels, Partition, Shard
 from p2pfl.learning.private import private_data
+from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import Arrays, checked_data
@@ -34,9 +36,14 @@ def read_data(task: Task, name: str, schema: Schema | None = None) -> tuple[Data
     return checked(task, name, call_data(task, name)[0], schema)
 
 
-def call_data(task: Task, name: str, *, is_start: bool = False) -> tuple[Any, Hashes | None]:
-    """What a data function gives, and the ids of a private task's training records."""
-    with user_errors(f"{name}()", task.path):
+def call_data(
+    task: Task, name: str, generators: Generators | None = None, *, is_start: bool = False
+) -> tuple[Any, Hashes | None]:
+    """What a data function gives, and the ids of a private task's training records.
+
+    It draws from `generators`, or else the same numbers at every call.
+    """
+    with (generators or copy(task.generators)).loading(), user_errors(f"{name}()", task.path):
         given = getattr(task, name)()
         if not task.is_private:
             return given, None
@@ -63,8 +70,30 @@ def setting_value(setting: Any) -> Any:
     return setting() if isfunction(setting) else setting
 
 
+def owners_of(task: Task, partition: Partition) -> Labels | None:
+    """What the task's `owners()` gives, if it has that function and the partition goes by it.
+
+    It draws the same numbers as `train_data()`, so that the two can shuffle alike.
+    """
+    if partition.rule != OWNERS or task.owners is None:
+        return None
+    with copy(task.generators).loading(), user_errors("owners()", task.path):
+        return np.asarray(task.owners() if callable(task.owners) else task.owners)
+
+
+def own_part(task: Task, train: Data, shard: Shard | None) -> Data:
+    """One node's part of a task's training data; raises as `shard_of`."""
+    return train if shard is None else shard_of(train, shard, owners_of(task, shard.partition))
+
+
 class Reloading(Wrapper):
-    """A learner whose `train_data()` is called again while it trains."""
+    """A learner whose `train_data()` is called again while it trains.
+
+    Attributes:
+        generators: as in `call_data`.
+    """
+
+    generators: Generators | None = None
 
     def __init__(
         self, inner: Learner, task: Task, schema: Schema, shard: Shard | None, train: Data
@@ -90,7 +119,9 @@ class Reloading(Wrapper):
         return f"{self.samples:,} training samples: {new:,} new, {dropped:,} forgotten"
 
     def _use_anew(self) -> Data:
-        train = shard_of(read_data(self._task, "train_data", self._schema)[0], self._shard)
+        task = self._task
+        given, _ = call_data(task, "train_data", self.generators)
+        train = own_part(task, checked(task, "train_data", given, self._schema)[0], self._shard)
         with user_errors("train_data()", self._task.path):
             self._inner.use(train)
         return train
@@ -110,7 +141,7 @@ class PrivateReloading(Reloading):
     def _use_anew(self) -> Data:
         task = self._task
         with user_errors("train_data()", task.path):
-            given, ids = call_data(task, "train_data")
+            given, ids = call_data(task, "train_data", self.generators)
             valid = None
             if isinstance(self._like, tuple):
                 valid = private_data.valid_records(given, self._schema, self._like)

@@ -8,9 +8,10 @@ import numpy as np
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import TaskError
-from p2pfl.learning.data.data import count, shard_of, subset
+from p2pfl.learning.data.data import count, subset
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.task import Prepared
+from p2pfl.learning.task.loading import own_part
 from p2pfl.ports import OPTIMIZER, PROGRESS, Checkpoint, Evaluation
 
 HELD_OUT = 10
@@ -46,7 +47,7 @@ def fine_tune(
         TaskError: the task no longer builds that model, or its code raised.
         LearnerError: training became non-finite.
     """
-    train = shard_of(parts.train, shard)
+    train = own_part(parts.task, parts.train, shard)
     rows = np.random.default_rng(0).permutation(count(train))
     held = len(rows) // HELD_OUT
     if held:

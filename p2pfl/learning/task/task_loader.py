@@ -7,9 +7,7 @@ wrote.
 from __future__ import annotations
 
 import difflib
-import importlib.util
 import os
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import fields
@@ -18,8 +16,9 @@ from types import ModuleType
 from typing import Any
 
 from p2pfl.errors import CodeError, TaskError
-from p2pfl.learning.data.workers import module_name
+from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
+from p2pfl.learning.task.modules import run_file
 from p2pfl.learning.task_type import REQUIRED, Task, source_digest
 from p2pfl.learning.user_code import user_errors
 
@@ -28,6 +27,7 @@ _NOT_IN_FILES = {
     "name",
     "path",
     "digest",
+    "generators",
     "device",
     "precision",
     "is_private",
@@ -35,12 +35,13 @@ _NOT_IN_FILES = {
 }
 
 
-def find_task(text: str, *, allow_code: bool = False) -> Task:
+def find_task(text: str, *, allow_code: bool = False, seed: int = 0) -> Task:
     """The built-in task of that name, or the task in the Python file at that path.
 
     Args:
         text: a name or a path.
         allow_code: whether a file may run, with all rights of this process.
+        seed: of the global generators while a file and its data are loaded; equal on all nodes.
 
     Raises:
         CodeError: it is a file, and `allow_code` is False; nothing of it ran.
@@ -51,7 +52,7 @@ def find_task(text: str, *, allow_code: bool = False) -> Task:
     path = task_file(text)
     if path is not None:
         check_code(text, allow_code=allow_code)
-        return _load(path)
+        return _load(path, seed)
     path = Path(text)
     if path.suffix == ".py":
         raise TaskError(f"{text}: no such file; 'p2pfl init {text}' writes a template")
@@ -82,24 +83,12 @@ def check_code(text: str, *, allow_code: bool) -> None:
         )
 
 
-def _load(path: Path) -> Task:
+def _load(path: Path, seed: int) -> Task:
     """Import the user's file and build a `Task` from the names that it defines."""
-    if (folder := str(path.parent)) not in sys.path:
-        sys.path.append(folder)  # the user's file may import its neighbours, as a script can
-    name = module_name(path)
-    spec = importlib.util.spec_from_file_location(name, path)
-    if spec is None or spec.loader is None:
-        raise TaskError(f"{path.name}: is not a Python file; its name must end in .py")
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[name] = module  # dataclasses look their module up there
-    try:
-        with user_errors("running the file", path):
-            digest = source_digest(path.read_bytes())
-            spec.loader.exec_module(module)
-    except TaskError:
-        del sys.modules[name]
-        raise
-    found = vars(module)
+    generators = Generators(seed)
+    with generators.loading(), user_errors("running the file", path):
+        digest = source_digest(path.read_bytes())
+        found = vars(run_file(path))
     for required in REQUIRED:
         if required not in found:
             near = difflib.get_close_matches(required, found, n=1)
@@ -111,7 +100,7 @@ def _load(path: Path) -> Task:
         if isinstance(given.get(name), int | ModuleType):  # a counter or an import of that name
             del given[name]
     given.setdefault("classes", lambda: _encoded_classes(found))
-    return Task(name=path.name, path=path, digest=digest, **given)
+    return Task(name=path.name, path=path, digest=digest, generators=generators, **given)
 
 
 def _encoded_classes(names: Mapping[str, Any]) -> Any:

@@ -98,7 +98,7 @@ class Learners:
 
     def _init_with_data(self, nodes: int, spec: TaskSpec, swarm: str) -> None:
         task = with_hyperparameters(
-            find_task(spec.name, allow_code=True),  # `load` has checked the permission
+            find_task(spec.name, allow_code=True, seed=self._seed),  # `load` has allowed it
             learning_rate=spec.learning_rate,
             batch_size=spec.batch_size,
             is_private=self._privacy.is_on,

@@ -10,12 +10,11 @@ import numpy as np
 from p2pfl.config import DeviceConfig
 from p2pfl.core.replication.documents import Document
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.learning.data.data import shard_of
 from p2pfl.learning.data.scaling import SCALING, Scaling, columns_of
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task.factory import build_learner
-from p2pfl.learning.task.loading import read_data
+from p2pfl.learning.task.loading import own_part, read_data
 from p2pfl.learning.task_type import Task
 from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.tables.columns.limits import CELL_ROWS, COLUMNS_MAX
@@ -123,7 +122,7 @@ class ScaledTask:
 
 def _summarize(task: Task, shard: Shard | None, site: str) -> Summary:
     train, schema = read_data(task, "train_data")
-    x = columns_of(shard_of(train, shard), f"{task.name}: train_data()")
+    x = columns_of(own_part(task, train, shard), f"{task.name}: train_data()")
     if x.shape[1] > COLUMNS_MAX:
         raise TaskError(f"{task.name}: swarm_scaling takes at most {COLUMNS_MAX:,} columns")
     names: Sequence[str] = schema.columns

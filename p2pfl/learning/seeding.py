@@ -1,0 +1,150 @@
+"""Seeds the global generators of `random`, `numpy.random` and torch around a task's code.
+
+A task's file and its data draw alike on all nodes, so that an unseeded split holds out the same
+rows everywhere. Its steps draw by node. The rest of the process keeps its own states. A generator
+that the task makes for itself is out of reach.
+"""
+
+from __future__ import annotations
+
+import random  # noqa: TID251 (the task may use it)
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
+from typing import Any, NamedTuple
+
+import numpy as np
+
+changing_states = threading.RLock()
+"""Held to replace the states. A private step holds it throughout, so that its own stay secret."""
+
+_numpy: Any = np.random  # the stubs lack its functions for the global generator
+
+
+class Generators:
+    """States of the global generators, which advance only while they are `in_use`.
+
+    A `copy.copy` draws the same numbers again.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        # scrambled, so that it can be told from the small seeds that tasks choose
+        self._derived = int(np.random.SeedSequence(seed).generate_state(1)[0])
+        bits = np.random.MT19937(self._derived)
+        of_python = random.Random(self._derived).getstate()
+        self._states = _States(of_python, bits, bits.state, None)
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Let the block draw from these states."""
+        with changing_states:
+            others = _States.current()
+            self._states.install()
+            if self._states.torch is None and (generator := _torch_generator()):
+                generator.manual_seed(self._derived)
+        try:
+            yield
+        finally:
+            with changing_states:
+                self._states = _States.current()
+                others.install()
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """As `in_use`, for code that may be the first to import torch."""
+        finder, finders = _TorchSeeder(self._derived), list(sys.meta_path)
+        finders.insert(finders.index(PathFinder), finder)
+        sys.meta_path = finders  # a new list, since another thread may be importing
+        try:
+            with self.in_use():
+                yield
+        finally:
+            sys.meta_path = [other for other in sys.meta_path if other is not finder]
+
+    def peek(self) -> tuple[float, float, float]:
+        """The next number of each generator, by which states can be compared."""
+        states = self._states
+        with self.in_use():
+            of_torch = 0.0
+            if _torch_generator():
+                of_torch = float(sys.modules["torch"].rand(1, device="cpu"))
+            found = random.random(), _numpy.random(), of_torch
+        self._states = states
+        return found
+
+    @property
+    def has_drawn(self) -> bool:
+        """Whether numbers may have been drawn from our seed, and not from the task's own."""
+        with self.in_use():
+            generator = _torch_generator()
+            is_torch_ours = generator is None or generator.initial_seed() == self._derived
+            are_ours = True, not _has_task_seeded_numpy(), is_torch_ours
+        pairs = zip(are_ours, self.peek(), Generators(self.seed).peek(), strict=True)
+        return any(is_ours and now != first for is_ours, now, first in pairs)
+
+
+@contextmanager
+def numpy_seeded(seed: int) -> Iterator[None]:
+    """Seed numpy's global generator inside the block, unless the task has seeded it."""
+    if _has_task_seeded_numpy():
+        yield
+        return
+    own = _numpy.get_bit_generator()
+    _numpy.set_bit_generator(np.random.MT19937(seed))
+    try:
+        yield
+    finally:
+        if not _has_task_seeded_numpy():  # else the block has, for what follows too
+            _numpy.set_bit_generator(own)
+
+
+def _has_task_seeded_numpy() -> bool:
+    return _numpy.get_bit_generator().seed_seq is None  # as `numpy.random.seed` leaves it
+
+
+def _torch_generator() -> Any:
+    """That of the CPU; None unless torch has been imported."""
+    return getattr(sys.modules.get("torch"), "default_generator", None)
+
+
+class _States(NamedTuple):
+    python: Any
+    numpy_bits: Any
+    numpy: Any
+    torch: Any
+
+    @classmethod
+    def current(cls) -> _States:
+        generator = _torch_generator()
+        of_numpy = _numpy.get_bit_generator(), _numpy.get_state(legacy=False)
+        return cls(random.getstate(), *of_numpy, generator and generator.get_state())
+
+    def install(self) -> None:
+        random.setstate(self.python)
+        _numpy.set_bit_generator(self.numpy_bits)
+        _numpy.set_state(self.numpy)
+        if self.torch is not None:
+            _torch_generator().set_state(self.torch)
+
+
+class _TorchSeeder:
+    """An import hook that seeds torch at once, so that it need not be imported just in case."""
+
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name != "torch" or (spec := PathFinder.find_spec(name)) is None or spec.loader is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_and_seed(module: ModuleType) -> None:
+            execute(module)
+            module.default_generator.manual_seed(self._seed)
+
+        spec.loader.exec_module = execute_and_seed  # type: ignore[method-assign]
+        return spec

@@ -1,0 +1,99 @@
+"""Runs a user's Python file as a module that can import the files beside it.
+
+Python keeps one module of each name. Two tasks in one process would thus share a `dataset.py`, and
+a second run would get the data of the first. So before a file runs, its neighbours are forgotten,
+and so are the user's other modules of the same names. Installed packages are left alone.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import pkgutil
+import site
+import sys
+import sysconfig
+from collections.abc import Iterable
+from functools import cache
+from glob import glob
+from importlib.machinery import PathFinder
+from pathlib import Path
+from types import ModuleType
+
+from p2pfl.errors import TaskError
+from p2pfl.learning.data.workers import module_name
+from p2pfl.learning.user_code import user_errors
+
+_imported_before: dict[Path, set[str]] = {}
+"""By folder, the neighbours that the program had imported before a file there ran; they stay."""
+
+
+def run_file(path: Path) -> ModuleType:
+    """Run the file at an absolute path.
+
+    Raises:
+        TaskError: it is no Python file, or it raised.
+    """
+    _prefer_neighbours(path)
+    name = module_name(path)
+    spec = importlib.util.spec_from_file_location(name, path)
+    if spec is None or spec.loader is None:
+        raise TaskError(f"{path.name}: is not a Python file; its name must end in .py")
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[name] = module  # dataclasses look their module up there
+    try:
+        with user_errors("running the file", path):
+            spec.loader.exec_module(module)
+    except TaskError:
+        del sys.modules[name]
+        raise
+    return module
+
+
+def is_installed(path: str) -> bool:
+    """Whether an absolute path belongs to Python, to an installed package or to p2pfl."""
+    return f"{path}{os.sep}".startswith(_installed_folders())
+
+
+@cache
+def _installed_folders() -> tuple[str, ...]:
+    folders = [sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages()]
+    return tuple(f"{folder}{os.sep}" for folder in (*folders, Path(__file__).parents[2]))
+
+
+def _prefer_neighbours(path: Path) -> None:
+    folder = path.parent
+    importlib.invalidate_caches()
+    names = {found.name for found in pkgutil.iter_modules([str(folder)])}
+    names |= {Path(file).parent.name for file in glob("*/*.py", root_dir=folder)}  # noqa: PTH207
+    names -= {path.stem, "p2pfl", "__main__", "conftest"}
+    loaded = {n: one for n, one in sys.modules.copy().items() if n.partition(".")[0] in names}
+    files = {name: file for name, one in loaded.items() if (file := getattr(one, "__file__", ""))}
+    here = {name for name, file in files.items() if _is_from(folder, name, file)}
+    kept = here & _imported_before.setdefault(folder, here)
+    kept |= {name for name, file in files.items() if is_installed(file)}
+    stale = _packages(files) - _packages(kept)
+    for name in loaded:
+        if name.partition(".")[0] in stale:
+            del sys.modules[name]
+    _add_to_path(folder, names)
+
+
+def _packages(modules: Iterable[str]) -> set[str]:
+    return {name.partition(".")[0] for name in modules}
+
+
+def _is_from(folder: Path, module: str, file: str) -> bool:
+    package = folder / module.partition(".")[0]
+    return file.startswith((f"{package}.", f"{package}{os.sep}"))
+
+
+def _add_to_path(folder: Path, names: set[str]) -> None:
+    """Put a folder as late as possible, so that a stray `numpy.py` in it hides no package."""
+
+    def has_namesake(entry: str) -> bool:
+        return not is_installed(entry) and any(PathFinder.find_spec(one, [entry]) for one in names)
+
+    rivals = (at for at, one in enumerate(sys.path) if one == str(folder) or has_namesake(one))
+    place = next(rivals, len(sys.path))
+    sys.path[place:] = [str(folder), *(one for one in sys.path[place:] if one != str(folder))]

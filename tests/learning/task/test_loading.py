@@ -1,0 +1,135 @@
+"""What a task file draws and imports while it loads."""
+
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+from p2pfl.errors import TaskError
+from p2pfl.learning.partition import parse_shard
+from p2pfl.learning.task import build_learner, find_task, prepare
+
+HEAD = """
+import random
+import numpy as np
+from p2pfl.learning.numpy_learner import MLP
+def model(): return MLP(1, 2)
+def rows(x): return np.float32(x)[:, None], np.arange(len(x)) % 2
+"""
+SPLIT = """
+def train_data(): return rows({0}[:30])
+def test_data(): return rows({0}[30:])
+"""
+SHUFFLED = SPLIT.format("np.random.permutation(60)")
+
+
+def written(folder, body, seed=0):
+    folder.mkdir(exist_ok=True)
+    (folder / "drawing.py").write_text(HEAD + body)
+    return find_task(str(folder / "drawing.py"), allow_code=True, seed=seed)
+
+
+def inputs(task):
+    parts = prepare(task, "swarm")
+    return [set(part[0].ravel().tolist()) for part in (parts.train, parts.test)]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        SHUFFLED,
+        SPLIT.format("random.sample(range(60), 60)"),
+        "order = np.random.permutation(60)" + SPLIT.format("order"),
+        "def train_data(): return rows(np.random.rand(30))\ntest_data = train_data",
+    ],
+)
+def test_nodes_hold_out_the_same_rows_and_train_on_none_of_them(tmp_path, body):
+    before = np.random.get_bit_generator()
+    train, test = inputs(written(tmp_path, body))
+    assert not train & test
+    assert inputs(written(tmp_path, body)) == [train, test] != inputs(written(tmp_path, body, 1))
+    assert np.random.get_bit_generator() is before
+
+
+def test_a_task_that_seeds_itself_draws_as_a_script_does(tmp_path):
+    body = "np.random.seed(7)\ntrain_data = test_data = lambda: rows(np.random.randn(11))"
+    script = np.random.RandomState(7)
+    expected = [set(np.float32(script.randn(11)).tolist()) for _ in range(2)]
+    assert inputs(written(tmp_path, body)) == expected
+    assert "data_seed" not in build_learner(written(tmp_path, body), swarm="s", seed=0).state()
+
+
+@pytest.mark.slow
+def test_torch_is_seeded_though_the_task_is_the_first_to_import_it(tmp_path):
+    (tmp_path / "halves.py").write_text(
+        "import torch\nfrom torch.utils.data import random_split\n"
+        "rows = [(x, at % 2) for at, x in enumerate(torch.rand(40, 1))]\n"
+        "def train_data(): return random_split(rows, [20, 20])[0]\n"
+        "def test_data(): return random_split(rows, [20, 20])[1]\n"
+        "def model(): return torch.nn.Linear(1, 2)\n"
+    )
+    code = (
+        "from p2pfl.learning.task import find_task, prepare\n"
+        "a, b = (prepare(find_task('halves.py', allow_code=True), 's') for _ in 'ab')\n"
+        "assert (a.test.inputs() == b.test.inputs()).all()\n"
+        "assert not {*a.test.inputs().flat} & {*b.train.inputs().flat}\n"
+    )
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
+
+
+def test_steps_draw_by_node_and_anew_each_time(tmp_path):
+    noisy = (
+        "class Noisy(MLP):\n"
+        "    def gradient(self, weights, x, y, out):\n"
+        "        out['weight'][:] = out['bias'][:] = np.random.rand()\n"
+        "        return 0.0\n"
+        "def model(): return Noisy(1, 2)\n"
+    )
+
+    def moves(seed):
+        learner = build_learner(written(tmp_path, SHUFFLED + noisy), swarm="s", seed=seed)
+        return [learner.step(learner.initial(), 1, None).delta[0] for _ in range(2)]
+
+    assert moves(1) == moves(1)
+    assert len({*moves(1), *moves(2)}) == 4
+
+
+def test_resuming_warns_unless_the_rows_were_drawn_from_the_same_seed(tmp_path, caplog):
+    learner = build_learner(written(tmp_path, SHUFFLED), swarm="s", seed=0)
+    state = dict(learner.state())
+    learner.restore(state)
+    assert not caplog.text
+    del state["data_seed"]  # as release 0.5 saved it
+    learner.restore(state)
+    assert "some of its test rows" in caplog.text
+
+
+def test_a_reload_keeps_a_random_split(tmp_path):
+    task = written(tmp_path, SHUFFLED + "reload_every_s = 1")
+    assert build_learner(task, swarm="s", seed=0).reload() == ""
+
+
+@pytest.mark.parametrize("file", ["neighbour.py", "parts/neighbour.py"])
+@pytest.mark.parametrize("is_on_path", [False, True])
+def test_each_task_imports_its_own_neighbours(tmp_path, monkeypatch, file, is_on_path):
+    for number in (1, 2):
+        path = tmp_path / str(number) / file
+        path.parent.mkdir(parents=True)
+        path.write_text(f"values = [{number}] * 60")
+        if is_on_path:  # as pytest leaves the folders of its tests
+            monkeypatch.syspath_prepend(tmp_path / str(number))
+    body = f"from {file[:-3].replace('/', '.')} import values" + SPLIT.format("values")
+    assert [inputs(written(tmp_path / name, body))[0] for name in "121"] == [{1}, {2}, {1}]
+
+
+def test_a_shard_holds_whole_owners(tmp_path):
+    def samples(shard, owners="['cy'] * 20 + ['al'] * 3 + ['bo'] * 7"):
+        task = written(tmp_path, f"{SHUFFLED}def owners(): return {owners}")
+        return build_learner(task, swarm="s", seed=0, shard=parse_shard(shard, "owners")).samples
+
+    assert [samples(shard) for shard in ("1/3", "2/3", "3/3", "1/2")] == [3, 7, 20, 23]
+    with pytest.raises(TaskError, match="3 owners cannot give 4 nodes"):
+        samples("1/4")
+    with pytest.raises(TaskError, match="one for each of 30"):
+        samples("1/2", "[1, 2]")
