@@ -172,7 +172,8 @@ def test_infinite_and_undefined_numbers_are_refused(value):
         ({"train": {"cycle_min": 0}}, "unknown key 'train.cycle_min', did you mean 'cycle_min_s'?"),
         (
             {"stop": {"zzz": 1}},
-            "unknown key 'stop.zzz'; known: cycles, members, minutes, run_number, target_accuracy, "
+            "unknown key 'stop.zzz'; known: cycles, members, minutes, next_run, run_number, sites, "
+            "target_accuracy, "
             "wait_minutes",
         ),
     ],

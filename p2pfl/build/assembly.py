@@ -16,9 +16,10 @@ import numpy as np
 
 from p2pfl.build.data_report import DataReport
 from p2pfl.build.lasting import Lasting
+from p2pfl.build.next_run import save_mark
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
-from p2pfl.build.role import Job
+from p2pfl.build.role import Job, Role
 from p2pfl.build.run_report import report_page
 from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import DeviceConfig
@@ -173,6 +174,7 @@ async def assemble(
             queued_s=system.queued_s,
         )
         disk.saved = None  # or its arrays would live as long as the node
+        stack.callback(_remember_data, node, role, path, node.state.own_steps)
         transport.is_banned = node.trust.is_banned
         for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
             node.trust.ban(offender)
@@ -193,6 +195,13 @@ async def assemble(
         yield Assembled(node, services)
         lasting.documents = list(node.documents.store)
         lasting.unsaved = disk.checkpoints.unsaved
+
+
+def _remember_data(node: Node, role: Role, path: Path, first_steps: int) -> None:
+    """Store which data a node has trained on, if its run has a model that it might end with."""
+    result = node.sealer.sealing.ledger.result if node.sealer else None
+    if result is not None and node.state.own_steps > first_steps:
+        save_mark(path, result.candidate.run, role.data_mark(node.learner))
 
 
 def _open_network(

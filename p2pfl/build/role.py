@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from p2pfl.build.next_run import DataMark
 from p2pfl.config import DeviceConfig
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.lan.credentials.invitation import Access
@@ -90,6 +91,10 @@ class Role:
     def services(self, node: Node, path: Path) -> dict[str, Job]:
         """Return the jobs that run beside the node, by name; `path` is the state directory."""
         return {}
+
+    def data_mark(self, learner: Learner) -> DataMark:
+        """Return what tells the present data from those of another run."""
+        return DataMark(learner.samples)
 
     def headline(self, status: Mapping[str, Any]) -> str:
         """Return the few words that follow the node's name in its banner."""

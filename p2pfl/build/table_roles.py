@@ -7,10 +7,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from p2pfl.build.next_run import DataMark
 from p2pfl.build.role import Job, Role
 from p2pfl.config import DeviceConfig
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.node import Node
+from p2pfl.ports import Learner
 from p2pfl.tables.analytics.analyst import Analyst
 from p2pfl.tables.task import resuming
 from p2pfl.tables.task.scaled_task import ScaledTask
@@ -50,6 +52,10 @@ class TableRole(Role):
         """Return the job that scores the model and compares this site with the others."""
         self.table.site.remember_in(path)  # only now is it certain that the node will train
         return {"analytics": partial(self._analyst.run, node, path)}
+
+    def data_mark(self, learner: Learner) -> DataMark:
+        """Return the mark of the table as it was read last."""
+        return DataMark.of_table(self.table.site.table)
 
     def headline(self, status: Mapping[str, Any]) -> str:
         """Return nothing, since the size of the model changes as sites join."""

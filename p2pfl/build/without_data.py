@@ -62,6 +62,7 @@ def without_training(config: DeviceConfig) -> DeviceConfig:
     unused = {
         "TASK": config.task != NO_TASK,
         "--epsilon": config.privacy.is_on,
+        "--next-run": config.stop.next_run is not None,
         "--shard": config.shard is not None,
         "the options for tables": config.table != TableConfig(),
     }

@@ -63,7 +63,7 @@ def _click_option(
     name = OPTION_ALIASES.get(name, name)
     field = field_of(name)
     help_ = f"{_sentence(field.description)} {more}".strip()
-    if field.annotation is bool:
+    if field.annotation in (bool, bool | None):
         return click.option(option, name, is_flag=True, default=None, help=help_)
     is_list = isinstance(field.default, tuple)
     return click.option(

@@ -40,7 +40,7 @@ NODE_OPTIONS: Sections = {
     "Limits on this device": "--rate --data-plan --quiet-hours --only-on-ac "
     "--only-when-load-below --nice --threads",
     "Training": "--learning-rate --batch-size --device --precision --cycles --target-accuracy",
-    "The end of a run": "--wait-minutes --run-number --seal",
+    "The end of a run": "--wait-minutes --next-run --run-number --seal",
     "State and output": "--state-dir --page --tensorboard --quiet --verbose",
     "Experiments": "--shard --partition --data-seed --seed --step-s",
     "Configuration": "--config --set --allow-code",
@@ -54,7 +54,8 @@ JOIN_OPTIONS: Sections = {
     "Secure sums": "--stay --roster --approve-all",
     "Network": "--peer --port --bind --advertise --interface --mdns --deny --deny-list",
     "Limits on this device": NODE_OPTIONS["Limits on this device"],
-    "State and output": "--state-dir --change-protection --wait-minutes --run-number --page "
+    "State and output": "--state-dir --change-protection --wait-minutes --next-run --run-number "
+    "--page "
     "--quiet --verbose --config --set --help",
 }
 """`p2pfl join` takes the node's other options too, but refuses those that the study contradicts."""

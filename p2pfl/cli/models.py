@@ -245,4 +245,4 @@ def _how_to_go_on(state_dir: Path) -> str:
     seal = newest.provenance.sealed.seal if newest and newest.provenance.sealed else None
     if seal is None or not seal.is_complete:
         return "start the node as before"
-    return f"the run has ended, so start every site with --run-number {seal.candidate.run + 1}"
+    return "the run has ended, so start every site with --next-run"

@@ -78,6 +78,7 @@ _OPTIONS = (
     ("--nice", "N", ""),
     ("--members", "N", ""),
     ("--wait-minutes", "N", ""),
+    ("--next-run/--no-next-run", "", ""),
     ("--run-number", "N", ""),
     ("--seal/--no-seal", "", ""),
     ("--cycles", "N", ""),
@@ -199,6 +200,7 @@ def run_here(
         attend: runs beside it in place of the progress lines, and stops it by returning a reason.
     """
     from p2pfl.build.options import state_path
+    from p2pfl.cli.next_run import offer_next_run
 
     _renice(config.nice)
     try:
@@ -209,6 +211,8 @@ def run_here(
         kept = "the embeddings so far are kept" if cache.is_dir() else "nothing was written"
         echo(f"stopped while the task was being loaded; {kept}", err=True)
         sys.exit(INTERRUPTED)
+    if not quiet:
+        ready = offer_next_run(ready)
     reason, code = system.run(_run(ready, network, attend, quiet=quiet, verbose=verbose))
     if not quiet:
         say(f"stopped: {reason}")

@@ -142,6 +142,7 @@ def _figures(status: Status) -> dict[str, str]:
     return {
         "exchanges": _failure_text(status["exchanges"]),
         "plan": "" if plan_left is None else f"data plan: {size_text(plan_left)} left",
+        "outlook": (status.get("progress") or {}).get("outlook", ""),
         "download": downloaded if is_downloading else "",
         "privacy": f"privacy: {status['privacy']['text']}" if status["privacy"] else "",
     }

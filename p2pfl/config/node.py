@@ -113,6 +113,8 @@ class NodeConfig(Frozen):
             )
         if self.stop.members and not self.seal:
             raise ValueError("stop.members ends a run with a sealed model, so it needs seal = true")
+        if self.stop.next_run and not self.seal:
+            raise ValueError("stop.next_run follows a sealed model, so it needs seal = true")
         if self.privacy.is_on and self.stop.members and self.stop.members < self.privacy.members:
             raise ValueError(
                 f"--members is {self.stop.members}, but privacy takes no step with fewer than "

@@ -17,6 +17,7 @@ OPTIONS_IN_TABLES: Mapping[str, str] = {
     "target_accuracy": "stop.target_accuracy",
     "members": "stop.members",
     "wait_minutes": "stop.wait_minutes",
+    "next_run": "stop.next_run",
     "run_number": "stop.run_number",
     "epsilon": "privacy.epsilon",
     "data_plan": "throttle.data_plan",

@@ -441,9 +441,25 @@ class StopConfig(Frozen):
     wait_minutes: Positive = Field(
         30.0, description="how long a run with an end waits for a site that has gone"
     )
-    run_number: int = Field(
-        1, ge=1, le=2**31, description="raise it at every site to train on after a run has ended"
+    sites: tuple[str, ...] = Field(
+        (), description="the names of the `members`, each of which is waited for; a study sets them"
     )
+    next_run: bool | None = Field(
+        None,
+        description="whether to train on in a new run if the last one is complete; by default a "
+        "site joins one that another has begun",
+    )
+    run_number: int = Field(
+        1, ge=1, le=2**31, description="the lowest number that the run may have; see `next_run`"
+    )
+
+    @model_validator(mode="after")
+    def _names_the_members(self) -> StopConfig:
+        if self.sites and not self.members:
+            raise ValueError(
+                f"sites are those of a run with an end; add members = {len(self.sites)}"
+            )
+        return self
 
     @field_validator("members", mode="wrap")
     @classmethod

@@ -31,7 +31,7 @@ def subgroups(report: Report) -> Element | None:
     options = "--subgroup COLUMN"
     if report.run.ending:
         text += "begin the next run: "
-        options += f" --run-number {report.run.number + 1}"
+        options += " --next-run"
     return section(_TITLE, paragraph(text, "start every site with ", tag("code", options), "."))
 
 

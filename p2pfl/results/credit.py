@@ -14,6 +14,8 @@ from p2pfl.core.wire.messages import Body, CatchUp, Exchange, Flow, Model, Model
 from p2pfl.results.rules.trainers import TRAINERS_MAX, Trainers, key_of, pack_keys, unpack_keys
 
 _EXTENSION = "trainers"
+_RUN_EXTENSION = "run"
+"""Left out in the first run."""
 _FLOWS_REMEMBERED = 256
 _WITH_WEIGHTS = (Exchange, Flow, ModelReply, CatchUp, Model)
 
@@ -29,15 +31,27 @@ class Credit:
     def __init__(
         self, *, me: str, name: str, state: GossipState, peers: PeerTable, saved: Provenance
     ) -> None:
+        self._me = me
+        self._run = saved.run
         self._state = state
         self._peers = peers
         known = dict(saved.trained_by)
-        if not known and state.age:  # an earlier release wrote the checkpoint
+        if not known and state.age and saved.run == 1:  # an earlier release wrote the checkpoint
             known = dict(saved.contributors) or ({me: name} if state.own_steps else {})
         self._trainers = Trainers(me, known, state.own_steps, state.lineage)
         self._names = {key_of(node): (node, name) for node, name in (known | {me: name}).items()}
         self._of_flows: dict[str, frozenset[str]] = {}
         self._heard: dict[str, frozenset[str]] = {}
+
+    def enter_run(self, number: int) -> bool:
+        """Return whether this is another run than before; nobody has trained in it then."""
+        if number == self._run:
+            return False
+        self._run = number
+        self._trainers = Trainers(self._me, (), self._state.own_steps, self._state.lineage)
+        self._of_flows = dict.fromkeys(self._of_flows, frozenset())
+        self._heard.clear()
+        return True
 
     def keys(self) -> frozenset[str]:
         """Return the keys of those who have trained the weights as they are now."""
@@ -66,7 +80,10 @@ class Credit:
             flow = f"{peer} {self._peers.incarnation_of(peer)} {body.seq}"
             keys = self._of_flows.get(flow, keys)
             put_bounded(self._of_flows, flow, keys, _FLOWS_REMEMBERED)
-        return {_EXTENSION: pack_keys(keys)}
+        found = {_EXTENSION: pack_keys(keys)}
+        if self._run > 1 and self._peers.supports(peer, Capability.TRAINERS_OF_RUN):
+            found[_RUN_EXTENSION] = b"%d" % self._run
+        return found
 
     def on_packet(self, packet: Packet) -> None:
         """Remember who has trained the weights in a packet, until their outcome is known."""
@@ -89,9 +106,13 @@ class Credit:
             self.keys()
 
     def _trainers_in(self, packet: Packet) -> frozenset[str]:
-        if (data := packet.extensions.get(_EXTENSION)) is not None:
-            return unpack_keys(data)
-        if packet.capabilities & Capability.TRAINERS.value:
-            return frozenset()  # it has not heard from this node yet; its next weights will tell
+        # A peer that has not heard from this node yet sends none; its next weights will tell.
+        told = unpack_keys(packet.extensions.get(_EXTENSION, b""))
+        if packet.capabilities & Capability.TRAINERS_OF_RUN.value:
+            is_of_run = packet.extensions.get(_RUN_EXTENSION, b"1") == b"%d" % self._run
+            return told if is_of_run else frozenset()
+        training = frozenset(map(key_of, self._peers.trainers()))
+        if packet.capabilities & Capability.TRAINERS.value:  # 0.5 also tells those of earlier runs
+            return told if self._run == 1 else told & training
         # An earlier release or a training loop does not tell, so all who train now are credited.
-        return frozenset(map(key_of, self._peers.trainers()))
+        return training

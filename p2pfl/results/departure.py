@@ -23,16 +23,22 @@ _UNOBTAINABLE_S = 60.0
 class Departure:
     """Decides when, and with which words, a node with data ends.
 
+    Args:
+        is_spent: its privacy budget paid for no step when it was started.
+
     Attributes:
         is_stopping: a stop condition of this node holds.
     """
 
-    def __init__(self, sealing: Sealing, peers: PeerTable, config: NodeConfig, now: float) -> None:
+    def __init__(
+        self, sealing: Sealing, peers: PeerTable, config: NodeConfig, now: float, *, is_spent: bool
+    ) -> None:
         self.is_stopping = False
         self._sealing = sealing
         self._peers = peers
         self._wait_s = 60 * config.stop.wait_minutes
         self._shares_stats = config.shares_stats
+        self._is_spent = is_spent
         self._started_at = now
         self._own_reason = ""
         self._stops_at = math.inf
@@ -162,11 +168,8 @@ class Departure:
         unused = "any new rows, columns or classes are"
         if then and ledger.own.rows not in (0, then):
             unused = f"the new data ({ledger.own.rows:,} rows to train on, {then:,} then) are"
-        number = final.candidate.run + 1
-        return (
-            f"Nothing was trained now, so {unused} unused; to train on, start every site with "
-            f"--run-number {number}"
-        )
+        advice = wording.SPENT if self._is_spent else "to train on, add --next-run"
+        return f"Nothing was trained now, so {unused} unused; {advice}"
 
     def _without_model(self, final: Seal, now: float) -> str:
         if now - max(self._ended_at, self._received_at) <= _UNOBTAINABLE_S:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import name_of_run
 from p2pfl.core.results.seal import SITES_MAX, Receipt, Seal
-from p2pfl.results.rules.phases import Phase
+from p2pfl.node.training.stop import limit_s
+from p2pfl.results.rules.phases import TRAINS, Phase
 from p2pfl.results.rules.roster import Roster, is_behind_old_host
 from p2pfl.results.sealer import Sealer
 from p2pfl.support.units import count_text, list_text
@@ -16,7 +18,7 @@ from p2pfl.support.units import count_text, list_text
 _MAIN_SCORES = {"auc": "AUC", "r2": "R²", "accuracy": "accuracy"}
 
 
-def describe_run(sealer: Sealer) -> dict[str, Any]:
+def describe_run(sealer: Sealer, uptime_s: float) -> dict[str, Any]:
     """Return the entry `progress` of the status."""
     sealing, stored = sealer.sealing, sealer.results.sealed
     state, text = _state(sealer)
@@ -29,6 +31,7 @@ def describe_run(sealer: Sealer) -> dict[str, Any]:
     return {
         "state": state,
         "text": text,
+        "outlook": _outlook(sealer, uptime_s),
         "members": sealing.members or None,
         "run": sealing.ledger.own.run,
         "is_partial": bool(final and final.is_partial) if is_host else sealer.departure.is_partial,
@@ -84,6 +87,8 @@ def _state(sealer: Sealer) -> tuple[str, str]:
         return "ending", text
     if own.is_urgent and own.is_asking:
         return "waiting", "asked for the end; in robust mode more than half of the sites must"
+    if sealing.attendance.doubled:
+        return "waiting", _doubled(sealer)
     if sealing.phase is Phase.GATHERING:
         return "waiting", _gathering(sealer) + _other_run(sealer)
     if roster.missing and sealing.members:
@@ -100,6 +105,40 @@ def _state(sealer: Sealer) -> tuple[str, str]:
     return "training", text + _other_run(sealer)
 
 
+def _outlook(sealer: Sealer, uptime_s: float) -> str:
+    """Say how long the run may still take; empty if nothing is known of that."""
+    sealing = sealer.sealing
+    if not (sealing.members and sealing.ledger.own.has_data and sealing.phase in TRAINS):
+        return ""
+    most_s = limit_s(sealer.config.stop) - uptime_s
+    expected_s, condition = _expected_end(sealer)
+    parts = []
+    if expected_s < most_s:
+        parts.append(f"about {_rough_time(expected_s)}, {condition}")
+    if most_s < math.inf:
+        parts.append(f"at most {_rough_time(most_s)}, by the time limit")
+    return f"time left: {'; '.join(parts)}" if parts else ""
+
+
+def _expected_end(sealer: Sealer) -> tuple[float, str]:
+    """The seconds until the run ends by itself, and what that assumes."""
+    sealing, budget = sealer.sealing, sealer.learner.budget
+    if sealing.phase is not Phase.TRAINING:
+        return math.inf, ""
+    if budget is not None:
+        planned_s = 3600 * budget.config.hours / budget.config.steps
+        step_s = max(planned_s, sealer.config.train.cycle_min_s)
+        return budget.steps_left * step_s, "if the private steps keep to their plan"
+    if (at := sealing.plateau.expected_at) is not None:
+        return at - sealer.clock(), "unless the model improves further"
+    return math.inf, ""
+
+
+def _rough_time(seconds: float) -> str:
+    minutes = max(math.ceil(seconds / 60), 1)
+    return f"{minutes} min" if minutes <= 120 else f"{math.ceil(minutes / 60)} hours"
+
+
 def _ended(sealer: Sealer, final: Seal) -> str:
     text = f"the run has ended with model {final.model_id}"
     if final.is_partial:
@@ -113,12 +152,22 @@ def _ended(sealer: Sealer, final: Seal) -> str:
 
 def _gathering(sealer: Sealer) -> str:
     sealing, roster = sealer.sealing, sealer.sealing.roster
-    here = list_text(sorted(site.name for site in roster.sites)) or "none"
+    here = list_text(roster.names) or "none"
     short = max(sealing.members - len(roster.sites), 1)
-    text = f"waiting for {count_text(short, 'more site')}; here: {here}"
+    awaited = list_text(sealing.attendance.lacking) or count_text(short, "more site")
+    run = sealing.ledger.own.run
+    text = f"waiting for {awaited}{f' to join run {run}' if run > 1 else ''}; here: {here}"
     if sealing.pace.is_settled(sealer.state.own_steps):  # by now all statements have arrived
         text += _unable(roster, sealer.peers)
     return text
+
+
+def _doubled(sealer: Sealer) -> str:
+    attendance = sealer.sealing.attendance
+    text = f"waiting, since several nodes are called {list_text(attendance.doubled)}"
+    if attendance.lacking:
+        text += f" and none {list_text(attendance.lacking)}"
+    return f"{text}; stop the one with the wrong name, and start it as its own site"
 
 
 def _awaiting(sealer: Sealer) -> str:
@@ -126,7 +175,7 @@ def _awaiting(sealer: Sealer) -> str:
     text = f"waiting for {_names(roster.missing)}"
     if sealer.hosting is not None:
         return text
-    text += f", {sealer.config.stop.wait_minutes:g} min at most"
+    text += f", {sealer.sealing.terms.wait_s / 60:g} min at most"
     if len(roster.sites) == 1 and sealer.is_alone_since_start:
         text += "; if the others have ended meanwhile, ask one of them to start its node again"
     return text

@@ -69,9 +69,13 @@ class SealedRun:
             credit=credit,
             differs=node.rpc.settings.differs,
             callers=node.puller.uploads.introduced.keys,
+            resumed_run=saved.provenance.joint_run,
             has_crashed=not saved.is_last,
         )
-        self.capabilities: int = (Capability.SEALS | Capability.TRAINERS).value
+        self.capabilities: int = (
+            Capability.SEALS | Capability.TRAINERS | Capability.TRAINERS_OF_RUN
+        ).value
+        self._node = node
         self.handlers: Handlers = {CopyModel: copies}
         self.rider: WeightsRider = credit
 
@@ -84,8 +88,8 @@ class SealedRun:
         return self.sealer.is_early
 
     def halts_training(self) -> bool:
-        """Return whether the node only stays for the last seal."""
-        return self.sealer.departure.halts_training
+        """Return whether the node only stays for the last seal, or saves its privacy budget."""
+        return self.sealer.departure.halts_training or self.sealer.saves_budget
 
     def has_ended(self) -> bool:
         """Return whether the run has its final seal."""
@@ -117,4 +121,4 @@ class SealedRun:
 
     def describe(self) -> dict[str, Any]:
         """Tell the state of the run, and its result."""
-        return describe_run(self.sealer)
+        return describe_run(self.sealer, self._node.clock() - self._node.started_at)

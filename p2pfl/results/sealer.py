@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
-from p2pfl.config import NodeConfig
+from p2pfl.config import NodeConfig, StopConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.generations import generation_of
 from p2pfl.core.membership.peer_table import PeerTable
@@ -21,7 +21,7 @@ from p2pfl.core.replication.reader import Reader
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import SITES_MAX, Seal, pack
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.errors import WireError
+from p2pfl.errors import ConfigError, WireError
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.stop import Finished
 from p2pfl.node.work import Serial
@@ -32,6 +32,7 @@ from p2pfl.results.credit import Credit
 from p2pfl.results.departure import Departure
 from p2pfl.results.hosting import Hosting
 from p2pfl.results.result_store import ResultStore
+from p2pfl.results.rules import wording
 from p2pfl.results.rules.average import RunningAverage
 from p2pfl.results.rules.ends import ENDS, Ends
 from p2pfl.results.rules.ledger import Ledger
@@ -64,6 +65,7 @@ class Sealer:
         credit: knows who has trained the node's weights.
         differs: returns whether a member's model has other settings, and so cannot mix.
         callers: returns the ids of the nodes that have called with another model.
+        resumed_run: see `Provenance.joint_run`, of the checkpoint that the node starts from.
         has_crashed: the node did not shut down cleanly the last time.
         sealing: the decisions.
         hosting: None unless the node is a member without data.
@@ -90,6 +92,7 @@ class Sealer:
     credit: Credit
     differs: Callable[[str], bool]
     callers: Callable[[], Collection[str]]
+    resumed_run: int
     has_crashed: bool
     sealing: Sealing = field(init=False)
     hosting: Hosting | None = None
@@ -112,12 +115,12 @@ class Sealer:
         self._answers = Answers(me=self.me, config=config, learner=learner, signer=signer)
         self._started_at = self.clock()
         result = self._stored_result()
-        run, generation = result.candidate.epoch if result else (1, 0)
+        generation = result.candidate.epoch[1] if result else 0
         first = Statement(
             name=printable(config.name),
             layout=learner.layout.digest,
             has_data=learner.has_data,
-            run=max(config.stop.run_number, run),
+            run=self._starting_run(result),
             generation=max(generation_of(self.state.age), generation),
             members=config.stop.members or 0,
             result=result,
@@ -129,16 +132,22 @@ class Sealer:
             is_signed=signer.is_signed if signer else None,
             is_robust=config.fault_model == "byzantine",
             statements={self.me: first},
+            last_run=first.run if self._keeps_out_of_next_run(result) else math.inf,
         )
+        # One impatient site must not end a study for all.
+        least_minutes = StopConfig().wait_minutes if config.study else 0
         terms = Terms(
             run=first.run,
-            wait_s=60 * config.stop.wait_minutes,
+            wait_s=60 * max(config.stop.wait_minutes, least_minutes),
+            names=tuple(map(printable, config.stop.sites)),
             is_costly=learner.layout.size > LARGE_VALUES,
         )
         result_at = self.results.sealed.provenance.at if self.results.sealed else math.inf
         self.sealing = Sealing(ledger, self.peers, terms, self._situation(), result_at)
         self._proposer = Proposer(self.sealing)
-        self.departure = Departure(self.sealing, self.peers, config, self.clock())
+        self.departure = Departure(
+            self.sealing, self.peers, config, self.clock(), is_spent=self._is_spent
+        )
         if not learner.has_data:
             self.hosting = Hosting(
                 ledger=ledger,
@@ -148,6 +157,38 @@ class Sealer:
                 attended_at=self.clock(),
             )
         self.copies.may_have = self._may_have_models
+        self._follow_run()
+
+    def _starting_run(self, result: Seal | None) -> int:
+        """Each site counts on from its own result, so that none has to be told a number.
+
+        Raises:
+            ConfigError: the site is to begin a run in which it could take no step.
+        """
+        stop = self.config.stop
+        last = result.candidate.run if result else 1
+        run = max(last, stop.run_number, self.resumed_run if self.learner.has_data else 0)
+        if not (stop.next_run and self._has_finished(result)) or run > last:
+            return run
+        if self._is_spent:
+            raise ConfigError(wording.SPENT)
+        return last + 1
+
+    def _keeps_out_of_next_run(self, result: Seal | None) -> bool:
+        return self._has_finished(result) and (self._is_spent or self.config.stop.next_run is False)
+
+    def _has_finished(self, result: Seal | None) -> bool:
+        return self.learner.has_data and result is not None and result.is_complete
+
+    @property
+    def _is_spent(self) -> bool:
+        return self.learner.budget is not None and not self.learner.budget.steps_left
+
+    @property
+    def saves_budget(self) -> bool:
+        """Whether a private site takes no step, since a listed site is not here exactly once."""
+        attendance = self.sealing.attendance
+        return self.learner.budget is not None and bool(attendance.lacking or attendance.doubled)
 
     @property
     def final(self) -> Seal | None:
@@ -231,10 +272,16 @@ class Sealer:
         sealing.observe(
             self._statements.read(documents), self._ends.read(documents), self._situation()
         )
-        self.on_run(sealing.ledger.own.run)
+        self._follow_run()
         self.is_alone_since_start &= len(sealing.roster.sites) <= 1
         if self.hosting is not None:
             self.hosting.tick(self.clock())
+
+    def _follow_run(self) -> None:
+        run = self.sealing.ledger.own.run
+        self.on_run(run)
+        if self.credit.enter_run(run):
+            self._averaged_trainers = frozenset()
 
     def _situation(self) -> Situation:
         return Situation(

@@ -34,7 +34,7 @@ _OWN = (
     *("seed", "threads", "device", "precision", "nice", "step_s", "gossip.codec"),
     *("throttle", "limits", "membership", "status", "stop.wait_minutes", "stop.run_number"),
     *("privacy.directory", "privacy.data", "privacy.records", "privacy.hours"),
-    "table",
+    *("stop.next_run", "table"),
 )
 """The keys and tables of keys that are a site's own, but for those below."""
 _OF_THE_STUDY = tuple(
@@ -100,6 +100,7 @@ def _of_study(study: Study, data: Path | None, state_dir: Path) -> dict[str, Any
         values["roster"] = str(folder / ROSTER_FILE)
     else:
         values["stop.members"] = len(study.sites)
+        values["stop.sites"] = study.sites
         if study.epsilon is not None:
             values["privacy.members"] = len(study.sites)
         if study.epsilon is not None and study.minutes is not None:

@@ -110,7 +110,7 @@ def test_an_exported_file_alone_gives_a_page_that_needs_nothing_else(tmp_path, c
     assert f"At 2 sites (north and south), from {rows} records" in page.text
     assert f"Model {found['model_id']} · 2027-01-15 08:00 UTC · all signatures valid" in page.text
     assert f"right for {found['overall']['scores']['accuracy']['value']:.0%}" in page.text
-    assert "--subgroup COLUMN --run-number 2" in page.text
+    assert "--subgroup COLUMN --next-run" in page.text
     assert "somewhat too good" in page.text
     assert "Made-up" not in page.text
     assert not page.tags & {"script", "link", "img"}

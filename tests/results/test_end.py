@@ -59,9 +59,9 @@ def test_finish_ends_a_run_without_members_and_never_the_next(tmp_path):
         steps = east.disk.load().own_steps
         run.start(east)
         await until_ended(east)
-        assert run.reason(east).endswith("start every site with --run-number 2")
+        assert run.reason(east).endswith("to train on, add --next-run")
         assert east.disk.load().own_steps == steps
-        run.options(east)["run_number"] = 2
+        run.options(east)["next_run"] = True
         run.start()
         await until(lambda: stored_seal(north).candidate.run == 2)
         assert run_of(north)["state"] == "training"

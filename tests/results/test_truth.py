@@ -30,9 +30,7 @@ def test_a_finished_site_keeps_its_result_on_a_later_day_and_names_its_new_rows(
     run.play(script)
     assert east.disk.listing().default == "sealed"
     assert "the new data (" in run.reason(east)
-    assert run.reason(east).endswith(
-        "are unused; to train on, start every site with --run-number 2"
-    )
+    assert run.reason(east).endswith("are unused; to train on, add --next-run")
 
 
 @pytest.mark.slow

@@ -83,8 +83,10 @@ class Checks:
         self.check_default(host)
         if len(seal.receipts) < host.node.config.stop.members:
             self.fail(f"the seal of {host.name} is not signed by all")
+        if set(host.node.config.stop.sites) - set(seal.signers.values()):
+            self.fail(f"{host.name} has exited with status 0 and without a listed site")
         study = self.studies[self.marks[host.node.id]]
-        if self._ends.setdefault(study, seal.model_id) != seal.model_id:
+        if self._ends.setdefault((study, seal.candidate.run), seal.model_id) != seal.model_id:
             self.fail("the sites of a run have exited with status 0 and two models")
 
     def _check_result(self, host, stated, study):
@@ -99,10 +101,11 @@ class Checks:
         self._ranks[host.node.id] = stored.rank
         if {self.studies[self.marks[node]] for node in stored.signers} != {study}:
             self.fail(f"{host.name} has a seal from another run")
-        trained = marks_in(host.disk.choose("sealed").saved.weights)
+        run = stored.candidate.run
+        trained = marks_in(host.disk.choose("sealed").saved.weights, run)
         credited = {mark for node, mark in self.marks.items() if _is_among(node, stored.trainers)}
         if credited - trained:
-            self.fail(f"{host.name} credits a site that has not trained the model")
+            self.fail(f"{host.name} credits a site that has not trained the model in run {run}")
         if trained - credited:
             self.fail(f"{host.name} does not credit a site that has trained the model")
 

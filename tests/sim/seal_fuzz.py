@@ -5,8 +5,9 @@ or behind NATs. Some crashes aim at the moment of a proposal, a receipt or a sea
 new spec, a time limit, a site that stays away for longer than the others wait, or a replaced site.
 Then all is repaired, and the sites are started again until all have a complete result.
 
-The host may have served a study that was given up. Afterwards a site is started on a later day, or
-a second study is made under the same name while a site of the first comes back.
+The host may have served a study that was given up, and a node may first come under another site's
+name. Afterwards the sites make a second run, to which one comes late; or a site is started on a
+later day; or a second study is made under the same name while a site of the first comes back.
 `seal_checks.py` has what must hold all the while.
 """
 
@@ -55,6 +56,7 @@ class Search:
         self.rng = rng = np.random.default_rng([seed, 32])
         self.count = int(rng.integers(2, 5))
         self.has_host, self.has_drafts, signs, is_lossy = rng.random(4) < (0.5, 0.5, 0.5, 0.3)
+        self.has_double, self.has_next_run = seed % 4 == 1, seed % 3 == 1
         self.story = []
         self.checks = Checks(self._tell)
         self.world = self.checks.world = World(
@@ -107,8 +109,11 @@ class Search:
         checks.exits.pop(host, None)
         target = np.random.default_rng(mark).normal(size=SIZE).astype(np.float32)
 
+        def run():
+            return host.node.sealer.sealing.ledger.own.run
+
         def learner(spec):
-            return Site(target, mark, spec, self.has_drafts)
+            return Site(target, mark, spec, self.has_drafts, run)
 
         return Program(learner(spec), config, Follower(learner, lambda: self.specs[host]))
 
@@ -126,10 +131,16 @@ class Search:
             watching = tasks.create_task(self._watch())
             if self.has_host and self.rng.random() < 0.1:
                 await self._study_that_is_given_up()
+            if self.has_double:
+                await self._double()
             await self._first_study()
             if self.is_whole and not self.checks.failures:
-                has_second = self.has_host and self.rng.random() < 0.6
-                await (self._second_study() if has_second else self._later_day())
+                if self.has_next_run:
+                    await self._next_run()
+                elif self.has_host and self.rng.random() < 0.6:
+                    await self._second_study()
+                else:
+                    await self._later_day()
             watching.cancel()
 
     async def _watch(self):
@@ -149,6 +160,43 @@ class Search:
         # A site that comes while the host takes that one for present is a later comer of its run.
         await self._until(lambda: not self.hosts[-1].node.peers.is_member(site.disk.node), BOUND_S)
         await asyncio.sleep(self.rng.uniform(1, 30))
+
+    async def _double(self):
+        """The study lists its sites, and the last one first comes under the name of the first."""
+        double = self._add_site("double", 1, self.count)
+        double.name = self.sites[0].name
+        for site in (*self.sites, double):
+            self.options[site]["sites"] = [one.name for one in self.sites]
+        if self.rng.integers(2):
+            self.options[double]["minutes"] = 0.1
+        self._tell(f"a second {double.name} comes in place of {self.sites[-1].name}")
+        for host in self.hosts:
+            self.world.start(double if host is self.sites[-1] else host)
+        await asyncio.sleep(self.rng.uniform(5, FAULTS_S))
+        await self.world.stop(double)
+
+    async def _next_run(self):
+        """One site begins it, and the others give their old command; the last does so late."""
+        first, *others, late = (self.sites[at] for at in self.rng.permutation(self.count))
+        await asyncio.gather(*map(self.world.stop, self.sites))
+        for host in self.world.hosts:
+            host.clock_ahead_s += 30 * DAY_S
+            self.options.get(host, {}).pop("minutes", None)
+        self._tell(f"{first.name} begins the next run")
+        self.specs[first] += int(self.rng.integers(2))
+        self.options[first]["next_run"] = True
+        self.world.start(first)
+        await asyncio.sleep(2)
+        for site in others:
+            self.world.start(site)
+        await self._crash()
+        del self.options[first]["next_run"]
+        self._tell(f"{late.name} comes late")
+        for site in self.sites:
+            self.world.start(site)
+        await self._until_all_have_ended(self.sites)
+        if self.is_whole and {stored_seal(site).candidate.run for site in self.sites} != {2}:
+            self.checks.fail("the second run has no result")
 
     async def _first_study(self):
         faults = [self._crash, self._crash_at_a_moment, self._partition, self._freeze]
@@ -251,7 +299,7 @@ class Search:
             return
         self.world.kill(site)
         self.world.wipe(site)
-        if self.rng.integers(2):
+        if self.rng.integers(2) and not self.has_double:
             site.name += "-new"
         self._tell(f"{site.name} replaces a site")
         self.is_whole = False  # it may come too late for this run, and wait for another

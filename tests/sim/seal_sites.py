@@ -1,7 +1,8 @@
 """Cheap sites and hosts for the search of sealing, whose weights show who has trained them.
 
 Each site has a value of its own among the first `MARKS` weights, which only its steps change. So
-that value is not zero exactly in the models that the site has had a part in.
+that value is not zero exactly in the models that the site has had a part in. In the second
+run it changes another value, among the next `MARKS`.
 """
 
 import asyncio
@@ -27,8 +28,9 @@ def layout_of(spec):
 SPECS = {layout_of(spec).digest: spec for spec in range(8)}
 
 
-def marks_in(weights):
-    return set(np.flatnonzero(weights[:MARKS]).tolist()) if weights.size == SIZE else set()
+def marks_in(weights, run=1):
+    marks = weights[(run - 1) * MARKS : run * MARKS]
+    return set(np.flatnonzero(marks).tolist()) if weights.size == SIZE else set()
 
 
 class Site(Quadratic):
@@ -36,21 +38,22 @@ class Site(Quadratic):
 
     samples = rows = 100
 
-    def __init__(self, target, mark, spec, has_drafts):
+    def __init__(self, target, mark, spec, has_drafts, run):
         super().__init__(target, np.zeros(SIZE, np.float32), 0.1)
         self.mark = mark
+        self.run = run
         self.layout = layout_of(spec)
         self.examiner = self if has_drafts else None
 
     def step(self, weights, steps, momentum):
         delta = (self.target - weights) / 4
-        delta[:MARKS] = 0
-        delta[self.mark] = 0.1
+        delta[: 2 * MARKS] = 0
+        delta[(self.run() - 1) * MARKS + self.mark] = 0.1
         return Update(delta, steps, 1.0, 1 / steps)
 
     def evaluate(self, weights):
         """The models differ, but by too little for a gain."""
-        return Evaluation(1 + 1e-3 * float(weights[MARKS] * 1000 % 1), None, 10)
+        return Evaluation(1 + 1e-3 * float(weights[2 * MARKS] * 1000 % 1), None, 10)
 
     def tally(self, weights):
         return (self.target[-1:] - weights[-1:]).tobytes()

@@ -6,6 +6,7 @@ from p2pfl.core.results import provenance
 from p2pfl.core.results.seal import Seal
 from p2pfl.results.credit import Credit
 from p2pfl.results.result_store import ResultStore
+from p2pfl.results.rules import names
 from p2pfl.results.rules.known_seals import KnownSeals
 from p2pfl.results.sealer import Sealer
 from tests.sim.seal_fuzz import failures_of
@@ -14,7 +15,7 @@ SLOW = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 9, *(pytest.param(n, marks=SLOW) for n in (2, 130, 148, 1106))]
+    "seed", [0, 9, *(pytest.param(n, marks=SLOW) for n in (1, 2, 130, 148, 1106))]
 )
 def test_all_sites_end_with_one_model(seed):
     assert failures_of(seed) == []
@@ -40,6 +41,8 @@ PLANTED = {
     "credits a site that has not trained": (Sealer, "trained_by", crediting_the_signers),
     "does not credit a site": (Credit, "on_exchange", lambda *_: None),
     "weights from another run": (Sealer, "is_of_other_run", lambda sealer, peer: False),
+    "not trained the model in run 2": (Credit, "enter_run", lambda credit, number: False),
+    "without a listed site": (names, "lacking", lambda listed, given: []),
 }
 FIRST_SEED = {"status 0 and two models": 3, "weights from another run": 6}
 """Where to begin the search for a fault that few seeds show."""

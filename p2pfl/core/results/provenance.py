@@ -142,7 +142,7 @@ class Provenance:
             was never trained with others. For a sealed model, all who have trained it.
         steps_apart: how much of `age` was added since, without some or all of them.
         run: the number of the swarm's run.
-        trained_by: names by id of all whose steps are in it; only a node that seals knows them.
+        trained_by: names by id of all who have trained it in that run; known to a node that seals.
     """
 
     at: float
@@ -158,6 +158,11 @@ class Provenance:
     def is_shared(self) -> bool:
         """Whether it was taken while the swarm trained together."""
         return bool(self.contributors) and self.steps_apart == 0
+
+    @property
+    def joint_run(self) -> int:
+        """Its run if several have trained in that, so that a restart resumes it; otherwise 0."""
+        return self.run if len(self.trained_by) > 1 else 0
 
     @property
     def steps_unshared(self) -> int:

@@ -47,14 +47,16 @@ ENTRIES_MAX = 16
 _ID_DIGITS = 12
 
 TRAINED = "trained"
-"""The fact that says whose steps are in the model: a 1 or a 0 for each of `Candidate.named`."""
+"""The fact that says who trained the model in its run: a 1 or a 0 for each of `Candidate.named`."""
 FORMER = "former"
 """The fact that marks, in the same way, those who have trained but are no sites of the run."""
 UNCONFIRMED = "unconfirmed"
 """The fact that too few sites were present at an end to rule out that the others made another."""
 SINCE = "since"
 """The fact that gives the time at which a site first signed in this run, in Unix seconds."""
-RECORD_FACTS = (TRAINED, FORMER, UNCONFIRMED, SINCE)
+LACKING = "lacking"
+"""The fact that names sites without a part in the model, where the counts may not show them."""
+RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SINCE)
 """The facts that describe the run, and not a site's settings."""
 
 Digest: TypeAlias = Annotated[bytes, raw(32)]
@@ -240,7 +242,7 @@ class Seal:
 
     @cached_property
     def trainers(self) -> dict[str, str]:
-        """Names by id of those whose steps are in the model.
+        """Names by id of those who have trained the model in its run.
 
         Release 0.4 did not record that. For its seals, these are the sites that it names.
         """
@@ -266,6 +268,8 @@ class Seal:
         if len(self.trainers) < (members or len(self.sites)):
             idle = [name for node, name in signers.items() if node not in self.trainers]
             return f"{list_text(sorted(idle))} signed it, but had not trained it"
+        if names := self._stated(LACKING):
+            return f"{names} did not take part in it"
         return ""
 
     @cached_property

@@ -31,10 +31,13 @@ class Capability(IntFlag):
     """Answers `RoundSync`; announced by the members of a lockstep, and by those without data."""
     TRAINERS = 1 << 11
     """Says with its weights who has trained them; announced by a node that seals."""
+    TRAINERS_OF_RUN = 1 << 14
+    """Counts those trainers anew in each run, and says with its weights which run that is."""
 
 
 _OF_SOME = (
     Capability.TRAINERS
+    | Capability.TRAINERS_OF_RUN
     | Capability.NO_DATA
     | Capability.ROBUST
     | Capability.SEALS

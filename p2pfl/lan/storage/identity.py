@@ -6,6 +6,7 @@
     checkpoint*.safetensors   checkpoint_file.py
     journal.sqlite            journal.py
     protection.json           protection.py
+    run-data.json             p2pfl/build/next_run.py
     approved-study/           p2pfl/study/approval.py
 
 The incarnation is incremented and synced before the node sends anything: peers trust the highest

@@ -2,16 +2,20 @@
 
 In a run with an end, the sites are fixed when `members` of them are first here together. Each then
 states them, until a seal records them. A later comer is added by the first seal that it signs with
-all the others, and a node with a new id replaces the absent site whose name it has.
+all the others, and a node with a new id replaces the absent site whose name it has. Where a study
+lists the names, the sites have met only when each name is here exactly once.
 
 A run without an end consists of the sites of its newest seal, and drops one after a day.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import DAY_S
 from p2pfl.core.results.seal import SITES_MAX, Seal
+from p2pfl.results.rules import names
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.results.rules.roster import Roster, roll_call
 
@@ -20,6 +24,7 @@ class RunAttendance:
     """Follows the sites of one node's run; call `observe` whenever the ledger has changed.
 
     Args:
+        listed: the names that its sites must have; empty if any will do.
         wait_s: how long a run with an end waits for an absent site.
         now: monotonic seconds.
         result_at: Unix seconds at which the node's result was stored.
@@ -32,8 +37,16 @@ class RunAttendance:
     """
 
     def __init__(
-        self, ledger: Ledger, peers: PeerTable, *, wait_s: float, now: float, result_at: float
+        self,
+        ledger: Ledger,
+        peers: PeerTable,
+        listed: tuple[str, ...],
+        *,
+        wait_s: float,
+        now: float,
+        result_at: float,
     ) -> None:
+        self.listed = listed
         self.members = ledger.own.members
         self.sites: dict[str, str] = {}
         self.roster = Roster((), {}, {}, {})
@@ -55,7 +68,8 @@ class RunAttendance:
         self.sites = self._fixed_sites(best) if self.members else self._recent_sites(best)
         others = self._peers.trainers()
         apart = {n for n in others if ledger.is_of_other_run(n) or not ledger.is_member(n)}
-        excluded = self.silent | apart
+        behind = {node for node, one in ledger.statements.items() if one.run < ledger.own.run}
+        excluded = self.silent | apart | behind
         self.roster = roll_call(ledger.me, ledger.statements, self._peers, self.sites, excluded)
         if not self.roster.missing:
             self._all_here_at = now
@@ -65,7 +79,22 @@ class RunAttendance:
     @property
     def has_met(self) -> bool:
         """Whether a run with an end has got all its sites."""
-        return len(self.sites) >= self.members
+        return self._are_all(self.sites.values())
+
+    @property
+    def lacking(self) -> list[str]:
+        """The listed names that no site here has."""
+        return names.lacking(self.listed, self.roster.names)
+
+    @property
+    def doubled(self) -> list[str]:
+        """The listed names that several sites here have; nobody can know which is the right one."""
+        return names.doubled(self.listed, self.roster.names)
+
+    @property
+    def is_held_up(self) -> bool:
+        """Whether some site keeps the others from sealing."""
+        return bool(self.roster.awaited or self.doubled) and not self.may_seal
 
     @property
     def waiting_left_s(self) -> float:
@@ -74,13 +103,15 @@ class RunAttendance:
 
     @property
     def is_complete(self) -> bool:
-        """Whether nobody is away, and nobody is paused who is still waited for."""
-        return not self.roster.missing and (not self.roster.paused or self._has_waited_a_day())
+        """Whether nobody is away or doubled, and nobody is paused who is still waited for."""
+        if self.roster.missing or self.doubled:
+            return False
+        return not self.roster.paused or self._has_waited_a_day()
 
     @property
     def may_seal(self) -> bool:
         """Whether a new seal would lose nothing that is still waited for."""
-        if self.members and self.roster.missing:
+        if (self.members and self.roster.missing) or self.doubled:
             return False
         return self.roster.has_quorum or self._has_waited_a_day()
 
@@ -96,16 +127,25 @@ class RunAttendance:
         met = {
             site.node: site.name
             for one in stating
+            if self._are_listed([site.name for site in one.met])  # release 0.5 only counts them
             for site in one.met
             if one.epoch == ledger.own.epoch and not ledger.is_of_other_run(site.node)
         }
-        if len(met) < self.members <= len(self.roster.sites):
+        if len(met) < self.members <= len(self.roster.sites) and self._are_listed(
+            self.roster.names
+        ):
             met = {site.node: site.name for site in self.roster.sites}
         return dict(sorted(met.items())[:SITES_MAX]) if len(met) >= self.members > 0 else {}
 
+    def _are_listed(self, given: Collection[str]) -> bool:
+        return not (names.lacking(self.listed, given) or names.doubled(self.listed, given))
+
+    def _are_all(self, given: Collection[str]) -> bool:
+        return len(given) >= self.members and not names.lacking(self.listed, given)
+
     def _fixed_sites(self, best: Seal | None) -> dict[str, str]:
         sealed = best.sites if best is not None else {}
-        return sealed if len(sealed) >= self.members else self.met() or sealed
+        return sealed if self._are_all(sealed.values()) else self.met() or sealed
 
     def _recent_sites(self, best: Seal | None) -> dict[str, str]:
         ledger = self._ledger

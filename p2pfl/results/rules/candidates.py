@@ -8,6 +8,7 @@ from dataclasses import replace
 from p2pfl.core.generations import age_of, steps_of
 from p2pfl.core.results.seal import (
     FORMER,
+    LACKING,
     SINCE,
     SITES_MAX,
     TRAINED,
@@ -19,8 +20,10 @@ from p2pfl.core.results.seal import (
     Unsigned,
     Why,
 )
+from p2pfl.results.rules import names
 from p2pfl.results.rules.attendance import RunAttendance
 from p2pfl.results.rules.ledger import Ledger
+from p2pfl.support.units import list_text
 
 
 class Candidates:
@@ -102,11 +105,15 @@ class Candidates:
         since = Fact(SINCE, next(earlier, "") or f"{candidate.at:.0f}"[:20])
         if own.proposal is not None and own.proposal.candidate == candidate:
             return (*self._facts, since)
-        # The proposer may run release 0.4, which does not say who trained the model.
+        # The proposer may run an earlier release. Those know no listed names, 0.4 does not say who
+        # trained the model, and 0.5 credits a site for its steps in earlier runs.
+        lacking = names.lacking(self._attendance.listed, candidate.named.values())
         for seal in seals:
             if seal.candidate.model == candidate.model:
-                return candidate.marks(TRAINED, seal.trainers), since
-        return (since,)
+                if candidate.run > 1 and seal.gap and ledger.me not in seal.sites:
+                    lacking.append(own.name)
+                return candidate.marks(TRAINED, seal.trainers), *_lacking(lacking), since
+        return *_lacking(lacking), since
 
     def _with_trainers(
         self, candidate: Candidate, trainers: Mapping[str, str], before: Seal | None
@@ -122,6 +129,10 @@ class Candidates:
         self._facts = (candidate.marks(TRAINED, trainers),)
         if excused:
             self._facts += (candidate.marks(FORMER, excused),)
+        sites = {name for node, name in candidate.named.items() if node not in gone}
+        self._facts += _lacking(
+            names.lacking(self._attendance.listed, sites & {*trainers.values()})
+        )
         return candidate
 
     def _is_only_end(self, base: Seal, signers: tuple[Site, ...], *, is_sure: bool) -> bool:
@@ -139,6 +150,10 @@ class Candidates:
         model = base.candidate.model
         have_it = all(node in ledger.statements and ledger.has_stored(node, model) for node in away)
         return is_sure and ledger.me in sites and (have_it or 2 * len(here) == len(sites))
+
+
+def _lacking(sites: list[str]) -> tuple[Fact, ...]:
+    return (Fact(LACKING, list_text(sites)[:200]),) if sites else ()
 
 
 def _company(candidate: Candidate) -> tuple[object, ...]:

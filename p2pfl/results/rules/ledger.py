@@ -10,6 +10,7 @@ complete a seal whose proposer has died, and members with the same statements ag
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
@@ -33,6 +34,7 @@ class Ledger:
         is_signed: checks a receipt; None in an open swarm.
         is_robust: a single member decides nothing, so only seals that this node signed count.
         statements: by author, this node's included, without those of other runs.
+        last_run: this node takes no part in runs with a higher number.
         ends: the hosts' lists of earlier ends, by author.
         other_ends: the complete ends of the runs that this node is not in.
     """
@@ -43,6 +45,7 @@ class Ledger:
     is_signed: IsSigned | None
     is_robust: bool
     statements: dict[str, Statement]
+    last_run: float = math.inf
     ends: Mapping[str, Ends] = field(default_factory=dict)
     other_ends: list[Seal] = field(default_factory=list)
     _checked: list[object] = field(default_factory=list)
@@ -85,6 +88,18 @@ class Ledger:
     def present(self) -> dict[str, Statement]:
         """Return the statements of this node and of the members that can mix with it now."""
         return {node: one for node, one in self.statements.items() if self._is_present(node)}
+
+    def runs_of_others(self) -> list[int]:
+        """Return the numbers of the runs into which this node may follow other members."""
+        if self.is_robust:
+            return []
+        own, others = self.own, self.present()
+        if own.has_data and own.result is not None and own.result.is_complete:
+            # New rows bring a new spec, and a site that has ended keeps its old one.
+            partners = (item for item in self.statements.items() if item[0] in own.result.sites)
+            others |= {node: one for node, one in partners if one.layout != own.layout}
+        runs = (one.run for node, one in others.items() if node != self.me)
+        return [run for run in runs if run <= self.last_run]
 
     def _is_present(self, node: str) -> bool:
         statement = self.statements.get(node)
@@ -143,6 +158,8 @@ class Ledger:
     def _counts(self, seal: Seal, holder: str) -> bool:
         """Whether a seal names this node, or a member that is here vouches for it."""
         own, candidate = self.own, seal.candidate
+        if candidate.run > self.last_run:
+            return False
         if self.is_robust and own.has_data:
             asked = {site.node for site in candidate.sites}
             # A site that was away believes an end which most of the sites that it knows have made.

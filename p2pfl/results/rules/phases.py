@@ -21,7 +21,7 @@ class Phase(Enum):
     TRAINING = auto()
     """All train together, and seal from time to time."""
     AWAITING = auto()
-    """Sites are away or paused, so nothing is sealed, and what they signed stays the result."""
+    """Sites are away, paused or doubled, so nothing is sealed, and the result stays."""
     ENDING = auto()
     """A member has asked for the end; training halts, and the last seal is made."""
     ENDED = auto()
@@ -44,7 +44,7 @@ class Condition(Enum):
     HAVE_MET = auto()
     """All sites of the run have been here at once; a run without an end waits for none."""
     IS_HELD_UP = auto()
-    """A new seal could lose what a site that is away or paused has taught the model."""
+    """A new seal could lose what an absent site has taught the model, or take in a double."""
 
 
 _ENDS = Condition.HAS_END, True, Phase.ENDED

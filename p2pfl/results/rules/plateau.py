@@ -20,19 +20,23 @@ class Plateau:
 
     Attributes:
         is_reached: the loss has stopped falling.
+        expected_at: when it will be reached without a further gain, at the pace of the last two
+            seals; None before there are two.
     """
 
     def __init__(self, steps: int, era: int = -1) -> None:
         self.era = era
         self.is_reached = False
+        self.expected_at: float | None = None
+        self._last: tuple[int, float] | None = None
         self._began = steps
         self._least_gain = math.nan
         self._best = math.inf
         self._gained_at = steps
         self._seals_since = 0
 
-    def record(self, loss: float, steps: int) -> None:
-        """Take the loss of a seal, and this node's count of steps."""
+    def record(self, loss: float, steps: int, now: float) -> None:
+        """Take the loss of a seal, with this node's count of steps and its time."""
         if math.isnan(self._least_gain):
             self._least_gain = GAIN * abs(loss)
         self._seals_since += 1
@@ -43,3 +47,8 @@ class Plateau:
         patience = max(PATIENCE_STEPS, (self._gained_at - self._began) / 2)
         has_waited = steps - self._gained_at >= patience
         self.is_reached = has_waited and self._seals_since >= PATIENCE_SEALS
+        if self._last is not None and steps > self._last[0]:
+            by_steps = math.ceil((self._gained_at + patience - steps) / (steps - self._last[0]))
+            seals_left = max(by_steps, PATIENCE_SEALS - self._seals_since)
+            self.expected_at = now + seals_left * (now - self._last[1])
+        self._last = steps, now

@@ -47,6 +47,11 @@ class Roster:
         return tuple(site.node for site in self.sites)
 
     @property
+    def names(self) -> list[str]:
+        """Of `sites`, sorted."""
+        return sorted(site.name for site in self.sites)
+
+    @property
     def company(self) -> tuple[str, ...]:
         """A value that changes when sites come, go or pause."""
         return *self.ids, *self.unable, *self.awaited

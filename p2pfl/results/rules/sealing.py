@@ -69,11 +69,13 @@ class Terms:
     Attributes:
         run: the number of its run at that time.
         wait_s: for an absent site, in a run with an end.
+        names: of the sites that a study lists; empty if any will do.
         is_costly: the model is so large that it is sealed only in a run with an end.
     """
 
     run: int
     wait_s: float
+    names: tuple[str, ...] = ()
     is_costly: bool = False
 
 
@@ -97,7 +99,7 @@ class Sealing:
         self.ledger = ledger
         self.seals = KnownSeals(ledger)
         self.attendance = RunAttendance(
-            ledger, peers, wait_s=terms.wait_s, now=situation.now, result_at=result_at
+            ledger, peers, terms.names, wait_s=terms.wait_s, now=situation.now, result_at=result_at
         )
         self.pace = SealPace(situation.steps)
         self.plateau = Plateau(situation.steps)
@@ -182,7 +184,7 @@ class Sealing:
             or len(self.roster.sites) + len(self.roster.unable) > SITES_MAX,
             Condition.IS_END_ASKED: bool(self.ending),
             Condition.HAVE_MET: self.attendance.has_met,
-            Condition.IS_HELD_UP: bool(self.roster.awaited) and not self.attendance.may_seal,
+            Condition.IS_HELD_UP: self.attendance.is_held_up,
         }
 
     def _follow_epoch(self) -> None:
@@ -191,8 +193,7 @@ class Sealing:
         stored = own.result.candidate.epoch if own.result else (1, 0)
         # A host falls back when those who raised the number have gone without a result.
         runs = [stored[0], own.run if own.has_data else self.terms.run]
-        if not ledger.is_robust:
-            runs += [one.run for node, one in ledger.present().items() if node != ledger.me]
+        runs += ledger.runs_of_others()
         epoch = max(runs), max(generation_of(situation.age), stored[1])
         if epoch != own.epoch:
             self.state(
@@ -215,7 +216,7 @@ class Sealing:
             if seal.candidate.era != self.plateau.era:
                 self.plateau = Plateau(steps, seal.candidate.era)
             if seal.loss is not None:
-                self.plateau.record(seal.loss, steps)
+                self.plateau.record(seal.loss, steps, self.situation.now)
 
     def _follow_sites(self) -> None:
         attendance, situation = self.attendance, self.situation
@@ -240,8 +241,14 @@ class Sealing:
         training = (ledger.statements[node] for node in roster.ids if node not in roster.paused)
         if situation.finished and all(one.is_finished for one in training):
             self.state(ending=situation.finished, is_urgent=False, wants=ledger.next_number())
-        elif self.plateau.is_reached and self.pace.is_settled(situation.steps):
+        elif self._is_at_plateau():
             self.state(ending=PLATEAU, is_urgent=False, wants=0)
+
+    def _is_at_plateau(self) -> bool:
+        """The losses from before a site came say nothing of what its data will bring."""
+        best = self.seals.best
+        is_of_all = best is not None and best.signers.keys() >= set(self.roster.ids)
+        return is_of_all and self.plateau.is_reached and self.pace.is_settled(self.situation.steps)
 
     def _give_up_on_silent(self) -> None:
         is_late = self.seconds_in_phase > max(self.terms.wait_s, _SILENT_MIN_S)

@@ -2,7 +2,7 @@
 
 A node adds itself when it takes a step, adds a peer's set when it mixes with that peer, and takes
 the peer's set in place of its own when it copies the peer's model. So a seal can say who trained
-its model, which need not be those who sign it.
+its model, which need not be those who sign it. Each run begins with an empty set.
 """
 
 from __future__ import annotations

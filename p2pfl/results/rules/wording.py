@@ -5,6 +5,11 @@ from __future__ import annotations
 from p2pfl.core.results.seal import Seal
 from p2pfl.support.units import list_text
 
+SPENT = (
+    "these data have spent their privacy budget; a next run needs a larger epsilon, or only new "
+    "records in a file with another name"
+)
+
 
 def model_of(seal: Seal) -> str:
     """Name a sealed model by its id and by those who trained it."""

@@ -100,11 +100,11 @@ def test_a_shift_that_does_not_fit_changes_nothing(at, nbytes):
 def test_a_plateau_needs_steps_and_several_seals_without_a_gain():
     plateau = Plateau(0)
     for at in range(10):
-        plateau.record(1 - at / 100, at * PATIENCE_STEPS)
+        plateau.record(1 - at / 100, at * PATIENCE_STEPS, now=0.0)
         assert not plateau.is_reached
     reached = []
     for at in range(10, 16):
-        plateau.record(0.909, at * PATIENCE_STEPS)
+        plateau.record(0.909, at * PATIENCE_STEPS, now=0.0)
         reached.append(plateau.is_reached)
     assert reached == [False] * 4 + [True] * 2
 

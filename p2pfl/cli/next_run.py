@@ -1,0 +1,53 @@
+"""Offers the next run to a site that is started again after its run has ended."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from dataclasses import replace
+
+import click
+
+from p2pfl.build import Prepared, state_path
+from p2pfl.build.next_run import finished_run
+from p2pfl.cli.output import echo
+from p2pfl.cli.typed_lines import has_terminal
+
+
+def offer_next_run(ready: Prepared) -> Prepared:
+    """Say whether the data are new, ask if somebody can answer, and return the node to start."""
+    config, budget = ready.config, ready.learner.budget
+    if not (config.seal and ready.learner.has_data and ready.role.keeps_models):
+        return ready
+    finished = finished_run(state_path(config), ready.role.data_mark(ready.learner))
+    if finished is None:
+        return ready
+    echo(finished.text)
+    is_decided = config.stop.next_run is not None or config.stop.run_number > finished.number
+    is_spent = budget is not None and not budget.steps_left  # the node's last line says so
+    if is_decided or is_spent or finished.has_new_data is False:
+        return ready
+    if not _can_ask():
+        echo("Unless another site has begun the next run, add --next-run to begin it.")
+        return ready
+    echo(
+        f"Run {finished.number + 1} would train on from that model, which is kept. The other sites "
+        "join it by giving their command again."
+    )
+    if budget is not None:
+        echo(
+            f"It spends privacy: these data have used epsilon {budget.spent:.3g} of "
+            f"{budget.config.epsilon:g}, and have {budget.steps_left} steps left."
+        )
+    is_wanted = click.confirm(f"Take part in run {finished.number + 1}?", default=budget is None)
+    stop = config.stop.model_copy(update={"next_run": is_wanted})
+    return replace(ready, config=config.model_copy(update={"stop": stop}))
+
+
+def _can_ask() -> bool:
+    """A shell would suspend a job that reads the terminal from the background."""
+    if has_terminal() and sys.platform != "win32":
+        with suppress(OSError):
+            return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    return has_terminal()

@@ -1,0 +1,76 @@
+"""A later run is begun without a number, and credits only those who train in it."""
+
+import asyncio
+
+import pytest
+
+from p2pfl.results.rules.wording import SPENT
+from tests.results.runs import NAMES, Run, run_of, until_ended
+from tests.results.test_protection import spec  # noqa: F401
+from tests.sim.sites import until
+from tests.tables.made_up import patients
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_late_site_with_its_old_command_joins_the_next_run_and_trains_its_result(tmp_path):
+    run = Run(tmp_path, members=3)
+    east, north, west = sites = [
+        run.add(name, patients(150, at), behind_nat=True) for at, name in enumerate(NAMES)
+    ]
+    run.add("host")
+
+    def trainers():
+        return sorted(east.node.sealer.trained_by().values())
+
+    async def script():
+        run.start()
+        await asyncio.sleep(15)
+        await east.node.sealer.finish()
+        first = await until_ended(*sites)
+        run.pass_days(30)
+        run.write(east, patients(900))
+        run.options(east)["next_run"] = True
+        run.start(east)
+        await until(lambda: east.node.layout.digest != first.candidate.layout)
+        run.start(north)
+        await until(lambda: len(trainers()) > 1, 30)
+        await run.stop(east, north)
+        del run.options(east)["next_run"]
+        run.start(east, north)
+        await asyncio.sleep(5)
+        assert trainers() == ["east", "north"]
+        assert run_of(east)["text"] == "waiting for 1 more site to join run 2; here: east, north"
+        run.start(west)
+        await until(lambda: len(trainers()) == 3, 30)
+        await asyncio.sleep(5)
+        await east.node.sealer.finish()
+        return await until_ended(*sites)
+
+    seal = run.play(script)
+    assert (seal.candidate.run, seal.is_complete) == (2, True)
+
+
+def test_private_sites_spend_nothing_on_a_double_and_begin_no_run_once_spent(tmp_path, spec):  # noqa: F811
+    privacy = {"epsilon": 3, "members": 2, "steps": 12, "hours": 0}
+    stop = {"members": 2, "sites": ["east", "north"], "minutes": 5}
+    run = Run(tmp_path, spec=spec, privacy=privacy, stop=stop)
+    east, north, double = run.add_sites()
+    double.name = run.options(double)["name"] = "east"
+
+    async def script():
+        run.start(east, double)
+        await asyncio.sleep(10)
+        assert "several nodes are called east and none north" in run_of(east)["text"]
+        assert run_of(east)["outlook"] == "time left: at most 5 min, by the time limit"
+        assert east.node.state.own_steps == double.node.state.own_steps == 0
+        await run.stop(double)
+        run.start(north)
+        await until(lambda: run_of(east)["outlook"].startswith("time left: about 1 min, if"))
+        assert (await until_ended(east, north)).shortfall == ""
+        spent = min(east, north, key=lambda site: run.task(site).latest.budget.steps_left)
+        run.start(spent)
+        await until_ended(spent)
+        assert run.reason(spent).endswith(SPENT)
+
+    run.play(script)
