@@ -286,6 +286,11 @@ class Trainer:
         least_s = max(self.config.train.cycle_min_s, _IDLE_MIN_S)
         pause_s = max(min((self.clock() - self.progress.last_cycle_at) / 2, _IDLE_MAX_S), least_s)
         pause_s *= self.rng.uniform(0.5, 1.5)  # nodes in lockstep would find each other busy
+        while self.spending and self.is_halted() and pause_s > _WAKE_S:
+            await asyncio.sleep(_WAKE_S)
+            pause_s -= _WAKE_S
+            if not self.is_halted():  # or the others would spend their budgets ahead of it
+                return
         await asyncio.sleep(min(pause_s, wait_s))
         if pause_s < wait_s:
             self.after_cycle()
