@@ -3,7 +3,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := .venv-lowest
-WITHOUT_TORCH := $(addprefix tests/,build cli core dashboard lan lockstep node results scenario sim sums support tables)
+WITHOUT_TORCH := $(addprefix tests/,build cli core dashboard join_page lan lockstep node results scenario sim study sums support tables)
 STAMP := $(VENV)/.installed
 # what the demo needs, which is little, and a part of the whole
 DEMO_STAMP := $(VENV)/.installed-demo

@@ -38,6 +38,17 @@ if sys.platform == "win32":  # which has no sweeps, no engine of real processes 
         "scenario/sweep",
     ]
 
+    @pytest.fixture(autouse=True)
+    def _own_state_directories(monkeypatch, tmp_path_factory):
+        """Tests move them with XDG_STATE_HOME, which Windows ignores; keep the user's own safe."""
+        home = str(tmp_path_factory.mktemp("home"))
+        monkeypatch.setenv("WIN_PD_OVERRIDE_LOCAL_APPDATA", home)
+        monkeypatch.setattr(
+            "platformdirs.user_state_dir",
+            lambda name: str(Path(os.environ.get("XDG_STATE_HOME", home), name)),
+        )
+
+
 _SLOW_FOLDERS = [Path(__file__).with_name(name) for name in ("integration", "page")]
 _EXTENDED = Path(__file__).with_name("extended")
 _EXTENDED_TIMEOUT_S = 6 * 3600

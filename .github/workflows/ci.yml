@@ -32,6 +32,9 @@ jobs:
         os: [macos-latest, windows-latest]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
+    env:
+      # tests write their own files without naming an encoding
+      PYTHONUTF8: "1"
     defaults:
       run:
         shell: bash

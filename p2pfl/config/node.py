@@ -60,7 +60,10 @@ class NodeConfig(Frozen):
         "training; above that, the node says at startup how much",
     )
     checkpoint_share: float = Field(
-        0.05, gt=0, le=1, description="share of the time that writing checkpoints may take"
+        0.05,
+        gt=0,
+        le=1,
+        description="share of the time for checkpoints; it spaces them by an hour at most",
     )
     fault_model: Literal["crash", "byzantine"] = Field(
         "crash",

@@ -66,7 +66,8 @@ class TrainConfig(WithAuto):
         "privacy or the byzantine fault model. auto: true unless `momentum = 0`",
     )
     evaluate_every_s: Positive = Field(
-        2.0, description="shortest pause between evaluations; they take a tenth of the time at most"
+        2.0,
+        description="shortest pause between evaluations; slow ones wait longer, up to an hour",
     )
     weighting: Literal["equal", "linear", "sqrt"] = Field(
         "linear",

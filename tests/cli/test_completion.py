@@ -16,6 +16,7 @@ from p2pfl.cli import main
 from p2pfl.core.topology import RULES
 from p2pfl.learning.task import BUILT_IN
 from tests.cli.commands import output
+from tests.platforms import needs_posix
 
 HERE = Path(sys.executable).parent
 Complete: TypeAlias = Callable[[str], list[str]]
@@ -146,6 +147,7 @@ REAL_LINES = [
 
 @pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash")
 @pytest.mark.parametrize(("line", "found"), REAL_LINES)
+@needs_posix
 def test_a_real_bash_completes(line: str, found: list[str]) -> None:
     script = (
         'eval "$(p2pfl completion bash)"\n'

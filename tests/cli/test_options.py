@@ -12,9 +12,11 @@ from p2pfl.errors import ConfigError
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.support.system import stop_signals
 from tests.cli.commands import failure, refusal
+from tests.platforms import needs_posix
 
 
 @pytest.mark.parametrize("is_ignored", [False, True])
+@needs_posix
 def test_a_closed_terminal_stops_a_command_unless_nohup_started_it(is_ignored: bool) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN if is_ignored else signal.SIG_DFL)
     try:

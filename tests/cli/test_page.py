@@ -37,6 +37,7 @@ from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.ports import PeerAnnouncement
 from tests.cli.commands import json_output, output, p2pfl, written
 from tests.dashboard.page_nodes import LiveNode, http_client, live_node, promtool_check
+from tests.platforms import has_mode, needs_posix
 
 KEY = SwarmKey.new()
 TIMEOUT_S = 60
@@ -136,6 +137,7 @@ async def test_open_starts_a_browser(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- a swarm with a key ---------------------------------------------------------------------------
 
 
+@needs_posix
 async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
     tmp_path: Path, key_file: str
 ) -> None:
@@ -239,7 +241,7 @@ async def test_prometheus_gets_a_certificate_for_a_keyed_swarm(
             "      # a node reuses its port if it is free; `p2pfl node --port PORT` fixes it\n"
             f'      - targets: ["{anna.address}"]\n'
         )
-        assert out.stat().st_mode & 0o777 == 0o600
+        assert has_mode(out, 0o600)
         assert "may be the only copy of a key" in str(await refused(*scraping))
     assert KEY.text not in out.read_text(encoding="utf-8")
     assert_valid(config, tmp_path)

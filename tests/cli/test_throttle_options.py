@@ -13,6 +13,7 @@ from click.testing import CliRunner
 
 from p2pfl.cli.node import load_config, node
 from p2pfl.errors import ConfigError
+from tests.platforms import needs_posix
 
 TIMEOUT_S = 60.0
 
@@ -55,6 +56,7 @@ def test_invalid_quiet_hours_are_refused_at_startup() -> None:
         load_config(None, (), {"task": "digits-numpy", "quiet_hours": ("22-7",)})
 
 
+@needs_posix
 def test_negative_niceness_without_root_names_the_allowed_range() -> None:
     script = (
         "import os\nfrom p2pfl.cli.node import _renice\n"
@@ -70,6 +72,7 @@ def test_negative_niceness_without_root_names_the_allowed_range() -> None:
     assert "only root may go below 0, give 0 to 19" in done.stdout
 
 
+@needs_posix
 def test_a_nice_node_is_nice_with_all_its_threads(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "p2pfl", "node", "digits-numpy", "--nice", "7", "--no-mdns"]
     command += ["--bind", "127.0.0.1", "--state-dir", str(tmp_path)]

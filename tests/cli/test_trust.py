@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import stat
 import time
 from dataclasses import replace
 from functools import partial
@@ -20,6 +19,7 @@ from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.storage.identity import node_key
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
 from tests.lan.credentials.test_revocations import LIAR, caught
+from tests.platforms import has_mode, needs_posix
 
 ADMIT = SwarmKey.new(ADMISSION)
 KEY = SwarmKey.new()
@@ -105,6 +105,7 @@ def refused(message: str, *options: str) -> None:
     assert ADMIT.text not in error
 
 
+@needs_posix
 def test_a_foreign_or_expired_certificate_or_an_unusable_node_key_is_refused(here: Path) -> None:
     refused("is for node ", "--cert", "strangers.crt")
     own = node_key(here / "state", swarm="default")
@@ -164,7 +165,7 @@ def test_a_key_in_a_file_is_for_its_owner_and_not_printed(tmp_path: Path) -> Non
     path = tmp_path / "swarm.key"
     done = p2pfl("key", "new", "--out", path)
     assert done.exit_code == 0
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert has_mode(path, 0o600)
     key = SwarmKey.load(path)
     assert key.text not in done.output
     assert f"--key-file {path}" in done.output
@@ -190,7 +191,7 @@ def test_a_strict_key_keeps_the_secret_and_the_public_apart_and_overwrites_nothi
     out = tmp_path / "kitchen"
     about = json_output("key", "new", "--strict", "--out", out)
     key = SwarmKey.load(out / "admission.key", ADMISSION)
-    assert stat.S_IMODE((out / "admission.key").stat().st_mode) == 0o600
+    assert has_mode(out / "admission.key", 0o600)
     assert (out / "swarm.crt").read_bytes() == pem(authority_certificate(key))
     assert about["tag"] == key.tag
     assert "is not empty" in refusal("key", "new", "--strict", "--out", out)

@@ -27,6 +27,7 @@ from p2pfl.lan.discovery.mdns import Mdns
 from p2pfl.lan.worker import background
 from tests.cli.commands import p2pfl, written
 from tests.cli.watch_server import Server, id_of, node_row, view
+from tests.platforms import needs_posix
 
 TIMEOUT_S = 60.0
 COMMAND = [sys.executable, "-m", "p2pfl", "watch"]
@@ -226,6 +227,7 @@ async def start_piped(*arguments: str) -> asyncio.subprocess.Process:
     )
 
 
+@needs_posix
 async def test_piped_watch_prints_lines_until_interrupted() -> None:
     node = server()
     async with asyncio.timeout(TIMEOUT_S), node.running():

@@ -19,6 +19,7 @@ from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from tests.dashboard.page_nodes import LiveNode, events, http_client, live_node
 from tests.lan.transport.test_http import come_true
+from tests.platforms import needs_loopback_network
 
 KEY = SwarmKey.new()
 PAGES = ("/", "/assets/page.css", "/v1/view", "/metrics")
@@ -168,6 +169,7 @@ async def test_the_stream_shows_a_peers_exchanges_and_its_departure() -> None:
         assert len(times) >= 3
 
 
+@needs_loopback_network
 async def test_streams_are_limited_and_do_not_block_exchanges(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -13,10 +13,12 @@ import pytest
 from p2pfl.config import ThrottleConfig
 from p2pfl.errors import ConfigError
 from p2pfl.lan.device import Device, Energy, psutil_for
+from tests.platforms import needs_posix
 
 RANGE_UJ = 262_143_328_850
 
 
+@needs_posix
 def test_quiet_hours_follow_a_device_that_travels_to_another_zone(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -52,6 +52,7 @@ from tests.lan.transport.test_http import (
     raw_reply,
     serving,
 )
+from tests.platforms import needs_loopback_network
 
 HOUR_S = 3600.0
 OURS, THEIRS = SwarmKey.new(), SwarmKey.new()
@@ -505,6 +506,7 @@ async def test_a_stalled_handshake_times_out(data: bytes, monkeypatch: pytest.Mo
     assert complaint == "no handshake within 0.5 s"
 
 
+@needs_loopback_network
 async def test_half_open_connections_do_not_keep_a_member_out(boris: FakeService) -> None:
     limits = LimitsConfig(connections=64, idle_timeout_s=60.0)
     async with anna_and_boris(boris, limits) as (client, server, _), AsyncExitStack() as crowd:

@@ -13,6 +13,7 @@ from p2pfl.core.topology import parse_rule
 from p2pfl.core.topology_analysis import ids, shape
 from p2pfl.errors import ConfigError
 from p2pfl.lan.topology_files import description, load_rule, read_rule
+from tests.platforms import needs_posix
 
 TOPOLOGIES = Path(__file__).parents[2] / "topologies"
 
@@ -124,6 +125,7 @@ def test_networkx_is_imported_lazily():
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
+@needs_posix
 def test_a_fifo_without_a_writer_is_refused_without_blocking(tmp_path):
     os.mkfifo(tmp_path / "pipe.graphml")
     with pytest.raises(ConfigError, match="not GraphML: no element found"):

@@ -6,15 +6,22 @@ from pathlib import Path
 import pytest
 
 from p2pfl.support.files import read_bounded
+from tests.platforms import needs_posix
 
 
 def test_an_oversized_file_is_refused(tmp_path: Path) -> None:
-    with (tmp_path / "holes").open("wb") as file:
-        file.truncate(2**40)
+    (tmp_path / "large").write_bytes(bytes(1001))
     with pytest.raises(OSError, match="it has more than 1,000 bytes"):
-        read_bounded(tmp_path / "holes", 1000)
+        read_bounded(tmp_path / "large", 1000)
 
 
+@needs_posix
+def test_an_endless_file_is_not_read_to_its_end() -> None:
+    with pytest.raises(OSError, match="it has more than 1,000 bytes"):
+        read_bounded(Path("/dev/zero"), 1000)
+
+
+@needs_posix
 def test_a_pipe_is_read_and_one_that_nobody_writes_into_is_empty(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)

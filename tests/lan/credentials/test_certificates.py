@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import ssl
-import stat
 import tempfile
 import time
 from contextlib import suppress
@@ -31,6 +30,7 @@ from p2pfl.lan.credentials.certificates import (
 )
 from p2pfl.lan.credentials.invitation import Access
 from p2pfl.lan.credentials.keys import ADMISSION, NodeKey, SwarmKey
+from tests.platforms import has_mode
 
 DAY_S = 86_400.0
 ADMIT, KEY = SwarmKey.new(ADMISSION), SwarmKey.new()
@@ -132,7 +132,7 @@ def test_only_the_swarms_authority_is_trusted_and_the_temporary_key_is_encrypted
     load = ssl.SSLContext.load_cert_chain
 
     def inspected(context: ssl.SSLContext, leaf: Path, key: Path, password: str) -> None:
-        assert stat.S_IMODE(key.parent.stat().st_mode) == 0o700
+        assert has_mode(key.parent, 0o700)
         seen.append(key.read_bytes())
         load(context, leaf, key, password)
 

@@ -11,6 +11,7 @@ from p2pfl.core.parameters import Entry, Layout
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation
 from p2pfl.lan.credentials.keys import INVITATION, SwarmKey, encode
+from tests.platforms import has_mode
 
 LAYOUT = Layout((Entry("w", (3, 2)),))
 KEY = SwarmKey(b"k" * 16)
@@ -29,7 +30,7 @@ def test_an_invitation_round_trips_and_its_file_is_private(access: Access, tmp_p
     assert made.addresses == ("[::1]:1", "10.0.0.0:4000", "10.0.0.1:4000"), "three suffice"
     made.keep(tmp_path)
     file = tmp_path / INVITATION_FILE
-    assert file.stat().st_mode & 0o777 == 0o600
+    assert has_mode(file, 0o600)
     assert Invitation.parse(str(file)) == Invitation.parse(made.text.lower()) == made
     assert (made.key, made.tag) == (access.swarm_key, None if access is KEYED else access.tag)
     assert KEY.secret.hex() not in repr(made)

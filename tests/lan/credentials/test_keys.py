@@ -21,6 +21,7 @@ from p2pfl.lan.credentials.keys import (
     parse_node,
     parse_request,
 )
+from tests.platforms import needs_posix
 
 LETTERS = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
@@ -91,6 +92,7 @@ def test_key_text_and_tag_are_stable_and_repr_hides_the_secret() -> None:
     assert str(key.secret) not in f"{key!r} {key}"
 
 
+@needs_posix
 def test_a_key_file_may_have_comments_and_is_warned_of_if_others_can_read_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

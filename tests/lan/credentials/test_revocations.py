@@ -28,6 +28,7 @@ from p2pfl.lan.credentials.revocations import (
     sign,
     verify_evidence,
 )
+from tests.platforms import needs_posix
 
 ANNA, BORIS, CARLA = ("a1" * 16, "b2" * 16, "c3" * 16)
 KEY, OTHER = SwarmKey(bytes(16), ADMISSION), SwarmKey(bytes(range(16)), ADMISSION)
@@ -192,6 +193,10 @@ def test_evidence_is_verified_from_its_file_alone(case: Path, tmp_path: Path) ->
         assert list(evidence_paths(path)) == [case]
     with pytest.raises(ConfigError, match="give a state directory or a file of evidence"):
         list(evidence_paths(tmp_path / "nowhere"))
+
+
+@needs_posix
+def test_a_pipe_is_no_evidence(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(ConfigError, match="it proves nothing"):
         verify_evidence(tmp_path / "pipe")

@@ -13,6 +13,7 @@ import pytest
 from p2pfl.config import PrivacyConfig
 from p2pfl.errors import LearnerError, StateError
 from p2pfl.lan.storage.budget_file import BudgetFile
+from tests.platforms import has_mode
 
 
 @contextmanager
@@ -64,7 +65,7 @@ def test_runs_add_up_in_the_privacy_report(tmp_path):
     assert (facts["steps"], facts["data"], facts["swarms"]) == (60, "ward.3", ["clinic"])
     assert facts["epsilon_spent"] == pytest.approx(0.84, abs=0.01)
     assert "more than 60 training steps" in (tmp_path / "ward.3.txt").read_text()
-    assert (tmp_path / "ward.3.ledger").stat().st_mode & 0o077 == 0
+    assert has_mode(tmp_path / "ward.3.ledger", 0o600)
 
 
 @pytest.mark.parametrize("damage", [os.unlink, lambda path: os.truncate(path, 200)])

@@ -29,6 +29,7 @@ from p2pfl.lan.storage.identity import (
     node_key,
 )
 from p2pfl.support.atomic_write import FileWatch, atomic_write
+from tests.platforms import has_mode, needs_posix
 
 SMALL = Layout((Entry("w", (3, 2)), Entry("b", (2,))))
 OTHER = Layout((Entry("w", (3, 3)), Entry("b", (3,))))
@@ -58,7 +59,7 @@ def test_every_start_keeps_the_id_and_has_raised_the_incarnation_on_the_disk(
             seen.add(state.node)
     key = NodeKey.load(path / NODE_KEY)
     assert seen == {key.node} == {hashlib.sha256(key.public).hexdigest()[:32]}
-    assert stat.S_IMODE((path / NODE_KEY).stat().st_mode) == 0o600
+    assert has_mode(path / NODE_KEY, 0o600)
     assert opened(tmp_path / "other")[0] != key.node
 
 
@@ -108,13 +109,14 @@ def test_any_changed_byte_of_the_identity_is_noticed(tmp_path: Path) -> None:
 # --- the node's key ------------------------------------------------------------------------------
 
 
+@needs_posix
 def test_opening_restricts_permissions_and_removes_temporary_files(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "made-by-hand"
     path.mkdir(mode=0o755)
     with StateDir.open(path, swarm="digits", layout=SMALL):
-        assert stat.S_IMODE(path.stat().st_mode) == 0o700
+        assert has_mode(path, 0o700)
     others = tmp_path / "thesis.txt"
     others.write_text("ten years")
     for name in ("checkpoint.safetensors", "journal.sqlite-wal", ".p2pfl-0123.tmp"):
@@ -153,6 +155,7 @@ def other_kind(file: Path) -> None:
         (lambda file: file.write_bytes(NodeKey.new().pem()), "is the key of node .*but"),
     ],
 )
+@needs_posix
 def test_a_key_that_cannot_be_used_is_refused_with_the_fix_and_no_new_one_is_made(
     tmp_path: Path, spoil: Callable[[Path], object], message: str
 ) -> None:
@@ -230,6 +233,7 @@ def test_a_directory_in_use_is_refused_names_the_process_and_is_free_once_closed
 # --- places that cannot be used ------------------------------------------------------------------
 
 
+@needs_posix
 def test_a_file_in_place_of_the_directory_or_a_link_in_place_of_the_lock_harms_nothing(
     tmp_path: Path,
 ) -> None:
@@ -342,6 +346,7 @@ def test_a_write_that_fails_leaves_the_old_file_and_no_other(tmp_path: Path) -> 
     assert contents(tmp_path) == {"x": b"old"}
 
 
+@needs_posix
 def test_a_private_file_is_synced_before_its_rename_and_has_mode_600(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

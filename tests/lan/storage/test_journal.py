@@ -27,6 +27,7 @@ from p2pfl.lan.storage.journal import SCHEMA, TABLES, SqliteJournal, events, rea
 from p2pfl.lan.worker import background
 from tests.lan.storage.test_checkpoint_file import small_disk as small_disk
 from tests.lan.transport.test_http import come_true
+from tests.platforms import has_mode
 
 WALL = 1.7e9
 
@@ -122,7 +123,7 @@ def test_tables_have_types_that_people_can_query_and_nobody_else_can_read_them(p
     writer = journal(path)
     writer.record(cycle(1))
     writer.flush()
-    assert {file.stat().st_mode & 0o777 for file in path.parent.iterdir()} == {0o600}
+    assert all(has_mode(file, 0o600) for file in path.parent.iterdir())
     assert len(list(path.parent.iterdir())) == 3
     with closing(sqlite3.connect(path)) as db:
         tables = {name for (name,) in db.execute("SELECT name FROM sqlite_master")}

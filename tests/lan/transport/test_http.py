@@ -52,6 +52,7 @@ from p2pfl.lan.transport import cache
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.transport.listener import ACCEPTS_PER_S, address_group
 from p2pfl.ports import HandlerResult, Relay, Response
+from tests.platforms import needs_loopback_network
 
 PATIENCE_S = 60.0
 ANNA, BORIS = "aaaa" * 4, "bbbb" * 4
@@ -806,6 +807,7 @@ async def take_slot(crowd: AsyncExitStack, at: HttpTransport, host: str) -> asyn
     return reader
 
 
+@needs_loopback_network
 async def test_an_address_that_takes_all_slots_gives_way_to_another() -> None:
     boris = FakeService()
     limits = LimitsConfig(connections=8, idle_timeout_s=60.0)
@@ -845,6 +847,7 @@ def test_the_addresses_that_one_device_may_take_count_as_one() -> None:
     assert address_group("10.0.0.1") != address_group("10.0.0.2")
 
 
+@needs_loopback_network
 async def test_the_connection_rate_is_limited_per_address() -> None:
     boris = FakeService()
     async with two(boris, LimitsConfig(connections=1000, idle_timeout_s=60.0)) as (client, server):
@@ -929,6 +932,7 @@ async def test_incomplete_pull_requests_take_no_slot() -> None:
 
 
 @pytest.mark.parametrize(("host", "sender"), [("127.0.0.66", ANNA), ("127.0.0.1", "cccc" * 4)])
+@needs_loopback_network
 async def test_the_holder_of_most_pull_slots_is_evicted(host: str, sender: str) -> None:
     model = encoded(16 * BIG)  # more than sockets hold
     boris = FakeService(lambda _: Model(1, model))

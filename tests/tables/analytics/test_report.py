@@ -1,6 +1,7 @@
 """The merged figures, and the warnings that made-up mistakes cause."""
 
 import os
+import re
 import zlib
 
 import numpy as np
@@ -111,7 +112,7 @@ def test_invalid_documents_are_skipped_and_odd_ones_stay_text():
     assert [one.statistics for one in report.sites] == ["exact", "exact", "withheld"]
     lines = list(report_lines(report))
     assert all(line.isprintable() and not line.startswith("fake") for line in lines)
-    assert any("--missing '" in line for line in lines)
+    assert any(re.search("--missing ['\"]", line) for line in lines)
 
 
 def test_whatever_valid_figures_peers_publish_give_a_report():

@@ -110,7 +110,10 @@ def test_the_order_of_a_date_comes_from_its_column_the_file_or_the_user(read):
         ("a,ill\n13/01/2024,0\n01/13/2024,1\n", "row 3, .* not a date with the day first"),
         ("a,ill\n2024-02-01,0\n2024-02-02,0\n2024-02-30,1\n", "row 4, .* is not a date"),
         ("a;ill\n7;0\n1.234;1\n", "site.csv, row 3, column 'a': '1.234' .* --decimal"),
-        ("a,ill\n1.5,0\n<5,1\n2,0\n", "row 3, column 'a': '<5' is not a number.* --missing 'a=<5'"),
+        (
+            "a,ill\n1.5,0\n<5,1\n2,0\n",
+            "row 3, column 'a': '<5' is not a number.* --missing ['\"]a=<5['\"]",
+        ),
         ("a,ill\n1.5,0\ninf,1\n2,0\n", "row 3, column 'a': 'inf' is not a number"),
         ("a,A,ill\n1,2,0\n", "columns 1 and 2 are both called 'a'"),
         ("a,il\n1,0\n", "no column 'ill' for --label; did you mean 'il'"),
