@@ -10,13 +10,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection
 
-from blake3 import blake3
 from torch import Tensor
 
-from p2pfl.core.parameters import chunks
 from p2pfl.learning.pytorch.arrays import bytes_of, is_dense
+from p2pfl.learning.pytorch.checksums import PIECE_BYTES, checksums
 
-_PIECE_BYTES = 1 << 16
 _BYTES_PER_CHECK = 1 << 20
 _COPIED_BYTES_MAX = 16 << 20
 
@@ -71,8 +69,8 @@ class FrozenWatch:
         for _ in range(len(self._turns)):
             at, name = self._turns[0]
             self._turns.rotate(-1)
-            piece = bytes_of(self._tensor_of(name))[at * _PIECE_BYTES : (at + 1) * _PIECE_BYTES]
-            if _checksum(piece) != self._checksums[name][at]:
+            piece = bytes_of(self._tensor_of(name))[at * PIECE_BYTES : (at + 1) * PIECE_BYTES]
+            if checksums(piece) != [self._checksums[name][at]]:
                 return True
             left -= len(piece)
             if left <= 0:
@@ -86,10 +84,5 @@ def _mark(tensor: Tensor) -> tuple[int, int]:
     return version, tensor.data_ptr() if is_dense(tensor) else id(tensor)
 
 
-def _checksums(tensor: Tensor) -> list[bytes]:
-    data = bytes_of(tensor).cpu()
-    return [_checksum(data[at]) for at in chunks(len(data), _PIECE_BYTES)]
-
-
-def _checksum(data: Tensor) -> bytes:
-    return blake3(data.cpu().numpy().data).digest(8)
+def _checksums(tensor: Tensor) -> list[int]:
+    return checksums(bytes_of(tensor))

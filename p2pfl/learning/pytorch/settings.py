@@ -18,7 +18,6 @@ from collections.abc import Callable, Collection, Iterator
 
 import numpy as np
 import torch
-from blake3 import blake3
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
@@ -26,6 +25,7 @@ from p2pfl.core.parameters.settings import SETTINGS_MAX, Kind, Setting, Settings
 from p2pfl.errors import StateError
 from p2pfl.learning.outputs import SAMPLED_VALUES, projections, warn_of_other_outputs
 from p2pfl.learning.pytorch.arrays import bytes_of, is_dense
+from p2pfl.learning.pytorch.checksums import checksums
 from p2pfl.learning.pytorch.norms import STATISTICS
 from p2pfl.learning.pytorch.tensors import named_layers
 
@@ -107,7 +107,7 @@ class ModuleSettings:
                 now.name,
             )
 
-    def _tensors(self) -> dict[Setting, bytes]:
+    def _tensors(self) -> dict[Setting, list[int]]:
         """The tensors to compare, draws first, with a checksum that shows any change."""
         found = {}
         for name, tensor, is_buffer in _constants(self._module):
@@ -201,8 +201,8 @@ def _is_mask(values: NDArray[np.float64]) -> bool:
     return 4 * len(np.unique(first)) < 3 * len(first) and not values.min() < 0 < values.max()
 
 
-def _checksum(tensor: Tensor) -> bytes:
-    return blake3(bytes_of(tensor).cpu().numpy().data).digest(8)
+def _checksum(tensor: Tensor) -> list[int]:
+    return checksums(bytes_of(tensor))
 
 
 def _sample(tensor: Tensor) -> NDArray[np.float64]:
