@@ -187,9 +187,17 @@ class SingleRecords:
         Raises:
             TaskError: the device has too little memory.
         """
+        self.each(rows, lambda row: np.add(total, sum_clipped(gradient_of(row), clip), out=total))
+
+    def each(self, rows: Rows, add: Callable[[int], object]) -> None:
+        """Call a function that adds one record's gradient to a sum, for each of these rows.
+
+        Raises:
+            TaskError: the device has too little memory.
+        """
         for row in rows.tolist():
             try:
-                total += sum_clipped(gradient_of(row), clip)
+                add(row)
             except Exception as error:  # stopping would tell the neighbours of this record
                 if is_out_of_memory(error):
                     raise TaskError(

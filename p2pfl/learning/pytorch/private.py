@@ -22,7 +22,8 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.loader import Loader
-from p2pfl.learning.private.private import Mechanism, Sum, sum_clipped
+from p2pfl.learning.private.private import Mechanism, Sum
+from p2pfl.learning.pytorch.clipping import ClippedTotal
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward
 from p2pfl.learning.task_type import Task
@@ -102,7 +103,7 @@ class PrivateBackward:
         state = dict(module.named_buffers()) | self._trained
         before = {name: tensor.detach().clone() for name, tensor in state.items()}
         with user_errors("the gradient of a single record", task.path):
-            self._one(loader, 0)
+            self._new_total(1.0).add(self._one(loader, 0))
         for name, tensor in (dict(module.named_buffers()) | self._trained).items():
             if name in before and not torch.equal(tensor, before[name]):
                 raise TaskError(f"'{name}' changes in the forward pass, which no noise covers")
@@ -125,49 +126,58 @@ class PrivateBackward:
             parameter.grad = part.view_as(parameter).to(parameter)
         return 0.0
 
+    def zero_gradients(self) -> float:
+        """As a call, but the gradients are 0: an optimizer can be tried without any record."""
+        for parameter in self._trained.values():
+            parameter.grad = torch.zeros_like(parameter)
+        return 0.0
+
     def clipped_sum(self, loader: Loader, rows: NDArray[np.intp], clip: float) -> Sum:
         """A `private.ClippedSum`; a record on which the user's code raises counts as zero.
 
         Raises:
             TaskError: the device has too little memory for a single record.
         """
-        total = np.zeros(sum(self._sizes))
+        total = self._new_total(clip)
+
+        def add_alone(row: int) -> None:
+            total.add(self._gradients(loader, np.array([row])))  # rounded as among others
+
         done = 0
         while done < len(rows):
             some = rows[done : done + max(self._at_once, 1)]
             if self._at_once <= 1:
-                self._single.add(total, partial(self._one, loader), some, clip)
+                self._single.each(some, add_alone)
             else:
                 try:
-                    total += sum_clipped(self._gradients(loader, some), clip)
+                    total.add(self._gradients(loader, some))
                 except Exception as error:
                     if is_out_of_memory(error):
                         self._at_once //= 2
                         continue
-                    self._single.add(total, partial(self._alone, loader), some, clip)
+                    self._single.each(some, add_alone)
             done += len(some)
-        return total
+        return total.read()
 
-    def _alone(self, loader: Loader, row: int) -> NDArray[np.float32]:
-        """The (1, d) gradient of one record, rounded as among others."""
-        return self._gradients(loader, np.array([row]))
+    def _new_total(self, clip: float) -> ClippedTotal:
+        return ClippedTotal(sum(self._sizes), self._device.device, clip)
 
-    def _gradients(self, loader: Loader, rows: NDArray[np.intp]) -> NDArray[np.float32]:
+    def _gradients(self, loader: Loader, rows: NDArray[np.intp]) -> Tensor:
         if self._at_once <= 1:
             return self._one(loader, rows[0])
         return self._many(loader, np.resize(rows, self._at_once))[: len(rows)]
 
-    def _one(self, loader: Loader, row: int) -> NDArray[np.float32]:
+    def _one(self, loader: Loader, row: int) -> Tensor:
         """The (1, d) gradient of one record."""
         loss, trained = self._loss(self._device.put(loader.record(row))), [*self._trained.values()]
         parts = torch.autograd.grad(loss, trained, materialize_grads=True)
-        return torch.cat([part.to_dense().reshape(1, -1) for part in parts], 1).cpu().numpy()
+        return torch.cat([part.to_dense().reshape(1, -1) for part in parts], 1)
 
-    def _many(self, loader: Loader, rows: NDArray[np.intp]) -> NDArray[np.float32]:
+    def _many(self, loader: Loader, rows: NDArray[np.intp]) -> Tensor:
         """The (n, d) gradients of n records."""
         each = grad(lambda weights, record: functional_call(self._loss, weights, (record,)))
         weights = {name: parameter.detach() for name, parameter in self._trained.items()}
         records = self._device.put(loader.records(rows))
         with warnings.catch_warnings(action="ignore"):  # of operations that vmap loops over
             parts = vmap(each, (None, 0), randomness="different")(weights, records)
-        return torch.cat([part.reshape(len(rows), -1) for part in parts.values()], 1).cpu().numpy()
+        return torch.cat([part.reshape(len(rows), -1) for part in parts.values()], 1)
