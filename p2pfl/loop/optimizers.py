@@ -7,6 +7,7 @@ from typing import Any
 
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.optimizer import learning_rate
+from p2pfl.learning.pytorch.tensors import placement
 from p2pfl.ports import OPTIMIZER, State, with_prefix
 
 
@@ -40,11 +41,37 @@ class LoopOptimizers:
             if "index" in arrays:
                 own = {OPTIMIZER + name: a for name, a in arrays.items() if "/" not in name}
                 restore_moments(optimizer, own)
+                _restore_again_if_moved(getattr(optimizer, "optimizer", optimizer), own)
 
     def clear_non_finite(self) -> None:
         """Mend the moments after the weights were rolled back."""
         for optimizer, moments in self._all:
             moments.clear_non_finite(optimizer)
+
+
+def _restore_again_if_moved(optimizer: Any, saved: State) -> None:
+    """Let restored moments follow a model that is moved or cast before its first step.
+
+    A program's first start works without this, since that step makes the moments.
+    """
+    if not (hasattr(optimizer, "register_step_pre_hook") and optimizer.state):
+        return
+    parameters = [one for group in optimizer.param_groups for one in group["params"]]
+    placed = placement(parameters)
+    pending = [(optimizer.state, saved)]
+
+    def before_step(stepping: Any, *_: Any) -> None:
+        if not pending:  # torch does not let a hook remove itself
+            return
+        restored, arrays = pending.pop()
+        # a program that has loaded or cleared the moments since then keeps its own
+        if restored and stepping.state is restored and placement(parameters) != placed:
+            groups = stepping.param_groups
+            restored.clear()
+            restore_moments(stepping, arrays)
+            stepping.param_groups = groups  # loading copies them, and the program may hold one
+
+    optimizer.register_step_pre_hook(before_step)
 
 
 def peak_learning_rate(optimizer: Any) -> float:

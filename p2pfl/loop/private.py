@@ -13,6 +13,7 @@ from p2pfl.learning.data.loader import Loader
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.pytorch.device import Device
 from p2pfl.learning.pytorch.private import PrivateBackward
+from p2pfl.learning.pytorch.tensors import placement
 from p2pfl.learning.task_type import Task
 from p2pfl.loop.learner import LoopLearner, Timing, Weights
 
@@ -40,10 +41,11 @@ class PrivateLoop(LoopLearner):
         timing: Timing,
     ) -> None:
         super().__init__(weights, optimizer, 0, timing)
-        task = Task(name="join", model=tuple, train_data=tuple, test_data=tuple, loss=loss)
+        self._module = module
+        self._mechanism = mechanism
+        self._task = Task(name="join", model=tuple, train_data=tuple, test_data=tuple, loss=loss)
         self._loader = Loader(train, tuple, "join: data") if isinstance(train, tuple) else train
-        device = Device(module, str(next(module.parameters()).device), "float32")
-        self._backward = PrivateBackward(task, module, device, mechanism, self._loader)
+        self._follow_module()
         mechanism.use(train)
         self.budget, self._has_gradient = mechanism.budget, False
         self.summary += "; private only while the loop changes it by private_backward() alone"
@@ -54,6 +56,8 @@ class PrivateLoop(LoopLearner):
         """Set the gradients at the node's weights; False if it asks for no step in this time."""
         if not self._await_request(timeout_s):
             return False
+        if placement(self._module.parameters()) != self._placement:
+            self._follow_module()
         self.load(mixed)
         self._backward(self._loader)
         self._has_gradient = True
@@ -81,6 +85,13 @@ class PrivateLoop(LoopLearner):
         super().close()
         for guard in self._guards:
             guard.remove()
+
+    def _follow_module(self) -> None:
+        """Compute where the model is now; anywhere else, every record would fail and count as 0."""
+        module = self._module
+        device = Device(module, str(next(module.parameters()).device), "float32")
+        self._backward = PrivateBackward(self._task, module, device, self._mechanism, self._loader)
+        self._placement = placement(module.parameters())
 
 
 def _refuse_backward(parameter: Tensor) -> None:

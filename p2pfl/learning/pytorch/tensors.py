@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 import torch
 from torch import Tensor, nn
@@ -91,6 +91,11 @@ def named_layers(module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
     """Yield each layer with the prefix of its tensors' names, such as `body.0.`."""
     for path, layer in module.named_modules(remove_duplicate=False):
         yield _COMPILED.sub("", f"{path}." if path else ""), layer
+
+
+def placement(tensors: Iterable[Tensor]) -> list[tuple[torch.device, torch.dtype]]:
+    """The device and type of each tensor, which show that a model was moved or cast."""
+    return [(tensor.device, tensor.dtype) for tensor in tensors]
 
 
 def _identities(layers: Collection[nn.Module]) -> list[int]:
