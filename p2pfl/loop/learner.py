@@ -184,9 +184,9 @@ class LoopLearner(Learner):
     def load(self, mixed: GossipState) -> None:
         """Set the loop's model to the node's weights; requires that the node has all its steps."""
         x, self._x, self._mixes = mixed.x, None, mixed.mixes
-        if mixed.age or mixed.mixes:  # else x is the model itself, rounded to float32
-            self.weights.write(x)
-        self._start, self._x = self.weights.read(), x
+        is_own = not (mixed.age or mixed.mixes)  # x is the model itself, rounded to float32
+        self._start = self.weights.read() if is_own else self.weights.load(x)
+        self._x = x
         self.weights.hold()
 
     def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
@@ -275,6 +275,7 @@ class LoopLearner(Learner):
             self.weights.after_training()
             if self.moments is not None:
                 self.moments.merge()
+                self.moments.publish()
         if not (is_valid and self._capture()):
             update, base = LearnerError("the loop's weights are not finite"), None
             self.weights.restore(self._captured)
@@ -409,6 +410,11 @@ class ArrayWeights:
         self._replace(self.layout.views(vector))
         if read_back:
             self.read(vector)
+
+    def load(self, vector: Vector) -> Vector:
+        """Set the shared values, and return them as their types have rounded them."""
+        self.write(vector)
+        return self.read()
 
     def descent(self, direction: Vector) -> Callable[[float], None]:
         """Return a function that subtracts rate x `direction`, (d,), from the shared values."""

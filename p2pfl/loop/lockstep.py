@@ -321,6 +321,8 @@ class LockstepLoop:
         if not self._own.position.round:
             self._describe_model()  # a model may complete its configuration in its first step
         update = self._encode(), self._steps, self._rates, float(self._loss), seconds
+        if self._learner.moments is not None:
+            self._learner.moments.publish(must_copy=True)
         self._thread.call(partial(self._member.offer, *update))
         self._wait()
         self._next_round()
@@ -379,9 +381,11 @@ class LockstepLoop:
             self._load()
 
     def _load(self) -> None:
-        self._weights.write(self._thread.state.x)
-        is_rounded = not self._weights.exact_size
-        self._start = self._weights.read(self._start) if is_rounded else None
+        self._start = None
+        if self._weights.exact_size:
+            self._weights.write(self._thread.state.x)
+        else:
+            self._start = self._weights.load(self._thread.state.x)
 
     def _holds_common_model(self) -> bool:
         """Whether the loop's trained weights are still those that `_load` has given it."""

@@ -11,6 +11,7 @@ Losing or repeating a slice does no harm, so there is no exactly-once bookkeepin
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Protocol
 
 import numpy as np
@@ -68,9 +69,14 @@ class SharedMoments:
     Args:
         moments: of the learner's optimizer.
         size: d, values of the model.
+        publish: makes the moments readable by the event loop, where that takes a copy. The learner
+            calls it with each update.
     """
 
-    def __init__(self, moments: SecondMoments, size: int) -> None:
+    def __init__(
+        self, moments: SecondMoments, size: int, publish: Callable[..., None] = lambda **_: None
+    ) -> None:
+        self.publish = publish
         self._moments = moments
         self._limit_bytes = min(_INBOX_MODELS * size, _INBOX_BYTES_MAX)
         self._inbox = deque[tuple[int, Bytes]]()

@@ -2,12 +2,16 @@
 
 Any optimizer that keeps `exp_avg_sq` and `exp_avg` in the shape of its parameters has them: Adam,
 AdamW, NAdam, RAdam and their like. Those of private parameters are never read.
+
+The network's thread reads moments in the CPU's memory directly. It must not touch an accelerator,
+so the thread that trains encodes the moments there, and publishes a copy of one byte a value.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from functools import cache
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -15,9 +19,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pfl.core.parameters import Vector
-from p2pfl.core.update.moments import SharedMoments
+from p2pfl.core.codecs import Bytes
+from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.update.moments import SharedMoments, decode, encode
 from p2pfl.learning.pytorch.weights import ModuleWeights
+
+_UNREAD_UPDATES_MAX = 32
+"""A copy that nobody reads is renewed only so often, for the first peer that comes."""
+_VALUES_AT_ONCE = 1 << 22
 
 
 class _Piece(NamedTuple):
@@ -48,25 +57,45 @@ class AdamMoments:
             for index, group in enumerate(optimizer.param_groups)
             for parameter in group["params"]
         }
+        self._published: Bytes | None = None
+        self._updates_until_copy = 0
 
     def read(self, at: slice) -> Vector:
         """Return the bias-corrected moments; NaN for parameters that have none."""
-        out = np.full(at.stop - at.start, np.nan, np.float32)
-        for piece in self._pieces(at):
-            out[piece.at] = piece.second.float().cpu().numpy() / piece.bias_correction
+        self._updates_until_copy = 0
+        if (codes := self._published) is None:
+            out = np.full(at.stop - at.start, np.nan, np.float32)
+        else:
+            out = decode(codes[at])
+            out = np.pad(out, (0, at.stop - at.start - len(out)), constant_values=np.nan)
+        for piece in self._pieces(at, only_cpu=True):
+            out[piece.at] = piece.second.float().numpy() / piece.bias_correction
         return out
+
+    def publish(self, *, must_copy: bool = False) -> None:
+        """Renew the copy of an accelerator's moments, if it was read; call it between steps."""
+        self._updates_until_copy -= 1
+        is_due = must_copy or self._updates_until_copy <= 0
+        if not is_due or all(one.is_cpu for one in self._parameters):
+            return
+        self._updates_until_copy = _UNREAD_UPDATES_MAX
+        codes = np.zeros(self._ends[-1], np.uint8)
+        for at in chunks(len(codes), _VALUES_AT_ONCE):
+            for piece in self._pieces(at):
+                codes[at][piece.at] = _download(piece.second.float() / piece.bias_correction)
+        self._published = codes
 
     def average(self, at: slice, theirs: Vector) -> None:
         """Average, but lower no moment so far that the next step would exceed the learning rate."""
         for place, first, second, bias_correction in self._pieces(at):
             own = second.float()
-            mean = torch.from_numpy(theirs[place]).to(own.device) * bias_correction
+            mean = _upload(theirs[place], own.device) * bias_correction
             mean.add_(own).mul_(0.5)
             least = first.float().square().mul_(bias_correction).minimum(own)
             mean = mean.maximum(least).to(second.dtype)
             second.copy_(mean.where(mean.isfinite(), second))
 
-    def _pieces(self, at: slice) -> Iterator[_Piece]:
+    def _pieces(self, at: slice, *, only_cpu: bool = False) -> Iterator[_Piece]:
         optimizers = self._optimizers()
         for index in range(bisect_right(self._ends, at.start), len(self._parameters)):
             parameter = self._parameters[index]
@@ -80,6 +109,8 @@ class AdamMoments:
             first = state.get("exp_avg")
             second = state.get("exp_avg_sq")
             if not (_is_dense(first, parameter) and _is_dense(second, parameter)):
+                continue
+            if only_cpu and not second.is_cpu:
                 continue
             group = optimizer.param_groups[group_index]
             steps = float(state.get("step", group.get("step", 0)))
@@ -102,7 +133,27 @@ def shared_moments(
     """Return what shares the moments of these weights; None unless an optimizer is Adam's kin."""
     if not any("betas" in group for one in optimizers() for group in one.param_groups):
         return None
-    return SharedMoments(AdamMoments(optimizers, weights.parameters()), weights.layout.size)
+    moments = AdamMoments(optimizers, weights.parameters())
+    return SharedMoments(moments, weights.layout.size, moments.publish)
+
+
+@cache
+def _values_of_codes(device: torch.device) -> Tensor:
+    return torch.from_numpy(decode(np.arange(256, dtype=np.uint8))).to(device)
+
+
+def _download(moments: Tensor) -> Bytes:
+    """`encode` on the moments' device."""
+    values = _values_of_codes(moments.device)[1:]
+    codes = torch.bucketize(moments, (values[:-1] + values[1:]) / 2, right=True) + 1
+    return (codes * moments.isfinite()).to(torch.uint8).cpu().numpy()
+
+
+def _upload(moments: Vector, device: torch.device) -> Tensor:
+    """Put a peer's moments on a device; an accelerator gets their codes, which lose nothing."""
+    if device.type == "cpu":
+        return torch.from_numpy(moments)
+    return _values_of_codes(device)[torch.from_numpy(encode(moments)).to(device).long()]
 
 
 def _is_dense(moment: Any, parameter: Tensor) -> bool:

@@ -12,8 +12,8 @@ Private heads: Arivazhagan et al., arXiv:1912.00818. Private norms: Li et al., a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 
 import numpy as np
 import torch
@@ -165,9 +165,29 @@ class ModuleWeights:
         """Set the shared values from (d,) float32; `read_back` rounds it to what the module has."""
         for name, view in self._views(vector).items():
             tensor = self[name.removesuffix(SQRT)]
-            overwrite(tensor, view.square() if name.endswith(SQRT) else view)
+            stored = _stored(name, view, tensor.dtype)
+            overwrite(tensor, stored)
             if read_back and tensor.dtype != view.dtype and not name.endswith(SQRT):
-                view.copy_(tensor)
+                view.copy_(stored)
+
+    def load(self, vector: Vector) -> Vector:
+        """As `write` and then `read`, but nothing is copied back from the device."""
+        held = vector.copy()
+        self.write(held, read_back=True)
+        for name, view in self._views(held).items():
+            if name.endswith(SQRT):
+                view.copy_(_stored(name, view, self[name.removesuffix(SQRT)].dtype)).sqrt_()
+        return held
+
+    @contextmanager
+    def undoing(self) -> Iterator[None]:
+        """Put the shared and the private values back after the block."""
+        shared, local = self.read(), self._local.state()
+        try:
+            yield
+        finally:
+            self.write(shared)
+            self._local.restore(local)
 
     def descent(self, direction: Vector) -> Callable[[float], None]:
         """Return a function that subtracts rate x `direction`, (d,), from the shared parameters."""
@@ -310,6 +330,12 @@ def check_parameters(module: nn.Module) -> None:
             raise TaskError(f"model(): '{name}' has dtype {parameter.dtype}, expected floating")
         if not is_dense(parameter):
             raise TaskError(f"model(): '{name}' is trained and sparse; make its values a parameter")
+
+
+def _stored(name: str, values: Tensor, dtype: torch.dtype) -> Tensor:
+    """The values of a layout's entry, as the module's tensor of this type holds them."""
+    values = values.square() if name.endswith(SQRT) else values
+    return values if values.dtype == dtype else values.to(dtype)
 
 
 def _group(layer: nn.Module, attribute: str, buffers: str, keeps_modes: bool) -> str:
