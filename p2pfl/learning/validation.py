@@ -125,6 +125,11 @@ def describe(value: object) -> str:
     return type(value).__name__ + (f" of {len(value)}" if isinstance(value, tuple | list) else "")
 
 
+def on_host(values: Any) -> Any:
+    """Copy a torch tensor from an accelerator, where numpy cannot read it; all else passes."""
+    return values.cpu() if getattr(values, "is_cpu", None) is False else values
+
+
 def _table(table: Any, where: str, name: str) -> NDArray[np.float32]:
     """Convert a pandas table of numbers and booleans, naming the column that is neither."""
     columns = []
@@ -148,7 +153,7 @@ def _numbers(values: Any, where: str, name: str) -> NDArray[Any]:
         is_label_column = name == "y" and len(values.columns) == 1
         values = values.iloc[:, 0] if is_label_column else _table(values, where, name)
     try:
-        array = np.asarray(values)
+        array = np.asarray(on_host(values))
     except (ValueError, TypeError, RuntimeError) as error:
         raise TaskError(f"{where}: {name} is not an array of numbers: {error}") from None
     if array.dtype.kind not in "biuf":

@@ -176,7 +176,7 @@ class Loader:
             found = [targets_of(self._dataset[row]) for row in range(self.samples)]
         if found is None or found[0] is None or np.ndim(found[0]):
             raise TaskError(f"{self.where} has not one class per sample; use the partition 'iid'")
-        return np.asarray(found)
+        return np.asarray(map_tensors(Tensor.cpu, found))
 
     def record(self, row: int) -> Any:
         """One sample as a batch of its own; a `DataLoader` lends only its collation."""
@@ -196,7 +196,7 @@ class Loader:
         """
         each = [tensors_of(self.record(row))[0] for row in range(len(self.labels(False)))]
         is_regular = len({tensor.shape for tensor in each}) == 1
-        return torch.cat(each).numpy() if is_regular else np.empty((len(each), 0))
+        return torch.cat(each).cpu().numpy() if is_regular else np.empty((len(each), 0))
 
     def _batch(self, rows: NDArray[np.intp]) -> Any:
         if self._dataset is not None:

@@ -18,7 +18,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.data.data import Data, Schema, count, is_pair, subset
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
-from p2pfl.learning.validation import IGNORED, Arrays, describe
+from p2pfl.learning.validation import IGNORED, Arrays, describe, on_host
 from p2pfl.support.text import nfc
 
 log = logging.getLogger(__name__)
@@ -152,7 +152,7 @@ def valid_records(given: Any, schema: Schema, like: Arrays) -> tuple[Arrays, Row
 
 def _numbers(values: Any, classes: Mapping[str, int]) -> NDArray[Any]:
     """An array of numbers, with NaN for each cell that is none."""
-    if (array := np.asarray(values)).dtype.kind in "biuf":
+    if (array := np.asarray(on_host(values))).dtype.kind in "biuf":
         return array
 
     def number(cell: Any) -> float:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
@@ -25,27 +26,29 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 ACCELERATORS = ("cuda", "mps", "xpu")
+"""The kinds that `--device` can name."""
 _HALF = (torch.bfloat16, torch.float16)
 
 
 def find_device(name: str) -> torch.device:
-    """Resolve a device name; `auto` is the first of `ACCELERATORS` that works, else the CPU.
+    """Resolve a device name; `auto` is torch's accelerator if that works, else the CPU.
 
     Raises:
         ConfigError: torch finds no such device, or cannot compute on it.
     """
     if name == "cpu":
         return torch.device(name)
-    found = [kind for kind in ACCELERATORS if getattr(torch, kind).is_available()]
     if name == "auto":
-        for kind in found:
-            if (fault := _fault_of(torch.device(kind))) is None:
-                return torch.device(kind)
-            log.warning("%s is not used, since torch cannot compute on it: %s", kind, fault)
+        is_there = torch.accelerator.is_available()
+        if found := torch.accelerator.current_accelerator() if is_there else None:
+            if (fault := _fault_of(found)) is None:
+                return found
+            log.warning("%s is not used, since torch cannot compute on it: %s", found, fault)
         return torch.device("cpu")
     device = torch.device(name)
     if device.type in ACCELERATORS:
-        count = getattr(torch, device.type).device_count() if device.type in found else 0
+        backend = getattr(torch, device.type)
+        count = backend.device_count() if backend.is_available() else 0
         if (device.index or 0) >= count:
             raise ConfigError(
                 f"device is '{name}', but torch {torch.__version__} finds {count} of that kind; "
@@ -105,6 +108,41 @@ class Device:
         is_scaled = scales and self._training == torch.float16
         self.scaler = torch.GradScaler(self.device.type, enabled=is_scaled)
         self._rows_max: dict[bool, int] = {}
+        self._is_default = torch.get_default_device().type != "cpu"
+        self._thread = None if self._is_cpu else ThreadPoolExecutor(1, "p2pfl-device")
+
+    def run(self, work: Callable[..., T], *arguments: Any) -> T:
+        """Do some work and wait for it; it must not call `run` itself.
+
+        An accelerator is given all work by one thread, since two can abort the process on MPS.
+        `torch.set_default_device` holds for one thread only, so a task's call of it is repeated.
+        """
+
+        def with_default() -> T:
+            with self.device if self._is_default else nullcontext():
+                return work(*arguments)
+
+        return self._thread.submit(with_default).result() if self._thread else with_default()
+
+    def check_precision(self) -> None:
+        """Try to scale a loss: older releases of torch need float64 for it, which MPS lacks.
+
+        Raises:
+            ConfigError: training needs that, and it fails.
+        """
+        if self._is_cpu or not self.scaler.is_enabled():
+            return
+        weight = torch.ones(1, device=self.device, requires_grad=True)
+        scaler = torch.GradScaler(self.device.type)
+        try:
+            weight.grad = scaler.scale(weight.detach())
+            scaler.step(torch.optim.SGD([weight]))
+            scaler.update()
+        except (RuntimeError, TypeError, AssertionError) as error:
+            raise ConfigError(
+                f"torch {torch.__version__} cannot train in float16 on {self.device}; give "
+                "--precision bfloat16, or upgrade torch"
+            ) from error
 
     def widen(self, module: nn.Module) -> None:
         """Convert the frozen values of half precision too, and compute in float32 from now on."""
@@ -221,7 +259,7 @@ def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
     """
     state = torch.default_generator.get_state()
     torch.default_generator.manual_seed(seed)
-    if device is not None and device.type in ACCELERATORS:
+    if device is not None and device.type not in ("cpu", "meta"):
         backend = getattr(torch, device.type)
         getattr(backend, "manual_seed_all", backend.manual_seed)(seed)
     try:

@@ -29,12 +29,13 @@ def common_draws(seed: int, *, is_exact: bool = False) -> Iterator[None]:
         if is_exact and not _rounds_once():
             stack.enter_context(_FusedUniform())  # type: ignore[no-untyped-call]
         stack.enter_context(seeded(seed))
+        torch.manual_seed(seed)  # reaches every accelerator too, without starting one
         yield
 
 
 def _fused(unit: Tensor, low: float, high: float) -> Tensor:
     """Scale float32 values from [0, 1) to [low, high) with one rounding; float64 is exact here."""
-    start, end = torch.tensor([low, high], dtype=torch.float32).unbind()
+    start, end = torch.tensor([low, high], dtype=torch.float32, device="cpu").unbind()
     return (unit.double() * (end - start).double() + start.double()).float()
 
 
@@ -42,7 +43,7 @@ def _rounds_once() -> bool:
     """Whether this processor's kernel for `uniform_` fuses its multiplication and addition."""
 
     def drawn(low: float, high: float) -> Tensor:
-        values = torch.empty(256, dtype=torch.float32)
+        values = torch.empty(256, dtype=torch.float32, device="cpu")
         return values.uniform_(low, high, generator=torch.Generator().manual_seed(0))
 
     return torch.equal(drawn(-0.3, 0.3), _fused(drawn(0, 1), -0.3, 0.3))

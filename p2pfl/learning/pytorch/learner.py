@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pfl.core.parameters import LARGE_VALUES, Vector
@@ -38,7 +39,7 @@ from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
-from p2pfl.learning.pytorch.optimizer import Optimizer, learning_rate
+from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, learning_rate
 from p2pfl.learning.pytorch.second_moments import shared_moments
 from p2pfl.learning.pytorch.tensors import abbreviated
 from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
@@ -107,6 +108,7 @@ class TorchLearner(Learner):
         if task.is_precision_given and task.precision == "float32" and self._device.has_half_base:
             self._device.widen(module)  # only now, so that the base has one hash on all nodes
             self._weights.accept_frozen()
+        self._device.check_precision()
         self.layout = self._weights.layout
         self.has_private = self._weights.has_private
         self.summary = f"{self._weights.summary}{self._describe_modes()}; on {self._device}"
@@ -119,11 +121,12 @@ class TorchLearner(Learner):
         self.moments = shared_moments(lambda: [self._optimizer.inner], self._weights)
         self._rng = np.random.default_rng((seed, 1))
         self._order_rng = np.random.default_rng(seed)
+        check_test = partial(self._device.run, self._checked, parts.test, "test_data()")
         if parts.compares_outputs:
-            self._weights.compare_outputs(partial(self._checked, parts.test, "test_data()"))
+            self._weights.compare_outputs(check_test)
         self.use(train)
         self._batches = (batch for _ in count() for batch in self._next_batches())
-        self._test, row_values, _ = self._checked(parts.test, "test_data()")
+        self._test, row_values, _ = check_test()
         self._test_rows = task.eval_batch_size or max(
             task.batch_size, _evaluation_rows(module, row_values)
         )
@@ -137,7 +140,7 @@ class TorchLearner(Learner):
             TaskError: they do not fit the model; nothing was changed.
         """
         with self._computing:
-            self._use(train)
+            self._device.run(self._use, train)
 
     def _use(self, train: Data) -> None:
         needs_two = False
@@ -159,10 +162,34 @@ class TorchLearner(Learner):
         self._train = loader
         self._needs_two_samples = needs_two
 
+    def try_step(self) -> None:
+        """Take a step and undo it, before any training; it spends no privacy budget.
+
+        Raises:
+            TaskError: it has failed.
+        """
+        with user_errors("training", self._task.path):
+            self._device.run(self._try_step)
+
+    def _try_step(self) -> None:
+        with (
+            self._weights.undoing(),
+            seeded(0, self._device.device),
+            self._device.allocating(*_MOMENTS),
+            suppress(LearnerError),  # training survives a loss that is not finite
+        ):
+            if self._private is not None:
+                self._optimizer.step(self._private.zero_gradients)
+            else:
+                batch = next(self._train.epoch(self._task.batch_size))
+                self._optimizer.step(self._closure_of(batch, "a trial step"))
+        self._optimizer.zero_grad()
+        self._renew_optimizer()
+
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from: (d,) float32, new."""
         if self._is_initial:
-            return self._weights.read()
+            return self._device.run(self._weights.read)
         return self._parts.learner(self._parts.train, 0).initial()
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
@@ -174,7 +201,7 @@ class TorchLearner(Learner):
             TaskError: the device has too little memory.
         """
         with self._computing:
-            return self._step(weights, steps, momentum)
+            return self._device.run(self._step, weights, steps, momentum)
 
     def _step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
         self._load(weights)
@@ -197,26 +224,28 @@ class TorchLearner(Learner):
             delta = self._weights.read()
             private = self._weights.state()
             delta -= weights
-            update = checked_update(delta, np.array(losses), statistics.mean(rates))
+            update = checked_update(delta, _read_losses(losses), statistics.mean(rates))
             if any(np.isnan(array).any() for array in private.values()):
                 raise LearnerError(f"local weights are not finite after {steps} local steps")
         except LearnerError:
-            private, progress = self._captured
-            self._weights.restore(private)
-            self._optimizer = Optimizer(self._task, self._module, self._device.scaler)
-            self._optimizer.resume(progress["optimizer"])
-            self._moments.capture(self._optimizer.inner)
+            self._weights.restore(self._captured[0])
+            self._renew_optimizer()
             raise
         self._weights.after_training()
         if self.moments is not None:
             self.moments.merge()
+            self.moments.publish()
         self._capture(private)
         return update
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """Measure `weights`, (d,) float32, on the test data; `metrics.py` lists the figures."""
+        with self._computing:
+            return self._device.run(self._evaluate, weights)
+
+    def _evaluate(self, weights: Vector) -> Evaluation:
         scores = Scores(self._task)
-        with self._computing, self._evaluating():
+        with self._evaluating():
             self._load(weights)
             for batch in self._test.epoch(self._test_rows):
                 for piece in self._device.in_pieces(batch, partial(self._measure, "test_data()")):
@@ -237,6 +266,9 @@ class TorchLearner(Learner):
 
     def restore(self, state: State) -> None:
         """Continue from a saved `state`; a `DataLoader` or a stream begins a new epoch."""
+        self._device.run(self._restore, state)
+
+    def _restore(self, state: State) -> None:
         self._weights.restore(state)
         with self._device.allocating(*_MOMENTS):
             restore_moments(self._optimizer.inner, state)
@@ -249,7 +281,13 @@ class TorchLearner(Learner):
 
     def frozen(self) -> State:
         """The frozen parameters, unless they are too large to keep a copy of."""
-        return self._weights.frozen()
+        return self._device.run(self._weights.frozen)
+
+    def _renew_optimizer(self) -> None:
+        """Drop the moments, and go back in the schedule to the latest finished cycle."""
+        self._optimizer = Optimizer(self._task, self._module, self._device.scaler)
+        self._optimizer.resume(self._captured[1]["optimizer"])
+        self._moments.capture(self._optimizer.inner)
 
     def _capture(self, private: State) -> None:
         progress = {
@@ -267,10 +305,13 @@ class TorchLearner(Learner):
             return
         try:
             with suppress(TaskError, RuntimeError):  # what ended training must not end saving
-                self._captured = self._weights.state(is_thorough=True), self._captured[1]
-                self._moments.capture(self._optimizer.inner, must_copy=True)
+                self._device.run(self._capture_thoroughly)
         finally:
             self._computing.release()
+
+    def _capture_thoroughly(self) -> None:
+        self._captured = self._weights.state(is_thorough=True), self._captured[1]
+        self._moments.capture(self._optimizer.inner, must_copy=True)
 
     def _next_batches(self) -> Iterator[Any]:
         batches = self._train.training(self._order)
@@ -280,19 +321,26 @@ class TorchLearner(Learner):
         self._is_initial = False
         self._weights.write(weights)
 
-    def _closure(self, when: str) -> Callable[[], float]:
+    def _closure(self, when: str) -> Callable[[], Loss]:
         """The function that computes the gradients and the loss of the next step."""
         if self._private is not None:
             return partial(self._private, self._train)
-        return partial(self._device.in_pieces, next(self._batches), partial(self._backward, when))
+        return self._closure_of(next(self._batches), when)
 
-    def _backward(self, when: str, pieces: Iterator[tuple[Any, float]]) -> float:
+    def _closure_of(self, batch: Any, when: str) -> Callable[[], Loss]:
+        return partial(self._device.in_pieces, batch, partial(self._backward, batch, when))
+
+    def _backward(self, batch: Any, when: str, pieces: Iterator[tuple[Any, float]]) -> Loss:
         """Compute the gradients of one batch; return its loss."""
         self._optimizer.zero_grad()
         total = 0.0
         for piece, share in pieces:
             with self._device.autocast():
                 result = self._forward(piece, "train_data()")
+            is_queued = share == 1 and not result.loss.is_cpu
+            if is_queued and not self._forward.is_unlabelled(result, batch):
+                torch.autograd.backward(self._device.scaler.scale(result.loss))
+                return result.loss.detach()  # it is checked at the end of the cycle
             loss = result.loss.item()
             if math.isfinite(loss):
                 scaled = self._device.scaler.scale(result.loss)
@@ -351,6 +399,13 @@ class TorchLearner(Learner):
         if not fixed:
             return ""
         return f"; in eval mode: {abbreviated(fixed, others) if others else 'all layers'}"
+
+
+def _read_losses(losses: list[Loss]) -> NDArray[np.float64]:
+    """Return losses as numbers, with a single copy from the device."""
+    queued = [loss.float().reshape(()) for loss in losses if isinstance(loss, Tensor)]
+    read = iter(torch.stack(queued).tolist() if queued else ())
+    return np.array([next(read) if isinstance(loss, Tensor) else loss for loss in losses])
 
 
 def _evaluation_rows(module: nn.Module, row_values: int) -> int:

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.errors import TaskError
-from p2pfl.learning.data.loader import TARGET_KEYS, targets_of
+from p2pfl.learning.data.loader import TARGET_KEYS, targets_of, tensors_of
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, describe
 
@@ -73,12 +73,21 @@ class Forward:
             raise TaskError(f"{self._source} gives a number that does not depend on the parameters")
         return Result(loss, outputs, targets, axis)
 
-    def is_unlabelled(self, result: Result) -> bool:
-        """Whether all labels are ignored, which makes their mean loss NaN."""
+    def is_unlabelled(self, result: Result, batch: Any = None) -> bool:
+        """Whether all labels are ignored, which makes their mean loss NaN.
+
+        Args:
+            result: of a batch.
+            batch: the same before it went to the device; reading its labels needs no wait.
+        """
         ignored = getattr(self._task.loss, "ignore_index", None)
         targets = result.targets
         if not isinstance(targets, Tensor) or targets.is_floating_point():
             return False
+        if batch is not None:
+            (given,) = tensors_of(targets_of(batch))
+            is_shifted = result.class_axis == -1 and given.shape != targets.shape
+            targets = given[:, 1:] if is_shifted else given
         is_ignored = (targets < 0) | (targets == (IGNORED if ignored is None else ignored))
         if isinstance(result.outputs, Tensor) and result.outputs.ndim > targets.ndim:
             is_ignored |= targets >= max(result.outputs.shape[result.class_axis], 2)

@@ -8,11 +8,11 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from p2pfl.errors import TaskError
 from p2pfl.learning.pytorch.moments import decode, encode
@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from p2pfl.learning.task_type import Task
 
 log = logging.getLogger(__name__)
+
+Loss: TypeAlias = float | Tensor
+"""On an accelerator a loss stays a tensor, since reading it would wait for all queued work."""
 
 WARM_UP_STEPS, CLIP_NORM = 20, 1.0
 """Of `optimizer = "adamw"`, unless the task has its own `scheduler` or `clip_norm`."""
@@ -63,7 +66,7 @@ class Optimizer:
         if self._needs_closure and scaler.is_enabled():
             raise TaskError(f"{describe(self.inner)} cannot train in float16; use bfloat16")
 
-    def step(self, backward: Callable[[], float]) -> float:
+    def step(self, backward: Callable[[], Loss]) -> Loss:
         """Take one step and return the loss before it; `backward` computes loss and gradients."""
         if self._is_plain:
             loss = backward()
@@ -72,7 +75,7 @@ class Optimizer:
             return loss
         losses = []
 
-        def closure() -> float:
+        def closure() -> Loss:
             losses.append(backward())
             if self._clip_norm is not None and self._has_gradients():
                 self._scaler.unscale_(self.inner)

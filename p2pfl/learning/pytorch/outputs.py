@@ -113,7 +113,7 @@ class _Probe:
             arguments.append(leaf)
         args, kwargs = structure.unflatten(arguments)
         try:
-            with _plain_float32(), seeded(int(jitter > 0)), mode:
+            with _CPU, _plain_float32(), seeded(int(jitter > 0)), mode:
                 given = scores_of(module(*args, **kwargs))
         except _PrivateMatrixError as reached:
             given = reached.args

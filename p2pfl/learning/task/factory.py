@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -124,9 +125,10 @@ class Prepared(LoadedTask):
             if task.learner is not None:
                 return self._custom_learner(task.learner, train, seed, model)
             if is_module(model):
-                from p2pfl.learning.pytorch.learner import TorchLearner
+                from p2pfl.learning.pytorch.fallback import torch_learner
 
-                learner = TorchLearner(self, train, seed, model, mechanism)
+                anew = partial(_model, task, self.swarm_seed)
+                learner = torch_learner(self, train, seed, model, mechanism, anew)
             elif _is_estimator(model):
                 from p2pfl.learning.sklearn_learner import SklearnLearner
 

@@ -35,6 +35,8 @@ _CHARACTERS_MAX = 20 * TOKENS_MAX
 _PROBE_TEXT = "The Probe costs 12.50 €, Grüße aus Zürich; 联邦学习"
 _PROBE_TOLERANCE = 0.005
 """Relative error; engines in float32 differ by 0.0003, and a copy in int8 by 0.19."""
+_DEVICE_ERRORS = RuntimeError, TypeError
+"""Only CUDA has a class for a lack of memory, and MPS refuses float64 with a `TypeError`."""
 _PROBES = 3
 _NOISE_MAX = 1e-4
 """Between two embeddings of one input; the order of a sum may change them by about 1e-6."""
@@ -118,7 +120,7 @@ class Network:
             with torch.inference_mode():
                 outputs = self._model(**{key: one.to(self._device) for key, one in inputs.items()})
                 hidden: torch.Tensor = outputs.last_hidden_state.cpu()
-        except RuntimeError as error:  # only CUDA has a class for a lack of memory
+        except _DEVICE_ERRORS as error:
             if self._device.type == "cpu":
                 raise
             self._fall_back(f"fails ({_first_line(error)})")
@@ -139,7 +141,7 @@ class Network:
             self._model.to(device)
             if not _is_close(self._probe(), expected):
                 self._fall_back("gives other numbers than the CPU")
-        except RuntimeError as error:
+        except _DEVICE_ERRORS as error:
             self._fall_back(f"fails ({_first_line(error)})")
 
     def _fall_back(self, reason: str) -> None:

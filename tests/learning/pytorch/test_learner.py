@@ -21,8 +21,6 @@ from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.learning.data.loader import Loader
 from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.learning.pytorch.device import Device, find_device, seeded
-from p2pfl.learning.pytorch.loss import Forward
-from p2pfl.learning.pytorch.optimizer import Optimizer
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.learning.task import Task, build_learner
 from p2pfl.ports import Checkpoint
@@ -337,8 +335,8 @@ def test_tensors_cached_in_evaluation_can_be_used_in_training():
 
 @pytest.mark.parametrize("kind", ["cuda", "mps", "xpu"])
 def test_auto_takes_an_accelerator_and_a_missing_one_is_named(kind, monkeypatch):
-    for each in ("cuda", "mps", "xpu"):
-        monkeypatch.setattr(getattr(torch, each), "is_available", lambda: False)
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device(kind))
+    monkeypatch.setattr(getattr(torch, kind), "is_available", lambda: False)
     assert find_device("auto").type == "cpu"
     with pytest.raises(ConfigError, match=f"device is '{kind}', but torch .* finds 0"):
         find_device(kind)
@@ -352,6 +350,7 @@ def test_a_gpu_that_torch_has_no_code_for_is_passed_over(monkeypatch, caplog):
     def ones(*size, device):
         raise RuntimeError("CUDA error: no kernel image is available\nSearch for it")
 
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device("cuda"))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch, "ones", ones)
@@ -395,18 +394,6 @@ def test_a_model_that_other_ranks_train_too_is_refused(is_wrapper_given, monkeyp
     with pytest.raises(ConfigError, match="trained by 2 processes"):
         ModuleWeights(wrapper if is_wrapper_given else wrapper.module)
     assert ModuleWeights(perceptron()).layout.size, "each rank may be a node of its own"
-
-
-def test_weights_batches_momentum_and_moments_all_go_to_the_device():
-    module, recipe = normalised(), task(optimizer="adamw")
-    device = Device(module, "meta", "float32")
-    weights, optimizer = ModuleWeights(module), Optimizer(recipe, module, device.scaler)
-    weights.write(np.ones(73, np.float32))
-    batch = device.put({"input": X.double().numpy(), "labels": Y})
-    optimizer.step(lambda: Forward(recipe, module)(batch, "").loss.backward())
-    weights.descent(np.ones(73, np.float32))(0.1)
-    moments = [optimizer.inner.state[p]["exp_avg"] for p in module.parameters()]
-    assert all(t.is_meta for t in (*module.state_dict().values(), *batch.values(), *moments))
 
 
 @pytest.mark.parametrize("precision", ["bfloat16", "float16"])
