@@ -29,7 +29,8 @@ _WITHOUT_FALLBACK = (
     "native_group_norm",
     "native_layer_norm",
 )
-_AUTOCAST = ("linear", "conv2d", "matmul")
+_AUTOCAST = {"linear": None, "conv2d": None, "matmul": None, "cross_entropy_loss": torch.float32}
+"""The type that these compute in under autocast; None is the one that was asked for."""
 
 
 @dataclass(eq=False)
@@ -94,9 +95,9 @@ class StandIn(backend_registration._DummyBackendModule):
         for name in _WITHOUT_FALLBACK:
             operator = getattr(torch.ops.aten, name).default
             aten.impl(name, partial(self._kernel, operator), "PrivateUse1")
-        for name in _AUTOCAST:
+        for name, dtype in _AUTOCAST.items():
             operator = getattr(torch.ops.aten, name).default
-            aten.impl(name, partial(_autocast, operator), "AutocastPrivateUse1")
+            aten.impl(name, partial(_autocast, operator, dtype), "AutocastPrivateUse1")
         # `module.to` then keeps the parameters that an optimizer holds, as it does with a GPU
         for key in ("PrivateUse1", "AutogradPrivateUse1"):
             aten.impl("_has_compatible_shallow_copy_type", lambda *_: True, key)
@@ -175,7 +176,14 @@ def install():
     device = StandIn()
     backend_registration._setup_privateuseone_for_python_backend(NAME, device)
     device.register_kernels()
+    torch.UntypedStorage.clone = _clone_storage
     return device
+
+
+def _clone_storage(storage):
+    """For `deepcopy`. torch's own method needs an allocator, which Python cannot register."""
+    as_bytes = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
+    return as_bytes.clone().untyped_storage()
 
 
 def _makes_host_wait(operator):
@@ -184,10 +192,12 @@ def _makes_host_wait(operator):
     return operator._opname != "index" and bool(tags & {*operator.tags})  # a mask calls `nonzero`
 
 
-def _autocast(operator, *args):
-    dtype = torch.get_autocast_dtype(NAME)
+def _autocast(operator, dtype, *args):
+    def cast(one):
+        return one.to(dtype or torch.get_autocast_dtype(NAME)) if one.is_floating_point() else one
+
     with torch.autocast(NAME, enabled=False):
-        return operator(*tree_map_only(torch.Tensor, lambda one: one.to(dtype), args))
+        return operator(*tree_map_only(torch.Tensor, cast, args))
 
 
 class _DLTensor(ctypes.Structure):

@@ -25,7 +25,7 @@ class Point(nn.Module):
         self.ballast = nn.Parameter(torch.zeros(ballast))
 
     def forward(self, target):
-        return ((self.w - torch.tensor(target)) ** 2).sum()
+        return ((self.w - torch.tensor(target, device=self.w.device)) ** 2).sum()
 
 
 @dataclass
@@ -36,7 +36,7 @@ class Outcome:
     @property
     def weights(self):
         tensors = self.model.state_dict().items()
-        return np.concatenate([t.float().reshape(-1) for n, t in tensors if "tracked" not in n])
+        return np.concatenate([t.cpu().float().ravel() for n, t in tensors if "tracked" not in n])
 
     @property
     def seal(self):

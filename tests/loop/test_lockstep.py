@@ -22,7 +22,7 @@ class Slope(Point):
     """Its gradient is constant, so that the sum of all steps is known."""
 
     def forward(self, direction):
-        return -(self.w * torch.tensor(direction, dtype=self.w.dtype)).sum()
+        return -(self.w * self.w.new_tensor(direction)).sum()
 
 
 def test_all_steps_of_all_members_add_up_to_one_sealed_model():

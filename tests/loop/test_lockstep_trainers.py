@@ -17,7 +17,15 @@ ROWS = 40
 
 
 def fit_transformers(
-    folder, checkpoint=None, *, evaluates=True, afterwards=None, sets=None, best=None, **options
+    folder,
+    checkpoint=None,
+    *,
+    evaluates=True,
+    afterwards=None,
+    sets=None,
+    best=None,
+    use_cpu=True,
+    **options,
 ):
     from transformers import Trainer, TrainingArguments
 
@@ -39,7 +47,8 @@ def fit_transformers(
         eval_steps=4,
         save_steps=5,
         metric_for_best_model=best,
-        use_cpu=True,
+        use_cpu=use_cpu,
+        dataloader_pin_memory=False,
         report_to=[],
         disable_tqdm=True,
     )
