@@ -13,31 +13,33 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pfl.core.parameters import chunks
+
 PIECE_BYTES = 1 << 16
 _WORD_BYTES = 4
 _PIECE_WORDS = PIECE_BYTES // _WORD_BYTES
+_FACTORS = np.random.default_rng(0).integers(1 << 63, size=_PIECE_WORDS) | 1
 _BYTES_AT_ONCE = 64 * PIECE_BYTES
 """Bounds the memory of the products, which is twice as much."""
 
 
 def checksums(data: Tensor) -> list[int]:
     """Return a checksum for each `PIECE_BYTES` of (n,) uint8; only these leave the device."""
-    whole = len(data) - len(data) % PIECE_BYTES
-    blocks = (*data[:whole].split(_BYTES_AT_ONCE), data[whole:])  # type: ignore[no-untyped-call]
-    sums = [_sums(block) for block in blocks if len(block)]
+    if data.numel() % _WORD_BYTES or data.storage_offset() % _WORD_BYTES:
+        data = nn.functional.pad(data, (0, -data.numel() % _WORD_BYTES))
+    if data.is_cpu:  # each cycle checks many small pieces, and numpy's calls cost far less
+        words = data.numpy().view(np.int32)
+        pieces = (words[at] for at in chunks(len(words), _PIECE_WORDS))
+        return [int(piece @ _FACTORS[: len(piece)]) for piece in pieces]
+    sums = [_sums(data[at].view(torch.int32)) for at in chunks(len(data), _BYTES_AT_ONCE)]
     return torch.cat(sums).tolist() if sums else []
 
 
-def _sums(block: Tensor) -> Tensor:
-    """The checksums of whole pieces, or of a single shorter one."""
-    if len(block) % _WORD_BYTES or block.storage_offset() % _WORD_BYTES:
-        block = nn.functional.pad(block, (0, -len(block) % _WORD_BYTES))
-    width = min(len(block) // _WORD_BYTES, _PIECE_WORDS)
-    words = block.view(torch.int32).view(-1, width)
-    return words.long().mul_(_factors(block.device)[:width]).sum(1)
+def _sums(words: Tensor) -> Tensor:
+    pieces = nn.functional.pad(words, (0, -len(words) % _PIECE_WORDS)).view(-1, _PIECE_WORDS)
+    return pieces.long().mul_(_factors_on(words.device)).sum(1)
 
 
 @cache
-def _factors(device: torch.device) -> Tensor:
-    drawn = np.random.default_rng(0).integers(1 << 63, size=_PIECE_WORDS)
-    return torch.from_numpy(drawn | 1).to(device)
+def _factors_on(device: torch.device) -> Tensor:
+    return torch.from_numpy(_FACTORS).to(device)
