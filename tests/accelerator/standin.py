@@ -176,12 +176,13 @@ def install():
     device = StandIn()
     backend_registration._setup_privateuseone_for_python_backend(NAME, device)
     device.register_kernels()
+    # torch's own need an allocator, which Python cannot register
     torch.UntypedStorage.clone = _clone_storage
+    torch.accelerator.empty_cache = lambda: None
     return device
 
 
 def _clone_storage(storage):
-    """For `deepcopy`. torch's own method needs an allocator, which Python cannot register."""
     as_bytes = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
     return as_bytes.clone().untyped_storage()
 

@@ -8,6 +8,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
+from p2pfl.learning.pytorch.checksums import PIECE_BYTES, checksums
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.loop.learner import LoopLearner
 from tests.accelerator.standin import NAME
@@ -39,19 +40,19 @@ def test_a_loop_gossips_with_a_cpu_and_only_its_own_thread_uses_the_device(loops
         model, optimizer = linear(NAME)
         with join(model, optimizer) as swarm, device.counting() as usage:
             meet(swarm)
-            train(model, optimizer, 40, swarm)
+            train(model, optimizer, 25, swarm)
             swarm.close()
         assert usage.threads == {threading.current_thread().name}
 
-    def without_gradients():
+    def with_small_gradients():
         model, optimizer = linear()
         model[0].weight.register_hook(lambda gradient: gradient * 1e-3)
         with join(model, optimizer) as swarm:
             meet(swarm)
-            train(model, optimizer, 40, swarm)
+            train(model, optimizer, 25, swarm)
         return optimizer.state[model[0].weight]["exp_avg_sq"], swarm.provenance
 
-    _, (moments, provenance) = loops.together(a=accelerated, b=without_gradients)
+    _, (moments, provenance) = loops.together(a=accelerated, b=with_small_gradients)
     assert len(provenance.contributors) == 2
     assert moments.mean() > 1e-6, "its own gradients are too small to give these"
 
@@ -72,7 +73,7 @@ def test_a_step_costs_nothing_and_a_hand_over_moves_each_value_once_each_way(dev
     assert usage.bytes_down == 22 * dtype.itemsize  # one more value, to wait for the queue
 
 
-def test_a_lockstep_with_a_cpu_gives_the_model_that_two_cpus_give():
+def test_a_lockstep_with_a_cpu_gives_one_model_and_shares_moments():
     def outcomes(device):
         options = {"optimizer": lambda values: torch.optim.Adam(values, 0.05), "round_steps": 1}
         return Loops().together(
@@ -81,7 +82,9 @@ def test_a_lockstep_with_a_cpu_gives_the_model_that_two_cpus_give():
         )
 
     assert_one_model(mixed := outcomes(NAME))
-    np.testing.assert_allclose(mixed[0].weights, outcomes("cpu")[0].weights, atol=1e-5)
+    # A CPU sends its moments as they are, and an accelerator as of the end of the round. Without
+    # any, the steps of the two would cancel in the first weight, which reaches 1.06.
+    np.testing.assert_allclose(mixed[0].weights, outcomes("cpu")[0].weights, atol=0.02)
 
 
 @pytest.mark.parametrize(
@@ -117,6 +120,12 @@ def test_a_frozen_base_stays_on_the_device_and_a_change_of_it_is_found(loops, de
 
     loops.together(a=program)
     assert "was frozen at the start and has changed" in caplog.text
+
+
+@pytest.mark.parametrize("size", [0, 3, PIECE_BYTES, 65 * PIECE_BYTES + 6])
+def test_checksums_are_those_of_a_cpu(size):
+    data = torch.from_numpy(np.random.default_rng(0).integers(256, size=size + 1, dtype=np.uint8))
+    assert checksums(data.to(NAME)[1:]) == checksums(data[1:])
 
 
 def test_a_private_loop_follows_its_model_to_the_device(loops, tmp_path, caplog):

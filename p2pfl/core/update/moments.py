@@ -74,7 +74,7 @@ class SharedMoments:
     """
 
     def __init__(
-        self, moments: SecondMoments, size: int, publish: Callable[..., None] = lambda **_: None
+        self, moments: SecondMoments, size: int, publish: Callable[[], None] = lambda: None
     ) -> None:
         self.publish = publish
         self._moments = moments

@@ -72,11 +72,10 @@ class AdamMoments:
             out[piece.at] = piece.second.float().numpy() / piece.bias_correction
         return out
 
-    def publish(self, *, must_copy: bool = False) -> None:
+    def publish(self) -> None:
         """Renew the copy of an accelerator's moments, if it was read; call it between steps."""
         self._updates_until_copy -= 1
-        is_due = must_copy or self._updates_until_copy <= 0
-        if not is_due or all(one.is_cpu for one in self._parameters):
+        if self._updates_until_copy > 0 or all(one.is_cpu for one in self._parameters):
             return
         self._updates_until_copy = _UNREAD_UPDATES_MAX
         codes = np.zeros(self._ends[-1], np.uint8)
