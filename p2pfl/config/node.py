@@ -49,6 +49,11 @@ class NodeConfig(Frozen):
         description="neighbour rule over the members: full, ring, random-S, exponential, torus, "
         "star, random-regular-K, small-world-K, or edges:a--b,b--c by id or name",
     )
+    repair_topology: bool = Field(
+        True,
+        description="with listed links, go around members that are absent and take in unlisted "
+        "ones; false, as in scenarios: models travel over the listed links only",
+    )
     checkpoint_every_s: Positive = Field(
         10.0,
         description="shortest interval between checkpoints; the two budgets below can lengthen it",

@@ -111,7 +111,8 @@ class GossipConfig(WithAuto):
     exchanges_per_cycle: Count = Field(
         2,
         description="exchanges started after each cycle. auto: 2, and 1 on a busy processor; with "
-        "a small model, a fast link and over 10 steps, the first of the two starts halfway",
+        "a small model, a fast link and over 10 steps, the first of the two starts halfway. "
+        "`random-S` has S",
     )
     fresh_cycles: Positive = Field(
         1.0,

@@ -1,7 +1,7 @@
 """Topology rules: a node's neighbours as a pure function of the live members.
 
     full              all other members
-    random-S          all other members, of which at most S are sampled per cycle
+    random-S          all other members, of which S are sampled per cycle
     ring              the next and the previous of the sorted ids
     torus-C           a grid of C columns over the sorted ids, closed in both directions
     exponential       1, 2, 4, ... places away in both directions
@@ -104,6 +104,21 @@ class Rule:
     def draws(self) -> int | None:
         """Maximum number of neighbours sampled per cycle; None if the rule sets no limit."""
         return self.parameter if self.name == "random" else None
+
+    @property
+    def follows_ids(self) -> bool:
+        """Whether a member's links depend on its place among the sorted ids."""
+        return not self.links and self.name not in ("full", "random")
+
+    def listed_neighbours(
+        self, me: str, members: Sequence[str], names: Mapping[str, str]
+    ) -> tuple[str, ...]:
+        """Return those `neighbours` that the edge list names, without any repair."""
+        adjacent = _adjacency(self.links)
+        assigned = _assign_vertices(tuple(members), adjacent.keys(), names)
+        mine = next((vertex for vertex, holders in assigned.items() if me in holders), "")
+        near = (mine, *adjacent.get(mine, ()))
+        return tuple(sorted({one for vertex in near for one in assigned.get(vertex, ())} - {me}))
 
     def neighbours(
         self, me: str, members: Sequence[str], names: Mapping[str, str] = _NO_NAMES

@@ -6,9 +6,12 @@ networkx is imported lazily, to keep a node's start fast.
 from __future__ import annotations
 
 import difflib
+import logging
 import re
 from collections.abc import Mapping
+from functools import cache
 from io import BytesIO
+from os.path import isfile
 from pathlib import Path
 from typing import Any
 
@@ -16,16 +19,25 @@ from p2pfl.core.topology import RULES, Rule, edges, parse_rule, with_parameter
 from p2pfl.errors import ConfigError
 from p2pfl.support.decoding import decode_text
 from p2pfl.support.files import read_bounded
-from p2pfl.support.toml import TOPOLOGY_ENDINGS, parse_toml
+from p2pfl.support.toml import TOPOLOGY_ENDINGS, files_by_name, parse_toml
+
+log = logging.getLogger(__name__)
 
 
 def load_rule(text: str) -> Rule:
     """Parse `text` as a rule, or read it as a file if it ends in `.toml` or `.graphml`.
 
+    A file that is not there may be one that comes with p2pfl, with or without `topologies/`.
+
     Raises:
         ConfigError: as for `read_rule` and `p2pfl.core.topology.parse_rule`.
     """
-    return read_rule(Path(text)) if is_topology_file(text) else parse_rule(text)
+    if not is_topology_file(text):
+        return parse_rule(text)
+    path = Path(text)
+    if not isfile(path) and path.parent in (Path(), Path("topologies")):
+        path = files_by_name("topologies", path.suffix.lower()).get(path.stem, path)
+    return read_rule(path)
 
 
 def is_topology_file(text: str) -> bool:
@@ -72,7 +84,9 @@ def _table(path: Path) -> dict[str, Any]:
     except ValueError as error:
         # an invalid path, such as one with a NUL byte
         raise ConfigError(f"cannot be read: {error}") from None
-    return _graphml(content) if path.suffix.lower() == ".graphml" else parse_toml(content)
+    return (
+        _graphml(content, path.name) if path.suffix.lower() == ".graphml" else parse_toml(content)
+    )
 
 
 def _from_table(table: Mapping[str, Any]) -> Rule:
@@ -110,7 +124,7 @@ def _reject_unknown(values: Mapping[str, Any], allowed: list[str]) -> None:
             raise ConfigError(f"unknown key '{key}' = {values[key]!r}{hint}")
 
 
-def _graphml(content: bytes) -> dict[str, Any]:
+def _graphml(content: bytes, name: str) -> dict[str, Any]:
     """Convert GraphML to the table that the equivalent TOML file would give."""
     import networkx as nx
 
@@ -123,8 +137,18 @@ def _graphml(content: bytes) -> dict[str, Any]:
         raise ConfigError(
             "the graph is directed, neighbours must be mutual: edgedefault=undirected"
         )
-    links = [[str(a), str(b)] for a, b in graph.edges()]
+    if any(weight != 1 for *_, weight in graph.edges(data="weight", default=1)):
+        _warn_once(f"{name}: the weights of its links are not used; see gossip.mixing_rule")
+    if lone := list(nx.isolates(graph)):
+        _warn_once(f"{name}: nodes without a link are left out: {len(lone)}, such as {lone[0]!r}")
+    # networkx calls the nodes of a grid "(0, 1)", and a comma separates links
+    links = [[str(end).replace(", ", " ") for end in link] for link in graph.edges()]
     return {"edges": links, "description": graph.graph.get("description")}
+
+
+@cache
+def _warn_once(text: str) -> None:
+    log.warning("%s", text)
 
 
 def _as_xml(content: bytes) -> bytes:

@@ -31,6 +31,15 @@ def check_config(config: NodeConfig) -> None:
         )
 
 
+def with_draws(config: NodeConfig) -> NodeConfig:
+    """Return the configuration with the S exchanges a cycle of `random-S`, unless it sets them."""
+    gossip, draws = config.gossip, parse_rule(config.topology).draws or 0
+    if draws <= gossip.exchanges_per_cycle or not gossip.is_auto("exchanges_per_cycle"):
+        return config
+    gossip = gossip.model_copy(update={"exchanges_per_cycle": draws})
+    return config.model_copy(update={"gossip": gossip})
+
+
 def check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None) -> None:
     """Check that the node can keep to its throttle.
 

@@ -33,7 +33,7 @@ from p2pfl.core.update.rule import choose_rule
 from p2pfl.core.wire.messages import AGE_MAX, SwapMoments
 from p2pfl.errors import ConfigError
 from p2pfl.node import features
-from p2pfl.node.config_checks import check_config, check_throttle
+from p2pfl.node.config_checks import check_config, check_throttle, with_draws
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.moments import MomentSwaps
@@ -178,6 +178,7 @@ class Node:
         queued_s: Clock = lambda: 0.0,
     ) -> None:
         check_config(config)
+        config = with_draws(config)
         learner = with_defaults(learner)
         if config.privacy.is_on != (learner.budget is not None):
             raise ConfigError(
@@ -377,6 +378,7 @@ class Node:
             limit=self.config.limits.max_peers,
         )
         self.puller = Puller(
+            is_linked=self.initiator.is_linked,
             state=self.state,
             members=self.members,
             trust=self.trust,

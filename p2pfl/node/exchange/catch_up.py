@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -46,6 +47,7 @@ class Puller:
     recorder: Recorder
     rng: np.random.Generator
     spawn: Spawn
+    is_linked: Callable[[str], bool]
     download: Download = field(init=False)
     uploads: Uploads = field(init=False)
     _mixes_at_download: int = 0
@@ -79,7 +81,7 @@ class Puller:
         if not state.should_catch_up(age) or (is_large and age < DOWNLOAD_FROM_AGE):
             state.catching_up.on_current()
             return
-        if self.trust.is_blocked(node) or self.rpc.is_apart(node):
+        if self.trust.is_blocked(node) or self.rpc.is_apart(node) or not self.is_linked(node):
             return
         if not state.filter.trusts_one_peer:
             # a single peer may be Byzantine, so wait for several
@@ -117,7 +119,7 @@ class Puller:
                 break
             # one attacker controls the median of one or two models, so accept that few only if
             # there are no more members; silent and suspended ones count too
-            others = [peer for peer in self.members.verified() if peer != self.rpc.me]
+            others = self._others()
             if models and len(models) >= min(_MIN_MODELS, sum(map(self.peers.has_data, others))):
                 await drive(state.catch_up_with_median(models))
                 log.info("caught up to the median of %d models", len(models))
@@ -126,12 +128,16 @@ class Puller:
             await asyncio.sleep(_RESYNC_PAUSE_S)
         state.distances.forget_verdicts()
 
+    def _others(self) -> list[str]:
+        linked = filter(self.is_linked, self.members.verified())
+        return [peer for peer in linked if peer != self.rpc.me]
+
     def _pull_candidates(self) -> list[str]:
         """Return the verified members whose model may be pulled."""
         return [
             peer
-            for peer in self.members.verified()
-            if peer != self.rpc.me and not (self.trust.is_blocked(peer) or self.rpc.is_apart(peer))
+            for peer in self._others()
+            if not (self.trust.is_blocked(peer) or self.rpc.is_apart(peer))
         ]
 
     def _download_sources(self) -> list[str]:

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
@@ -209,12 +209,31 @@ class Initiator:
         """Return the neighbours among verified members; suspects stay, to avoid rewiring."""
         if self._neighbours_version != self.members.version:
             self._neighbours_version = self.members.version
-            verified, names = self.members.verified(), None
+            verified = self.members.verified()
             if self.rule.links:
-                names = self.members.names() | {self.me: self.config.name}
-                self._warn_of_shared_names(names)
-            self._neighbours = self.rule.neighbours(self.me, verified, names or {})
+                self._neighbours = self._by_edge_list(verified)
+            else:
+                self._neighbours = self.rule.neighbours(self.me, verified)
         return self._neighbours
+
+    def is_linked(self, peer: str) -> bool:
+        """Whether the topology lets this node take a peer's model to catch up."""
+        return self.config.repair_topology or not self.rule.links or peer in self.neighbours()
+
+    def _by_edge_list(self, members: Sequence[str]) -> tuple[str, ...]:
+        names = self.members.names() | {self.me: self.config.name}
+        self._warn_of_shared_names(names)
+        listed = self.rule.listed_neighbours(self.me, members, names)
+        if not self.config.repair_topology:
+            return listed
+        repaired = self.rule.neighbours(self.me, members, names)
+        if new := set(repaired).difference(listed, self._neighbours):
+            log.warning(
+                "topology: linked to %s beyond the list, since a member is absent or unlisted; "
+                "repair_topology = false keeps to the list",
+                ", ".join(sorted(repr(names[peer]) for peer in new)),
+            )
+        return repaired
 
     def _warn_of_shared_names(self, names: dict[str, str]) -> None:
         """Warn once for each name in the topology that several nodes use."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -13,9 +15,12 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters.sketch import BUCKETS, add_sketch, sketch_seed
 from p2pfl.core.replication.status import StatusGossip, consensus_distance, summary
+from p2pfl.core.topology import parse_rule
 from p2pfl.core.wire import Value
 from p2pfl.core.wire.messages import Body, CaughtUp, NodeStatus, payload_of
 from p2pfl.ports import Clock
+
+log = logging.getLogger(__name__)
 
 _RECENT = 3
 _SKETCH_EVERY_S = 4.0
@@ -35,6 +40,7 @@ class SharedStatus:
         is_live: whether the status of a peer is current.
         relies_on_us: whether a peer may get the statuses from nobody else.
         gossip: the states of all nodes.
+        warnings: about settings in which members differ.
     """
 
     me: str
@@ -58,6 +64,8 @@ class SharedStatus:
         self._exchanged_at: dict[str, float] = {}
         self._sketch: dict[str, Value] = {}
         self._distance: float | None = None
+        self._topology = f"{zlib.crc32(parse_rule(self.config.topology).text.encode()):08x}"
+        self.warnings: list[str] = []
 
     def piggyback(self, to: str, body: Body) -> tuple[NodeStatus, ...]:
         """Return the states for a message to a member, refreshing our own if it is due."""
@@ -69,10 +77,23 @@ class SharedStatus:
             }
             values["recent"] = [peer for peer, _ in recent]
             values["recent_ago_s"] = [max(now - at, 0.0) for _, at in recent]
+            values["topology"] = self._topology
+            self._compare_topologies()
             self.gossip.write(values | self._sketch, now)
         if self.relies_on_us(to):
             return self.gossip.missed_by(to, now)
         return self.gossip.piggyback(to, now, brief=payload_of(body) is None)
+
+    def _compare_topologies(self) -> None:
+        ours = self._topology
+        if all(values.get("topology", ours) == ours for values in self.gossip.live()):
+            self.warnings = []
+        elif not self.warnings:
+            self.warnings = [
+                "a member has another topology than this node, so the swarm follows neither; "
+                "give all the same --topology"
+            ]
+            log.warning("%s", self.warnings[0])
 
     def on_exchange(self, peer: str, reply: Body | None) -> None:
         """Record a peer as a recent partner if the exchange transferred a model."""
