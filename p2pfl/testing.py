@@ -15,19 +15,27 @@ same seed gives the same figures, whenever and however often they are read.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+import warnings
+from collections.abc import Callable, Mapping
 from copy import deepcopy
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.checks import mean_accuracy
+from p2pfl.ports import State
+from p2pfl.scenario.checks import check_expectations, mean_accuracy, score_curves
+from p2pfl.scenario.load import resolve_paths
+from p2pfl.scenario.own_code import validated
 from p2pfl.scenario.play import play
-from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.spec.measures import METRIC
+from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import STALENESS_EDGES, Trace
+
+log = logging.getLogger(__name__)
 
 _NEVER_S = 1e9
 """End time of a pause that is never healed."""
@@ -37,11 +45,14 @@ class Swarm:
     """Simulated nodes that learn a task together; they are called n1, n2, ...
 
     Args:
-        task: a built-in one, or the path of a task file.
+        task: a built-in one, the path of a task file or a table, or the keys of `[task]`.
         nodes: the number of nodes; all start at once.
         seed: seeds all randomness.
         partition: how the training data are split between them; "iid" if there are no classes.
-        tables: further tables of the scenario: `network={"loss_probability": 0.1}`.
+        label: the column of a table to predict.
+        tables: further tables of the scenario: `network={"loss_probability": 0.1}`. `duration`
+            holds unless `run` is called. `expect` must hold whenever a figure is read, and when
+            the test of the fixture ends.
 
     Attributes:
         seconds: virtual time so far.
@@ -49,16 +60,22 @@ class Swarm:
 
     def __init__(
         self,
-        task: str,
+        task: str | Path | Mapping[str, Any],
         nodes: int = 5,
         seed: int = 0,
         partition: str = "dirichlet:0.1",
+        *,
+        label: str | None = None,
         **tables: Any,
     ) -> None:
         self.seconds = 0.0
+        spec: dict[str, Any] = {"partition": partition, **_task_keys(task)}
+        if label is not None:
+            spec["table"] = {**spec.get("table", {}), "label": label}
         defaults = {"name": "test", "measure": {"samples": 20}}
-        own = {"task": {"name": task, "partition": partition}, "nodes": nodes, "seed": seed}
+        own = {"task": spec, "nodes": nodes, "seed": seed}
         self._values: dict[str, Any] = {**defaults, **deepcopy(tables), **own}
+        self._played: dict[str, Any] = {}
         self._faults: list[dict[str, Any]] = []
         self._killed: list[str] = []
         self._trace: Trace | None = None
@@ -74,6 +91,8 @@ class Swarm:
 
     def run(self, seconds: float) -> None:
         """Advance virtual time."""
+        if self._values.pop("duration", None):
+            warnings.warn("duration= does nothing once run() is called", stacklevel=2)
         self.seconds += seconds
 
     def kill(self, *who: str) -> None:
@@ -110,6 +129,22 @@ class Swarm:
         return float(mean_accuracy(self.trace)[-1])
 
     @property
+    def loss(self) -> float:
+        """Mean test loss of the nodes that are up; NaN if the task has no data."""
+        return float(score_curves(self.trace).get("mean_loss", [np.nan])[-1])
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The same of the task's metrics, such as `r2`."""
+        curves = score_curves(self.trace)
+        return {name: float(curves[METRIC + name][-1]) for name in self.trace.metrics}
+
+    @property
+    def models(self) -> Mapping[str, State]:
+        """The model that each node would hand out, as numpy arrays by name."""
+        return self.trace.models
+
+    @property
     def consensus_distance(self) -> float:
         """How far the models of the nodes that are up disagree; 0 if they are equal."""
         return float(self.trace.distance[-1])
@@ -124,33 +159,52 @@ class Swarm:
     def peers(self) -> dict[str, int]:
         """How many others each node believes alive; without the nodes that are down."""
         known = zip(self.trace.names, self.trace.peers[-1], strict=True)
-        return {name: int(count) for name, count in known if np.isfinite(count)}
+        return ByName({name: int(count) for name, count in known if np.isfinite(count)})
 
     @property
     def trace(self) -> Trace:
         """Everything that was measured until now.
 
         Raises:
-            AssertionError: a node exited unexpectedly; the text says why.
+            AssertionError: a node exited unexpectedly, or `expect` was missed; the text says why.
             ConfigError: the task cannot be used, or there is no such node.
         """
-        if not self.seconds:
+        if not (self.seconds or "duration" in self._values):
             raise ConfigError("the nodes have not run yet; call run(seconds) first")
-        values = {**self._values, "duration": {"seconds": self.seconds}}
-        scenario = from_mapping(values, Scenario, where="swarm")
-        if self._trace is None or self._trace.scenario != scenario:
-            self._trace = play(scenario)
+        values = self._scenario_values()
+        if self._trace is None or self._played != values:
+            self._trace = play(validated(values, "swarm", allow_code=True))
+            self._played = deepcopy(values)
+            for note in self._trace.notes:
+                log.warning("swarm: %s", note)
         for name, why in self._trace.deaths.items():
             raise AssertionError(f"{name} exited unexpectedly: {why}")
+        for one in check_expectations(self._trace):
+            if not one.held:
+                raise AssertionError(f"{one.name} is {one.value}, expected {one.bound}: {self!r}")
         return self._trace
+
+    def _scenario_values(self) -> dict[str, Any]:
+        return {"duration": {"seconds": self.seconds}, **self._values}
+
+    def _check_unread(self) -> None:
+        if self._values.get("expect") and self._played != self._scenario_values():
+            _ = self.trace
+
+
+def _task_keys(task: str | Path | Mapping[str, Any]) -> dict[str, Any]:
+    return deepcopy(dict(task)) if isinstance(task, Mapping) else {"name": str(task)}
 
 
 @pytest.fixture
 def swarm(request: pytest.FixtureRequest) -> Callable[..., Swarm]:
-    """Return a factory of `Swarm`s that looks for task files beside the test first."""
+    """Return a factory of `Swarm`s that looks for files beside the test first."""
 
-    def create(task: str, *arguments: Any, **named: Any) -> Swarm:
-        beside = request.path.parent / task
-        return Swarm(str(beside) if beside.is_file() else task, *arguments, **named)
+    def create(task: str | Path | Mapping[str, Any], *arguments: Any, **named: Any) -> Swarm:
+        values = {"task": _task_keys(task), **deepcopy(named)}
+        resolve_paths(values, request.path.parent)
+        nodes = Swarm(values.pop("task"), *arguments, **values)
+        request.addfinalizer(nodes._check_unread)
+        return nodes
 
     return create

@@ -218,9 +218,8 @@ def _partition(task: str, count: int, seed: int) -> str:
     Raises:
         TaskError: there is no such task, or its data are too few for so many shards.
     """
-    import numpy as np
 
-    from p2pfl.learning.partition import parse_partition, shards
+    from p2pfl.learning.partition import has_classes, parse_partition, shards
     from p2pfl.learning.task import BUILT_IN, find_task
     from p2pfl.learning.user_code import user_errors
     from p2pfl.learning.validation import checked_data
@@ -231,8 +230,7 @@ def _partition(task: str, count: int, seed: int) -> str:
     with user_errors("train_data()", found.path):
         x, y = found.train_data()
         _, y = checked_data(x, y, f"{found.name}: train_data()")
-    has_classes = y.ndim == 1 and np.issubdtype(y.dtype, np.integer)
-    partition = "dirichlet:0.1" if has_classes else "iid"
+    partition = "dirichlet:0.1" if has_classes(y) else "iid"
     shards(y, count, parse_partition(partition), seed)
     return partition
 
@@ -316,16 +314,16 @@ def _write_results(
     trace: Trace, folder: Path, console: Console, command: str, *, no_report: bool, as_json: bool
 ) -> bool:
     """Write all files, print the result, and return whether the run passed."""
-    from p2pfl.learning.task import task_file
     from p2pfl.scenario.checks import passed
     from p2pfl.scenario.output.progress import print_result
     from p2pfl.scenario.output.tables import summary, write_tables
+    from p2pfl.scenario.own_code import has_code
 
     files = []
     again = f"run it again with: {command}"
     if trace.event_hash is not None:
         again = f"replay it with: {shell.join(['p2pfl', 'replay', str(folder)])}"
-        if not trace.scenario.task.has_tables and task_file(trace.scenario.task.name):
+        if has_code(trace.scenario):
             again += " --allow-code"
     try:
         files = write_tables(trace, folder, command=command)

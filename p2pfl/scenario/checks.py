@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.scenario.spec import Bound
+from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.trace import Floats, Presence, Trace
 
 
@@ -31,7 +32,7 @@ def check_expectations(trace: Trace) -> list[Verdict]:
     measured = figures(trace)
     bounds = trace.scenario.expect.bounds()
     return [
-        Verdict(name, bound, measured[name], bound.holds(measured[name]))
+        Verdict(name, bound, measured.get(name), bound.holds(measured.get(name)))
         for name, bound in bounds.items()
     ]
 
@@ -56,38 +57,51 @@ def figures(trace: Trace) -> dict[str, float | None]:
     cycles = float(np.nansum(trace.cycles[-1:]))
     messages = nodewise(np.nansum, trace.messages[-1:])
     return {
-        "mean_accuracy": _mean(nodewise(np.nanmean, accuracy)),
-        "worst_tenth_accuracy": _mean(worst_tenth(accuracy)),
+        "mean_accuracy": known_mean(nodewise(np.nanmean, accuracy)),
+        "worst_tenth_accuracy": known_mean(worst_tenth(accuracy)),
         "final_accuracy": trace.final_accuracy,
+        "latest_accuracy": trace.latest_accuracy,
+        "mean_loss": None,
+        **{name: known_mean(curve[last]) for name, curve in score_curves(trace).items()},
         "alone_accuracy": None if math.isnan(trace.alone) else trace.alone,
         "pooled_accuracy": _baseline(trace, "pooled"),
         "fedavg_accuracy": _baseline(trace, "fedavg"),
-        "std_accuracy": _mean(nodewise(np.nanstd, accuracy)),
-        "consensus_distance": _mean(trace.distance[last]),
-        "optimum_distance": _mean(trace.optimum[last]),
+        "std_accuracy": known_mean(nodewise(np.nanstd, accuracy)),
+        "consensus_distance": known_mean(trace.distance[last]),
+        "optimum_distance": known_mean(trace.optimum[last]),
         "stall_s": _max(trace.stalls),
-        "bytes_per_node_per_s": _mean(trace.sent[-1:] / seconds),
-        "messages_per_cycle": _mean(messages / cycles) if cycles else None,
-        "pending": _mean(trace.pending[-1:]),
-        "mass_drift": _mean(trace.drift[-1:]),
+        "bytes_per_node_per_s": known_mean(trace.sent[-1:] / seconds),
+        "messages_per_cycle": known_mean(messages / cycles) if cycles else None,
+        "pending": known_mean(trace.pending[-1:]),
+        "mass_drift": known_mean(trace.drift[-1:]),
         "recovery_s": recovery_s(trace),
         "records_read": trace.records_read,
         "epsilon": trace.epsilon,
         "deaths": float(len(trace.deaths)),
-        "backdoor_success": _mean(trace.backdoor[last]) if len(trace.backdoor) else None,
-        "suspended": _mean(trace.suspended[last]) if len(trace.suspended) else None,
+        "backdoor_success": known_mean(trace.backdoor[last]) if len(trace.backdoor) else None,
+        "suspended": known_mean(trace.suspended[last]) if len(trace.suspended) else None,
     }
 
 
 def _baseline(trace: Trace, name: str) -> float | None:
     """A baseline's accuracy in the final samples; None unless it lasted to the end."""
     curve = trace.baselines.get(name)
-    return None if curve is None or np.isnan(curve[-1]) else _mean(curve[_final_mask(trace)])
+    return None if curve is None or np.isnan(curve[-1]) else known_mean(curve[_final_mask(trace)])
 
 
 def mean_accuracy(trace: Trace) -> Floats:
     """(T,) mean over the nodes that were up."""
     return nodewise(np.nanmean, trace.accuracy)
+
+
+def score_curves(trace: Trace) -> dict[str, Floats]:
+    """(T,) means of the test loss and of the task's metrics, by the names of their figures."""
+    scores = {"mean_loss": trace.loss} | {METRIC + name: one for name, one in trace.metrics.items()}
+    return {
+        name: np.array([known_mean(row) for row in values], np.float64)
+        for name, values in scores.items()
+        if not np.isnan(values).all()
+    }
 
 
 def worst_tenth(accuracy: Floats) -> Floats:
@@ -147,7 +161,7 @@ def _final_mask(trace: Trace) -> NDArray[np.bool_]:
     return late
 
 
-def _mean(values: Floats) -> float | None:
+def known_mean(values: Floats) -> float | None:
     """The mean without NaN. Infinity counts, so that diverged models fail their bounds."""
     known = values[~np.isnan(values)]
     return float(known.mean()) if len(known) else None

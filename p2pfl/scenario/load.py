@@ -1,7 +1,7 @@
 """Loads scenarios from TOML files or Python scripts, and applies command-line overrides.
 
 An error names the file, the key, the value and what is allowed. A script given as the scenario is
-executed; a task file named inside a scenario runs only with `allow_code`.
+executed; a Python file named inside a scenario runs only with `allow_code`.
 """
 
 from __future__ import annotations
@@ -9,21 +9,24 @@ from __future__ import annotations
 import difflib
 import importlib.util
 import logging
-import sys
 from collections.abc import Callable, Iterable
 from os.path import exists, isfile
 from pathlib import Path
 from typing import Any
 
 from p2pfl.config import NodeConfig, configuring
-from p2pfl.config.configuring import from_mapping
 from p2pfl.config.device import MEDIA_KEYS
 from p2pfl.core.topology import Rule, edges
 from p2pfl.errors import ConfigError
 from p2pfl.lan.topology_files import load_rule
-from p2pfl.learning.task import check_code, find_task, task_file
+from p2pfl.learning.seeding import Generators
+from p2pfl.learning.task import task_file
+from p2pfl.learning.task.modules import run_file
 from p2pfl.learning.user_code import user_errors
+from p2pfl.node.config_checks import with_draws
+from p2pfl.scenario.own_code import registered, validated, with_names_of
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.spec.selectors import unpadded
 from p2pfl.scenario.spec.setting import names_table
 from p2pfl.support.files import read_bounded
 from p2pfl.support.toml import files_by_name, parse_toml
@@ -31,6 +34,8 @@ from p2pfl.support.toml import files_by_name, parse_toml
 log = logging.getLogger(__name__)
 
 _FILES = (".py", ".csv", ".tsv", ".txt", ".toml", ".graphml")
+_registering: set[Path] = set()
+"""Scripts that have added to a registry; run again, they may only replace what they added."""
 
 
 def load(
@@ -43,7 +48,7 @@ def load(
         changes: `KEY=VALUE` each, values as in TOML, keys dotted; those of `[node]` may leave
             `node.` out: `nodes=50`, `gossip.codec=int8`, `churn.offline=0.5`.
         seed: replaces the scenario's own.
-        allow_code: whether the file may name a Python task file, which will be executed. A task
+        allow_code: whether the file may name Python files, which will be executed. A task
             named in `changes` is always allowed.
 
     Raises:
@@ -59,18 +64,17 @@ def load(
         put(typed, key, value)
     if seed is not None:
         values["seed"] = seed
-    _resolve_paths(values, path.parent)
+    resolve_paths(values, path.parent)
     task, wanted = values.get("task"), typed.get("task")
     is_digits = isinstance(task, dict) and task.get("name") == "digits" and not task.get("tables")
     if is_digits and importlib.util.find_spec("torch") is None:
         log.warning("torch is not installed: the task is digits-numpy instead of digits")
         values["task"]["name"] = "digits-numpy"  # a model of the same size
-    found = from_mapping(values, Scenario, where=str(path))
     # a file beside the scenario that shadows the typed one does not inherit its permission
-    is_typed = found.task.name == (wanted.get("name") if isinstance(wanted, dict) else wanted)
-    if not found.task.has_tables:
-        check_code(found.task.name, allow_code=allow_code or is_typed or path.suffix == ".py")
-    return found
+    name = task.get("name") if isinstance(task, dict) else task
+    is_typed = name == (wanted.get("name") if isinstance(wanted, dict) else wanted)
+    allow_code |= path.suffix == ".py"
+    return validated(values, str(path), allow_code=allow_code, allow_task=is_typed)
 
 
 def put(values: dict[str, Any], key: str, value: Any) -> None:
@@ -106,27 +110,45 @@ def topology_rule(scenario: Scenario) -> Rule:
     Raises:
         ConfigError: the rule or its file cannot be used, or names others than n1 .. n`nodes`.
     """
-    try:
-        rule = load_rule(scenario.topology)
-    except ConfigError:
-        if scenario.task.has_tables or task_file(scenario.task.name) is None:
-            raise
-        find_task(scenario.task.name, allow_code=True)  # it may register the rule
-        rule = load_rule(scenario.topology)
-    listed = {vertex for link in rule.links for vertex in link}
-    if len(listed) == scenario.nodes and not listed & set(scenario.names):
-        order = sorted(listed, key=lambda vertex: (len(vertex), vertex))
-        ours = dict(zip(order, scenario.names, strict=True))
-        return edges([(ours[a], ours[b]) for a, b in rule.links])
-    others = sorted(listed.difference(scenario.names))
-    missing = [name for name in scenario.names if name not in listed]
-    if listed and (others or missing):
+    text = scenario.topology
+    rule = with_names_of(scenario.task.name, lambda: load_rule(text))
+    if not rule.links:
+        return rule
+    listed = sorted({vertex for link in rule.links for vertex in link}, key=_vertex_order)
+    known = {unpadded(name): name for name in scenario.names}
+    ours = {vertex: known[unpadded(vertex)] for vertex in listed if unpadded(vertex) in known}
+    is_from_zero = {*listed} == {f"n{index}" for index in range(scenario.nodes)}
+    if len(listed) == scenario.nodes and (is_from_zero or not ours):
+        ours = dict(zip(listed, scenario.names, strict=True))
+    others = [vertex for vertex in listed if vertex not in ours]
+    missing = sorted(set(scenario.names).difference(ours.values()))
+    if others or missing:
         what = f"names {others[0]}, which is none of them" if others else f"lacks {missing[0]}"
+        count = "" if ours else f", and links {len(listed)} nodes"
         raise ConfigError(
-            f"topology {scenario.topology} must link the scenario's nodes, {scenario.names[0]} to "
-            f"{scenario.names[-1]}: it {what}"
+            f"topology {text} must link the scenario's nodes, {scenario.names[0]} to "
+            f"{scenario.names[-1]}: it {what}{count}"
         )
-    return rule
+    return edges([(ours[a], ours[b]) for a, b in rule.links])
+
+
+def _vertex_order(vertex: str) -> list[tuple[int, str]]:
+    """Sorts numbers by their value, and the "(row column)" of a grid row by row."""
+    parts = vertex.split() if vertex.startswith("(") else [vertex]
+    return [(len(part), part) for part in parts]
+
+
+def common_config(scenario: Scenario) -> NodeConfig:
+    """`[node]` with the scenario's topology, whose listed links are exact by default.
+
+    Raises:
+        ConfigError: as `topology_rule`.
+    """
+    rule = topology_rule(scenario)
+    changes: dict[str, Any] = {"topology": rule.text}
+    if rule.links and "repair_topology" not in scenario.node.model_fields_set:
+        changes["repair_topology"] = False
+    return with_draws(scenario.node.model_copy(update=changes))
 
 
 # --- files --------------------------------------------------------------------------------------
@@ -159,13 +181,9 @@ def _from_toml(path: Path) -> dict[str, Any]:
 
 def _from_python(path: Path) -> dict[str, Any]:
     """Execute a script and dump its `scenario`: a `Scenario`, or a function that returns one."""
-    spec = importlib.util.spec_from_file_location(f"p2pfl_scenario_{path.stem}", path)
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[module.__name__] = module
-    with user_errors("running the file", path):
-        spec.loader.exec_module(module)
-        found = getattr(module, "scenario", None)
+    script, before = path.absolute(), registered()
+    with Generators(0).loading(), user_errors("running the file", script):
+        found = getattr(run_file(script), "scenario", None)
         if callable(found):
             found = found()
     if not isinstance(found, Scenario):
@@ -173,14 +191,17 @@ def _from_python(path: Path) -> dict[str, Any]:
         raise ConfigError(
             f"{path}: 'scenario' is {actual}, expected a Scenario or a function of one"
         )
-    return dump(found)
+    if registered() != before:
+        _registering.add(script)
+    is_needed = script in _registering and task_file(found.task.name) != script
+    return {"code": str(script), **dump(found)} if is_needed else dump(found)
 
 
-def _resolve_paths(values: dict[str, Any], folder: Path) -> None:
+def resolve_paths(values: dict[str, Any], folder: Path) -> None:
     """Resolve file names relative to the scenario's folder first, then the working directory."""
     if isinstance(values.get("task"), str):
         values["task"] = {"name": values["task"]}
-    tables = [(values.get("task"), "name"), (values, "topology")]
+    tables = [(values.get("task"), "name"), (values, "topology"), (values, "code")]
     tables += [(values.get(table), "trace") for table in ("compute", "churn")]
     for table, key in tables:
         name = table.get(key) if isinstance(table, dict) else None

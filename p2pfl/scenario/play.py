@@ -9,6 +9,7 @@ from typing import Literal
 from p2pfl.scenario.engine.director import Director
 from p2pfl.scenario.engine.injectors import fault
 from p2pfl.scenario.engine.run import Run, Show, expected_s
+from p2pfl.scenario.own_code import run_code
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
 from p2pfl.support.system import require_posix
@@ -39,6 +40,7 @@ def play(
     """
     from p2pfl.scenario.sim_engine.baseline import with_baselines  # the stages import this module
 
+    run_code(scenario.code)
     if engine == "virtual":
         from p2pfl.scenario.sim_engine.stage_sim import simulate
 

@@ -20,14 +20,16 @@ from numpy.typing import NDArray
 
 from p2pfl.core.topology import Rule
 from p2pfl.core.topology_analysis import Shape, adjacency
-from p2pfl.scenario.checks import figures, nodewise, passed
+from p2pfl.scenario.checks import figures, nodewise, passed, score_curves
 from p2pfl.scenario.output.tables import series
 from p2pfl.scenario.output.wording import baseline_curves, figure_text
+from p2pfl.scenario.output.wording import title as figure_title
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.support.units import count_text
 
 BLUE, ORANGE, RED = "#33669c", "#b8560f", "#cc3311"
 _INK, _FAINT, _SHADE = "#1b1f24", "#6a737d", "#b8860b"
+_SCORES = 6
 _LINES = 100
 """Up to this many nodes get a line each; more are drawn as a band from 5 % to 95 %."""
 _MARKS, _ROWS, _CHARACTER = 200, 3, 0.0068
@@ -55,27 +57,35 @@ def _escape(text: str, most: int) -> str:
 
 
 def plot_run(trace: Trace, path: Path) -> None:
-    """Write a PNG of accuracy, consensus distance and how many nodes are up, over time.
+    """Write a PNG of accuracy, loss, metrics, consensus distance and nodes up, over time.
 
     Raises:
         OSError: it cannot be written.
     """
     scenario, columns = trace.scenario, series(trace)
-    figure = Figure(figsize=(10, 7), dpi=150, layout="constrained")
-    accuracy, distance, up = figure.subplots(3, 1, sharex=True, height_ratios=[4, 1.5, 0.8])
-    _accuracy(trace, columns, accuracy)
+    scores = dict(list(score_curves(trace).items())[:_SCORES])
+    has_accuracy = bool(np.isfinite(trace.accuracy).any()) or not scores
+    heights = [4.0] * has_accuracy + [1.5] * len(scores) + [1.5, 0.8]
+    figure = Figure(figsize=(10, sum(heights) + 0.7), dpi=150, layout="constrained")
+    *upper, distance, up = figure.subplots(len(heights), 1, sharex=True, height_ratios=heights)
+    if has_accuracy:
+        _accuracy(trace, columns, upper[0])
+    for axes, (name, curve) in zip(upper[has_accuracy:], scores.items(), strict=True):
+        axes.plot(trace.times, curve, color=_INK, lw=1.5)
+        axes.set_ylabel(_escape(figure_title(name), 20))
     _distance(columns, distance)
     up.fill_between(trace.times, columns["up"], step="post", color=BLUE, alpha=0.35, lw=0)
     up.set(ylim=(0, scenario.nodes * 1.05), yticks=[0, scenario.nodes], ylabel="nodes up")
     up.set(xlim=(0, trace.seconds or 1.0), xlabel="seconds")
-    for axes in (accuracy, distance, up):
+    for axes in figure.axes:
         for mark in trace.marks[:_MARKS]:
             axes.axvspan(mark.at, mark.until or mark.at, color=_SHADE, alpha=0.16, zorder=0)
         axes.grid(axis="y", color="#e5e5e5", lw=0.8)
         axes.spines[["top", "right"]].set_visible(False)
-    _label(trace, accuracy)
+    _label(trace, upper[0])
     verdict = "passed" if passed(trace) else "FAILED"
-    about = f"{scenario.nodes:,} nodes, {scenario.topology}, {trace.engine}, seed {scenario.seed}"
+    rule = scenario.topology.partition(":")[0]
+    about = f"{scenario.nodes:,} nodes, {rule}, {trace.engine}, seed {scenario.seed}"
     title = _escape(f"{scenario.name} ({about}): {verdict}", 120)
     figure.suptitle(title, x=0.01, ha="left", fontsize=11)
     figure.savefig(path, facecolor="white")

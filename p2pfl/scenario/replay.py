@@ -28,11 +28,10 @@ import msgpack
 
 import p2pfl
 from p2pfl.compat.notice import silently
-from p2pfl.config.configuring import from_mapping
 from p2pfl.core.events import Evaluated, Event
 from p2pfl.errors import ConfigError
-from p2pfl.learning.task import check_code
 from p2pfl.scenario.load import dump
+from p2pfl.scenario.own_code import validated
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
 from p2pfl.support.files import open_nonblocking, read_bounded
@@ -216,27 +215,24 @@ def read_manifest(folder: Path, *, allow_code: bool) -> tuple[Scenario, dict[str
     """Return the scenario of the run in a folder, and its whole manifest.
 
     Raises:
-        CodeError: its task is a Python file, and `allow_code` is False.
+        CodeError: it names a Python file, and `allow_code` is False.
         ConfigError: the folder holds no run that can be replayed.
     """
     path = folder / SCENARIO
     try:
         manifest = json.loads(read_bounded(path))
         check_format(manifest.get("format"), FORMAT, path)
-        engine, values = manifest["engine"], manifest["scenario"]
+        engine, values = manifest["engine"], {**manifest["scenario"]}
     except ConfigError:
         raise
-    except (OSError, ValueError, KeyError, AttributeError, RecursionError) as error:
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read: {error}; give the folder of a run") from None
     if engine != "virtual":
         raise ConfigError(f"{folder} is a run of real processes, only virtual ones replay")
     if not manifest.get("event_hash"):
         raise ConfigError(f"{folder} is a run that did not end, there is no hash to compare with")
     with silently():
-        found = from_mapping(values, Scenario, where=str(path))
-    if not found.task.has_tables:
-        check_code(found.task.name, allow_code=allow_code)
-    return found, manifest
+        return validated(values, str(path), allow_code=allow_code), manifest
 
 
 def versions() -> dict[str, str]:

@@ -14,6 +14,7 @@ from typing import TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.ports import State
 from p2pfl.scenario.spec import Scenario
 from p2pfl.sim.host import Presence
 
@@ -53,7 +54,10 @@ class Trace:
         engine: "virtual" or "processes".
         times: (T,) seconds.
         presence: (T, n) int8 of `Presence`.
-        accuracy: (T, n) on the common test set.
+        accuracy: (T, n) of the model that each node would hand out, on the common test set.
+        loss, metrics: (T, n) its test loss, and each of the task's metrics by name.
+        models: by node, that model's arrays by name at the end, without frozen ones. A node that
+            is down has that of its checkpoint, if there is one.
         cycles, age: (T, n) training cycles over all incarnations; model ages.
         peers: (T, n) how many others each node believes alive.
         sent: (T, n) bytes of message bodies each node has sent since the beginning.
@@ -80,7 +84,8 @@ class Trace:
         alone: mean accuracy of the local-only baseline; NaN unless `measure.alone` is set.
         baselines: (T,) accuracy of "pooled" and "fedavg", if `measure` asks for them.
         node_steps: local steps taken by each node.
-        final_accuracy, records_read, epsilon: as in `spec.Expect`; None where they do not apply.
+        final_accuracy, latest_accuracy, records_read, epsilon: as in `spec.Expect`; None where they
+            do not apply.
         wall_s: real seconds that the run took.
         notes: deviations from the scenario.
     """
@@ -119,6 +124,10 @@ class Trace:
     baselines: Mapping[str, Floats] = field(default_factory=dict)
     node_steps: tuple[int, ...] = ()
     final_accuracy: float | None = None
+    latest_accuracy: float | None = None
+    loss: Floats = field(default_factory=lambda: np.zeros((0, 0)))
+    metrics: Mapping[str, Floats] = field(default_factory=dict)
+    models: Mapping[str, State] = field(default_factory=dict)
     records_read: int | None = None
     epsilon: float | None = None
 

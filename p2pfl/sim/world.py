@@ -88,6 +88,7 @@ class World:
         recorder: takes every event.
         signs: every node signs its snapshots and checks those of others.
         is_lean: nodes keep no models besides their checkpoints, and gossip no documents.
+        has_ordered_ids: the nodes' ids sort as `names` are listed.
 
     Raises:
         ConfigError: `config` names an unknown rule, or its window is too small for the rule.
@@ -110,6 +111,7 @@ class World:
         recorder: Recorder,
         signs: bool = False,
         is_lean: bool = False,
+        has_ordered_ids: bool = False,
     ) -> None:
         check_config(config)
         self.seed = seed
@@ -122,6 +124,7 @@ class World:
         self.wrap_transport: Callable[[Host, MemoryTransport], Transport] | None = None
         self._signs = signs
         self._is_lean = is_lean
+        self._has_ordered_ids = has_ordered_ids
         self._config = config
         if "status" not in config.model_fields_set:
             self._config = config.model_copy(update={"status": StatusConfig(enabled=False)})
@@ -144,7 +147,9 @@ class World:
 
     def id_of(self, host: Host) -> str:
         """Return the node id that a host has, or gets at its next start."""
-        return host.disk.node or _identity(self.seed, host.place, host.wiped)
+        prefix = f"{host.place:05x}" if self._has_ordered_ids else ""
+        drawn = _identity(self.seed, host.place, host.wiped)
+        return host.disk.node or prefix + drawn[len(prefix) :]
 
     def signer(self, node: str) -> SimSigner:
         """Return the signer for a node id."""

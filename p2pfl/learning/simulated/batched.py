@@ -27,6 +27,7 @@ from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data, count, subset
 from p2pfl.learning.numpy_learner import MLP, sgd_steps
+from p2pfl.learning.partition import has_classes
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.simulated.jobs import STACK_MAX, STACK_MIN, Job, step_ranges
 from p2pfl.learning.task import Task, is_module, prepare
@@ -53,8 +54,8 @@ class Stack(Protocol):
         """Run the jobs, which are sorted by descending number of steps."""
         ...
 
-    def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
-        """Test accuracy of each row of (n, d) weights: (n,), NaN if the task has no classes."""
+    def scores(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
+        """Test loss and accuracy of each row of a classifier's (n, d) weights: (n, 2)."""
         ...
 
 
@@ -215,16 +216,19 @@ class BatchedTrainer:
         """Evaluate (d,) weights on the test data."""
         return self._single.evaluate(weights)
 
-    def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
-        """Accuracy of (n, d) weights on the test data, each: (n,), NaN where the task has none.
+    def evaluate_all(self, weights: NDArray[np.float32]) -> list[Evaluation]:
+        """Evaluate each row of (n, d) weights on the test data; plain classifiers all at once.
 
         Raises:
             TaskError: the user's code raised.
         """
-        if self._stack is not None and self.task.metrics is None and self.task.loss is None:
-            with user_errors("evaluation", self.task.path):
-                return self._stack.accuracy(weights)
-        return np.array([self._single.evaluate(row).accuracy for row in weights], np.float64)
+        task, test = self.task, self.test
+        is_plain = isinstance(test, tuple) and has_classes(test[1])
+        if self._stack is None or task.metrics or task.loss or not is_plain:
+            return [self._single.evaluate(row) for row in weights]
+        with user_errors("evaluation", task.path):
+            scores = self._stack.scores(weights).tolist()
+        return [Evaluation(loss, accuracy, count(test)) for loss, accuracy in scores]
 
     def close(self) -> None:
         """End the thread that trains."""
@@ -284,14 +288,18 @@ class NumpyStack:
         for _, alike in groupby(sorted(jobs, key=_batch), key=_batch):
             self._train_alike(list(alike))
 
-    def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
-        """Test accuracy of each row of (n, d) weights: (n,)."""
-        (x, y), right = self._test, np.empty(len(weights))
+    def scores(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
+        """Test loss and accuracy of each row of (n, d) weights: (n, 2)."""
+        (x, y), found = self._test, np.empty((len(weights), 2))
         with np.errstate(all="ignore"):
             for at in chunks(len(weights), STACK_MIN):
-                scores = self._model.outputs(self._model.layout.views(weights[at]), x)
-                right[at] = (scores.argmax(axis=-1) == y).mean(axis=-1)
-        return right
+                outputs = self._model.outputs(self._model.layout.views(weights[at]), x)
+                found[at, 1] = (outputs.argmax(axis=-1) == y).mean(axis=-1)
+                by_class = outputs.swapaxes(1, 2).copy()  # numpy reduces a short last axis slowly
+                by_class -= by_class.max(axis=1, keepdims=True)
+                right = by_class[:, y, np.arange(len(y))]
+                found[at, 0] = (np.log(np.exp(by_class).sum(axis=1)) - right).mean(axis=-1)
+        return found
 
     def _train_alike(self, jobs: list[Job]) -> None:
         weights = np.stack([job.weights for job in jobs])

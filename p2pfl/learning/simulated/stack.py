@@ -75,19 +75,19 @@ class TorchStack:
                 if len(job.rows) == end:
                     job.ended, job.losses = weights[at], losses[:end, at]
 
-    def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
-        """Test accuracy of each row of (n, d) weights: (n,), NaN if the task has no classes."""
+    def scores(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
+        """Test loss and accuracy of each row of a classifier's (n, d) weights: (n, 2)."""
         x, y = self._test
-        if y.is_floating_point():
-            return np.full(len(weights), np.nan)
 
         @vmap
-        def share(own: list[Tensor]) -> Tensor:
-            return (self._outputs(self._eval_module, own, x).argmax(1) == y).double().mean()
+        def score(own: list[Tensor]) -> Tensor:
+            outputs = self._outputs(self._eval_module, own, x)
+            losses = outputs.logsumexp(1) - outputs.gather(1, y[:, None])[:, 0]
+            return torch.stack([losses.double(), (outputs.argmax(1) == y).double()]).mean(1)
 
         with torch.no_grad():
             parts = [
-                share(self._split(torch.tensor(weights[at])))
+                score(self._split(torch.tensor(weights[at])))
                 for at in chunks(len(weights), STACK_MIN)
             ]
         found: NDArray[np.float64] = torch.cat(parts).double().numpy()

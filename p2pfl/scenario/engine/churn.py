@@ -106,7 +106,12 @@ def _from_trace(churn: Churn, nodes: int) -> list[Intervals]:
 
 
 def _absences(at: NDArray[np.float64], is_up: NDArray[np.bool_]) -> Intervals:
-    """Pair each time at which a node goes down with that of its return; it begins online."""
+    """Pair each time at which a node goes down with that of its return.
+
+    Each line is a change, so a node whose first line is an arrival is away until then.
+    """
+    if len(at) and is_up[0] and at[0] > 0:
+        at, is_up = np.insert(at, 0, 0.0), np.insert(is_up, 0, False)
     turns = at[np.diff(is_up, prepend=True)].tolist()
     return zip(turns[::2], [*turns[1::2], math.inf], strict=False)
 

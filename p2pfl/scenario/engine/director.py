@@ -68,7 +68,11 @@ class Director:
         scenario = self._scenario
         at = self._stage.at
         for action in schedule(scenario, horizon_s, rng_for(scenario.seed, "churn")):
-            if action.node not in self._byzantine:
+            if action.node in self._byzantine:
+                continue
+            if action.at == 0:  # it is away from the beginning
+                self._churned[action.node] = partial(self._stage.start, action.node)
+            else:
                 at(action.at, partial(self._apply_action, action))
         if self._byzantine:
             at(scenario.adversary.begins_s, self._mark_attack)
@@ -79,7 +83,7 @@ class Director:
 
     def start_first(self) -> list[int]:
         """Start the initial nodes and return their indices."""
-        missing = set(initially_absent(self._scenario))
+        missing = {*initially_absent(self._scenario), *self._churned}
         first = [index for index in self._all_nodes if index not in missing]
         for index in first:
             self._stage.start(index)
@@ -105,7 +109,10 @@ class Director:
                 stage.wipe(index)
                 return
             self._churned.pop(index)()
-            if action.what == "start":
+            if index not in self._ever_started:
+                self._ever_started.add(index)
+                self.done["joined late"] += 1
+            elif action.what == "start":
                 self.done["started again"] += 1
 
     def _apply_event(self, event: ChurnEvent) -> None:

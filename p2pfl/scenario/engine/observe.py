@@ -17,15 +17,17 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.events import Cycle, Event, Exchanged, Outcome, Started
+from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.topology import Rule
 from p2pfl.errors import StateError
 from p2pfl.lan.storage.journal import TABLES, read
+from p2pfl.ports import MODEL, State, with_prefix
 from p2pfl.scenario.replay import EventLog
 from p2pfl.scenario.trace import STALENESS_EDGES, Floats
 
@@ -45,6 +47,8 @@ class Sample:
     times: float
     presence: NDArray[np.int8]
     accuracy: Floats
+    loss: Floats
+    metrics: Mapping[str, Floats]
     cycles: Floats
     age: Floats
     peers: Floats
@@ -56,6 +60,18 @@ class Sample:
     optimum: float = math.nan
     backdoor: float | None = None
     suspended: float | None = None
+
+
+def by_name(rows: Sequence[Mapping[str, Any]], missing: Any = math.nan) -> dict[str, Floats]:
+    """Stack the values of each name, with `missing` for the rows that lack it."""
+    names = dict.fromkeys(name for row in rows for name in row)
+    return {name: np.array([row.get(name, missing) for row in rows], np.float64) for name in names}
+
+
+def named_arrays(layout: Layout, weights: Vector, state: State) -> State:
+    """Copies of a model's shared arrays, and of the private ones in its learner's state."""
+    arrays = layout.arrays(weights) | with_prefix(state, MODEL)
+    return {name: np.array(array) for name, array in arrays.items()}
 
 
 class Recorder:

@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import Any, TypeAlias
 
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.scenario.checks import worst_tenth
+from p2pfl.scenario.checks import known_mean, worst_tenth
+from p2pfl.scenario.engine.caveats import caveats, caveats_of_run
 from p2pfl.scenario.engine.director import Director
-from p2pfl.scenario.engine.observe import Recorder, Sample, topology_links
+from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, topology_links
 from p2pfl.scenario.engine.stage import Stage
 from p2pfl.scenario.load import topology_rule
 from p2pfl.scenario.spec import Scenario
@@ -55,7 +56,7 @@ class Run:
         self, scenario: Scenario, stage: Stage, step_s: Floats, show: Show | None = None
     ) -> None:
         self.samples: list[Sample] = []
-        self.notes: list[str] = []
+        self.notes = caveats(scenario)
         self.director = Director(scenario, stage, self.announce)
         self._scenario = scenario
         self._stage = stage
@@ -124,11 +125,15 @@ class Run:
         scenario = self._scenario
         for name in (one.name for one in fields(Sample)):
             values = [getattr(sample, name) for sample in self.samples]
-            facts[name] = np.array([value for value in values if value is not None])
+            if name == "metrics":
+                facts[name] = by_name(values, np.full(scenario.nodes, np.nan))
+            else:
+                facts[name] = np.array([value for value in values if value is not None])
         stalls = recorder.stalls.copy()
         stalls[list(scenario.byzantine)] = np.nan
         rng = rng_for(scenario.seed, "links")
-        return Trace(
+        trace = Trace(
+            final_accuracy=known_mean(facts["accuracy"][-1:]),
             scenario=scenario,
             staleness=recorder.staleness,
             outcomes=dict(sorted(recorder.outcomes.items())),
@@ -141,6 +146,7 @@ class Run:
             byzantine=scenario.byzantine,
             **facts,
         )
+        return replace(trace, notes=(*trace.notes, *caveats_of_run(trace)))
 
     async def _wait_for_starting(self, every_s: float) -> None:
         """Extend the run until no node was starting in the samples behind the final figures.

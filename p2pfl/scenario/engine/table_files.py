@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from p2pfl.config import TableConfig
 from p2pfl.errors import ConfigError
-from p2pfl.learning.partition import parse_partition, shards
+from p2pfl.learning.partition import shards
 from p2pfl.scenario.spec import CLINICS, Scenario
 from p2pfl.tables.columns.table import Categories, Cells, Column, Scalars, Table, name_key
 from p2pfl.tables.model.site import Site, read_options
@@ -139,9 +139,10 @@ def _split(scenario: Scenario, config: TableConfig, count: int) -> tuple[dict[st
     if not isinstance(column, Scalars):
         raise ConfigError(f"task.split_by: {source.name} has no column '{task.split_by}' to go by")
     if task.split_by is None:
-        partition = replace(parse_partition(task.partition), minimum=task.minimum)
         y = column.codes if isinstance(column, Categories) else column.values
-        found = shards(y, count, partition, scenario.seed)
+        if task.split(y) != task.split():
+            log.warning("task.partition is iid, since the label has no classes")
+        found = shards(y, count, task.split(y), scenario.seed)
         parts = {f"part {at + 1}": rows for at, rows in enumerate(found)}
     else:
         parts = _by_value(column, count, len(scenario.without_data))

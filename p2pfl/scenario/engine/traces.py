@@ -34,15 +34,21 @@ CHANGES_MAX = 2**24
 Floats: TypeAlias = NDArray[np.float64]
 
 _NODES = re.compile(r"n?(\d+)(?:[.,]0)?(?: ?[-–] ?n?(\d+))?\.?")
+_UNIX_S, _UNIX_MS = 1e9, 1e11
+"""No run lasts as long as the first, so later times are dates; the second is in the year 5138."""
 _STATES = {"false": 0.0, "true": 1.0}
 
 
 class Changes(NamedTuple):
-    """A churn trace, sorted by node and then by time; all arrays are (changes,)."""
+    """A churn trace, sorted by node and then by time; all arrays are (changes,).
+
+    `origin` is the Unix time from which `at` counts, or 0 if the file counts from the run's start.
+    """
 
     node: NDArray[np.intp]
     at: Floats
     is_up: NDArray[np.bool_]
+    origin: float
 
 
 class _Line(Table):
@@ -70,10 +76,14 @@ def read_changes(path: str, nodes: int) -> Changes:
     """
     trace = _Trace(path, _Change)
     at = trace.numbers("at", lambda values: values >= 0)
+    origin = float(at.min()) if at.min() >= _UNIX_S else 0.0
+    if origin >= _UNIX_MS:
+        raise ConfigError(f"{path}: 'at' begins at {origin:.0f}, which is no time in seconds")
+    at = at - origin
     up = trace.states("up")
     lines, indices = trace.nodes(nodes)
     order = np.lexsort((at[lines], indices))
-    return Changes(indices[order], at[lines][order], up[lines][order] == 1)
+    return Changes(indices[order], at[lines][order], up[lines][order] == 1, origin)
 
 
 def read_step_times(path: str, nodes: int) -> tuple[NDArray[np.intp] | None, Floats]:

@@ -30,6 +30,7 @@ from p2pfl.scenario.checks import (
     nodes_up,
     nodewise,
     passed,
+    score_curves,
     worst_tenth,
 )
 from p2pfl.scenario.load import dump
@@ -88,6 +89,7 @@ def series(trace: Trace) -> dict[str, Floats]:
         "messages": total(trace.messages),
         **({"backdoor_success": trace.backdoor} if len(trace.backdoor) else {}),
         **({"suspended": trace.suspended} if len(trace.suspended) else {}),
+        **score_curves(trace),
     }
 
 

@@ -11,10 +11,13 @@ import numpy as np
 
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.spec import Bound
+from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.support.units import count_text, size_text
 
 _TITLES = {
+    "latest_accuracy": "accuracy of own models",
+    "mean_loss": "mean test loss",
     "alone_accuracy": "accuracy alone",
     "pooled_accuracy": "accuracy pooled",
     "fedavg_accuracy": "accuracy of FedAvg",
@@ -39,7 +42,7 @@ def number(value: float | None) -> str:
 
 def title(name: str) -> str:
     """A figure's name in words: `stall_s` is the longest stall."""
-    return _TITLES.get(name, name.replace("_", " "))
+    return _TITLES.get(name, name.removeprefix(METRIC).replace("_", " "))
 
 
 def baseline_curves(trace: Trace) -> dict[str, Floats]:

@@ -5,15 +5,13 @@ These functions have no side effects, and are called before any process starts.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from p2pfl.errors import ConfigError
-from p2pfl.learning.partition import parse_partition
 from p2pfl.scenario.engine.churn import initially_absent
-from p2pfl.scenario.load import topology_rule
+from p2pfl.scenario.load import common_config, topology_rule
 from p2pfl.scenario.process_engine.faulty_transport import HOST
 from p2pfl.scenario.spec import FAULTS, MODELLED, Scenario
 
@@ -65,7 +63,7 @@ def check_supported(scenario: Scenario) -> None:
             )
     initially_absent(scenario)
     topology_rule(scenario)
-    parse_partition(scenario.task.partition)
+    scenario.task.split()
 
 
 def needs_network(scenario: Scenario) -> bool:
@@ -92,9 +90,9 @@ def node_config(scenario: Scenario, index: int, step_s: float) -> dict[str, Any]
     Args:
         step_s: the duration of its local steps.
     """
-    node, task = scenario.node, scenario.task
+    node, task = common_config(scenario), scenario.task
     values: dict[str, Any] = node.model_dump(
-        mode="json", exclude_unset=True, exclude_none=True, exclude={"swarm", "name", "topology"}
+        mode="json", exclude_unset=True, exclude_none=True, exclude={"swarm", "name"}
     )
     if "evaluate_every_s" not in node.train.model_fields_set:
         # evaluate as often as the swarm is sampled
@@ -110,10 +108,9 @@ def node_config(scenario: Scenario, index: int, step_s: float) -> dict[str, Any]
         "bind": HOST,
         "interfaces": [HOST],
         "shard": f"{index + 1}/{scenario.nodes}",
-        "partition": str(replace(parse_partition(task.partition), minimum=task.minimum)),
+        "partition": str(task.split()),
         "data_seed": scenario.seed,
         "seed": int(seed),
-        "topology": topology_rule(scenario).text,
         "step_s": step_s,
         **values,
     }

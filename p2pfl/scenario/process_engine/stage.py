@@ -30,11 +30,14 @@ import tomli_w
 
 from p2pfl.config import StopConfig
 from p2pfl.errors import ConfigError, NetworkError
+from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.churn import scenario_step_times
-from p2pfl.scenario.engine.observe import Recorder, Sample, from_journals
+from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, from_journals
 from p2pfl.scenario.engine.run import Run, Show, first_exception
 from p2pfl.scenario.engine.stage import Stage, Undo
 from p2pfl.scenario.engine.table_files import node_tables
+from p2pfl.scenario.load import topology_rule
+from p2pfl.scenario.process_engine import with_code
 from p2pfl.scenario.process_engine.config import (
     LOOPBACK_S,
     STATUS_S,
@@ -46,6 +49,7 @@ from p2pfl.scenario.process_engine.faulty_transport import HOST, FaultyNetwork, 
 from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.scenario.process_engine.poller import PULL_VALUES_MAX, Poller, fresh_status
 from p2pfl.scenario.process_engine.processes import TICK_S, Condition, NodeProcess
+from p2pfl.scenario.process_engine.state_dirs import final_models, order_ids
 from p2pfl.scenario.sim_engine.stage_sim import conditions
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.trace import Floats, Presence, Trace
@@ -81,6 +85,9 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
     """
     check_supported(scenario)
     step_s = scenario_step_times(scenario)
+    program: Sequence[str] = PROGRAM
+    if scenario.code is not None:
+        program = (sys.executable, "-P", "-m", with_code.__name__, scenario.code, "-v")
     began, guard = time.monotonic(), Guard()
     try:
         timeout = aiohttp.ClientTimeout(total=10)
@@ -88,11 +95,12 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
             aiohttp.ClientSession(timeout=timeout) as session,
             asyncio.TaskGroup() as tasks,
         ):
-            stage = ProcessStage(scenario, folder, step_s, guard, tasks, session)
+            stage = ProcessStage(scenario, folder, step_s, guard, tasks, session, program)
             run = Run(scenario, stage, step_s, show)
             try:
                 await run.play()
                 unready = tuple(stage.unready())
+                own = [fresh_status(node).get("own_accuracy") for node in stage.nodes]
             finally:
                 await stage.end()
     except BaseExceptionGroup as group:
@@ -110,6 +118,8 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
         wall_s=time.monotonic() - began,
         deaths=stage.deaths,
         unready=unready,
+        models=final_models(node.state_dir for node in stage.nodes),
+        latest_accuracy=known_mean(np.array(own, np.float64)),
         epsilon=max(node.status.get("epsilon_spent") or 0 for node in stage.nodes) or None,
         notes=(*stage.notes, *run.notes, *stage.device_notes(events)),
     )
@@ -195,6 +205,8 @@ class ProcessStage(Stage):
             self._create_node(index, port, folder, guard, program)
             for index, port in enumerate(ports.values())
         ]
+        if topology_rule(scenario).follows_ids:
+            order_ids([node.state_dir for node in self.nodes], self._name)
         self._zero, self._wall_zero, self._end = time.monotonic(), time.time(), 0.0
         self._has_begun = asyncio.Event()
         self._restarting: set[int] = set()
@@ -266,7 +278,7 @@ class ProcessStage(Stage):
         node, now = self.nodes[index], time.monotonic()
         self._wake(index)
         self._frozen[index] = 0
-        has_model = node.state_dir.exists()
+        has_model = node.starts and node.state_dir.exists()
         how = (
             "is back from its checkpoint"
             if has_model
@@ -486,6 +498,8 @@ class ProcessStage(Stage):
             times=self.now(),
             presence=np.array([self._presence(node) for node in self.nodes], np.int8),
             accuracy=np.array([reply.get("accuracy") for reply in status], np.float64),
+            loss=np.array([reply.get("test_loss") for reply in status], np.float64),
+            metrics=by_name([reply.get("metrics", {}) for reply in status]),
             age=np.array([reply.get("age") for reply in status], np.float64),
             peers=np.array([_alive_peers(reply) if reply else np.nan for reply in status]),
             cycles=started * [node.cycles for node in self.nodes],

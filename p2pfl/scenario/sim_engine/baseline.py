@@ -16,14 +16,13 @@ import numpy as np
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
 from p2pfl.ports import Clock, Learner
+from p2pfl.scenario.load import common_config
 from p2pfl.scenario.sim_engine import central
 from p2pfl.scenario.sim_engine.learners import Learners
 from p2pfl.scenario.trace import Trace
 from p2pfl.sim.host import Batchable
 
 STEPS_MAX = 2000
-TIME_LIMIT_S = 10.0
-"""Time limit of training alone; a slow model gets fewer steps."""
 CENTRAL_LIMIT_S = 120.0
 CENTRAL_LIMIT_RUNS = 20.0
 """A centralised baseline is given up after so many seconds, or so many times the run's, if more."""
@@ -73,7 +72,7 @@ def _steps_per_exchange(trace: Trace, nodes: Sequence[int]) -> float:
     """The steps of the busiest node for each exchange that it may initiate."""
     busiest = max(nodes, key=lambda index: trace.node_steps[index])
     cycles = max(float(np.nan_to_num(trace.cycles[:, busiest]).max()), 1.0)
-    exchanges = cycles * trace.scenario.node.gossip.exchanges_per_cycle
+    exchanges = cycles * common_config(trace.scenario).gossip.exchanges_per_cycle
     return max(trace.node_steps[busiest] / exchanges, 1.0)
 
 
@@ -112,10 +111,11 @@ def with_baseline(trace: Trace) -> Trace:
     """
     scenario = trace.scenario
     with closing(Learners(scenario)) as learners:
-        honest = [index for index in range(scenario.nodes) if index not in scenario.byzantine]
+        training = [at for at in range(scenario.nodes) if at not in scenario.without_data]
+        honest = [index for index in training if index not in scenario.byzantine]
         steps, accuracy = train_alone(
             [learners.create(index, 0) for index in honest],
-            min(trace.steps // scenario.nodes, STEPS_MAX),
+            min(trace.steps // len(training), STEPS_MAX),
         )
     if accuracy is None:
         return replace(trace, notes=(*trace.notes, "accuracy alone could not be measured"))
@@ -123,22 +123,19 @@ def with_baseline(trace: Trace) -> Trace:
     return replace(trace, alone=accuracy, notes=(*trace.notes, note))
 
 
-def train_alone(
-    learners: Sequence[Learner], steps: int, clock: Clock = time.monotonic
-) -> tuple[int, float | None]:
+def train_alone(learners: Sequence[Learner], steps: int) -> tuple[int, float | None]:
     """Train each learner separately; return the steps taken and the mean accuracy.
 
     Args:
         learners: they advance in lockstep, so that all take the same number of steps.
-        steps: maximum per learner.
-        clock: seconds; no block of steps begins after `TIME_LIMIT_S`.
+        steps: per learner.
 
     Returns:
         The accuracy is None if the task has none, or if a learner failed.
     """
-    weights, done, began = [learner.initial() for learner in learners], 0, clock()
+    weights, done = [learner.initial() for learner in learners], 0
     try:
-        while done < steps and clock() - began < TIME_LIMIT_S:
+        while done < steps:
             block = min(_BLOCK, steps - done)
             for learner, own in zip(learners, weights, strict=True):
                 if isinstance(learner, Batchable):

@@ -14,9 +14,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from itertools import islice
-from statistics import fmean
 from typing import cast
 
 import numpy as np
@@ -27,15 +24,16 @@ from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.data import as_arrays, inputs_of, labels
 from p2pfl.learning.no_data import NoData
-from p2pfl.learning.partition import Shard, parse_partition, shards, shifted
+from p2pfl.learning.partition import OWNERS, Shard, shards, shifted
 from p2pfl.learning.private.inversion import Target
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.simulated import poison
 from p2pfl.learning.simulated.batched import TEST_ROWS, BatchedTrainer
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.task import find_task, prepare, with_hyperparameters
-from p2pfl.node.status import format_metrics
-from p2pfl.ports import Checkpoint, Evaluation, Learner
+from p2pfl.learning.task.loading import owners_of
+from p2pfl.ports import Checkpoint, Evaluation, Learner, State
+from p2pfl.scenario.engine.observe import named_arrays
 from p2pfl.scenario.sim_engine.curious import Curious
 from p2pfl.scenario.sim_engine.table_learners import TableLearners
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
@@ -43,7 +41,6 @@ from p2pfl.scenario.spec.scenario import SWARM
 from p2pfl.sim.world import World
 
 _RATE = 0.02
-_EVALUATED = 16
 _INITIAL_AGE = 1000
 """Initial age in the averaging task: at age 0 a node would catch up instead of mixing."""
 
@@ -73,6 +70,8 @@ class Learners:
         self._trigger: Learner | None = None
         self._privacy, self.budgets = scenario.node.privacy, dict[int, Budget]()
         self._personal: dict[int, Learner] = {}
+        self._notes: list[str] = []
+        self._faults: set[str] = set()
         self._without_data = scenario.without_data
         self.has_data = spec.name not in MODELLED
         if spec.name in MODELLED:
@@ -110,10 +109,21 @@ class Learners:
         if is_poisoned:
             task = poison.poisoned(task, self._trains)
         self._trainer = BatchedTrainer(task, swarm=swarm, nodes=nodes)
-        partition = replace(parse_partition(spec.partition), minimum=spec.minimum)
-        y = labels(self._trainer.train, partition)
+        y = labels(self._trainer.train, spec.split())
         samples = len(y) // (2 if is_poisoned else 1)
-        self._rows = shards(y[:samples], nodes - len(self._without_data), partition, self._seed)
+        partition, count = spec.split(y), nodes - len(self._without_data)
+        owners = owners_of(task, partition)
+        self._rows = shards(y[:samples], count, partition, self._seed, owners)
+        if partition != spec.split():
+            self._notes.append("task.partition is iid, since the task has no classes")
+        if owners is None and callable(task.owners):
+            self._notes.append(f'owners() is used only with task.partition = "{OWNERS}"')
+        if owners is not None and (found := len(np.unique(owners))) > count:
+            self._notes.append(f"{found:,} owners were dealt to {count:,} nodes")
+        if task.reload_every_s:
+            self._notes.append(
+                "reload_every_s is for real nodes: the simulator reads the data once"
+            )
         for index in sorted(self._without_data):
             self._rows.insert(index, self._rows[0][:0])
         for index in self._byzantine if is_poisoned else ():
@@ -180,22 +190,16 @@ class Learners:
             return None
         return Checkpoint(self.initial[index].copy(), None, None, _INITIAL_AGE, _INITIAL_AGE, 0)
 
-    def accuracy(
-        self, models: NDArray[np.float32], nodes: Sequence[int] = ()
-    ) -> NDArray[np.float64]:
-        """Evaluate models on the common test set: (n, d) -> (n,), NaN without classes.
-
-        Args:
-            nodes: whose models they are; needed where nodes have private values.
-        """
-        if self._tables is not None:
-            return np.array([self._tables.evaluate(one).accuracy for one in models], np.float64)
-        if self._trainer is None or not len(models):
-            return np.full(len(models), np.nan)
-        if self._personal:
-            found = map(self.evaluate, nodes, models)
-            return np.array([evaluation.accuracy for evaluation in found], np.float64)
-        return self._trainer.accuracy(models)
+    def evaluate_all(self, models: NDArray[np.float32], nodes: Sequence[int]) -> list[Evaluation]:
+        """Evaluate the (n, d) models of these nodes on the common test set, if there is one."""
+        if not (self.has_data and len(models)):
+            return []
+        if self._trainer is None or self._personal:
+            found = list(map(self.evaluate, nodes, models))
+        else:
+            found = self._trainer.evaluate_all(models)
+        self._faults.update(one.fault for one in found if one.fault)
+        return found
 
     def evaluate(self, index: int, model: Vector) -> Evaluation:
         """Evaluate a node's (d,) weights, with its private values; the task must have data."""
@@ -205,21 +209,16 @@ class Learners:
         return self._personal.get(index, self._trainer).evaluate(model)
 
     def notes(self, models: Mapping[int, Vector]) -> list[str]:
-        """What a trace does not show of a task file: further metrics of these nodes' models."""
+        """What a trace does not show of the task, given these nodes' final models."""
         if self._tables is not None:
             return self._tables.notes(models)
-        if self._trainer is None or self._trainer.task.path is None or not models:
-            return []
-        found = [self.evaluate(*item) for item in islice(models.items(), _EVALUATED)]
-        names = [name for name in found[0].metrics if all(name in one.metrics for one in found)]
-        means = {name: fmean(one.metrics[name] for one in found) for name in names}
-        mean = replace(found[0], loss=fmean(one.loss for one in found), metrics=means)
-        notes = sorted({one.fault for one in found if one.fault})
-        if text := format_metrics(mean):
-            notes.append(f"at the end, mean of {len(found)} nodes: {text}")
-        if self._trainer.task.reload_every_s:
-            notes.append("reload_every_s is for real nodes: the simulator reads the data once")
-        return notes
+        return [*sorted(self._faults)[:1], *self._notes]
+
+    def arrays(self, index: int, model: Vector) -> State:
+        """A node's (d,) weights and its private values, as arrays by name."""
+        source = self._tables or self._trainer or self.create(index, 0)
+        personal = self._personal.get(index)
+        return named_arrays(source.layout, model, personal.state() if personal else {})
 
     def backdoor_success(self, models: NDArray[np.float32]) -> float | None:
         """Share of triggered samples of other classes that (n, d) models give to the trigger's.

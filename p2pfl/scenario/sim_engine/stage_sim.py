@@ -27,15 +27,18 @@ from p2pfl.core.parameters.parts import Part
 from p2pfl.core.wire.messages import Flow
 from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.node import Node
+from p2pfl.ports import Evaluation
+from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.churn import scenario_step_times
-from p2pfl.scenario.engine.observe import Recorder, Sample
+from p2pfl.scenario.engine.observe import Recorder, Sample, by_name
 from p2pfl.scenario.engine.run import Run, Show, first_exception
 from p2pfl.scenario.engine.stage import Stage, Undo
-from p2pfl.scenario.load import topology_rule
+from p2pfl.scenario.load import common_config, topology_rule
 from p2pfl.scenario.replay import EventLog, LoggedEvent
 from p2pfl.scenario.sim_engine.learners import Learners
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.spec.scenario import SWARM
+from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.sim.byzantine import Adversary
 from p2pfl.sim.faults import Conditions, Link
@@ -134,7 +137,8 @@ class Simulation:
         self, scenario: Scenario, learners: Learners, log: EventLog, show: Show | None = None
     ) -> None:
         self.scenario, self._log = scenario, log
-        self._final_accuracy: float | None = None
+        self._learners = learners
+        self._at_end: dict[str, Any] = {}
         step_s = scenario_step_times(scenario)
         self.recorder = Recorder(scenario.nodes, lambda: self.world.loop.now_ns, log)
         self.world = World(
@@ -148,6 +152,7 @@ class Simulation:
             recorder=self.recorder,
             signs=scenario.adversary.definition.equivocates,
             is_lean=scenario.lean,
+            has_ordered_ids=topology_rule(scenario).follows_ids,
         )
         self._configure_hosts(learners)
         self._stage = SimulatedStage(scenario, self.world, learners, self.recorder)
@@ -180,13 +185,21 @@ class Simulation:
         """Run the scenario; this is the world's main coroutine."""
         async with asyncio.TaskGroup() as self._stage.stops:
             await self.run.play()
-            self.run.notes += self._stage.task_notes()
-            self._final_accuracy = await self._stage.final_accuracy()
+            self._measure_end()
             self.recorder.end()
+
+    def _measure_end(self) -> None:
+        """Take what the trace needs of the nodes, which end with the script."""
+        learners, names, models = self._learners, self.scenario.names, self._stage.models()
+        self.run.notes += learners.notes(models)
+        self._at_end = {
+            "models": ByName({names[at]: learners.arrays(at, one) for at, one in models.items()}),
+            "latest_accuracy": self._stage.latest_accuracy(),
+        }
 
     def trace(self, wall_s: float) -> Trace:
         """Return the trace of the finished run, which took `wall_s` real seconds."""
-        ids = {one.place: one.disk.node or one.name for one in self.world.hosts}
+        ids = {one.place: self.world.id_of(one) for one in self.world.hosts}
         return self.run.trace(
             self.recorder,
             ids,
@@ -194,17 +207,17 @@ class Simulation:
             events=self._log.count,
             event_hash=self._log.digest(),
             wall_s=wall_s,
-            final_accuracy=self._final_accuracy,
             records_read=self._curious and self._curious.records_read,
             epsilon=max((budget.spent for budget in self._budgets.values()), default=None),
             deaths=dict(self.world.deaths),
             notes=tuple(self.run.notes),
+            **self._at_end,
         )
 
 
 def _node_config(scenario: Scenario) -> NodeConfig:
-    node = scenario.node
-    changes: dict[str, Any] = {"swarm": SWARM, "topology": topology_rule(scenario).text}
+    node = common_config(scenario)
+    changes: dict[str, Any] = {"swarm": SWARM}
     if "rest_s" not in node.train.model_fields_set:
         changes["train"] = node.train.model_copy(update={"rest_s": 0.0})
     if scenario.byzantine and node.gossip.codec == AUTO:  # attacks forge and read whole models
@@ -334,12 +347,11 @@ class SimulatedStage(Stage):
         """Take an exact sample of the honest nodes."""
         hosts = self._world.hosts
         nodes = [None if h.place in self._byzantine else h.node for h in hosts]
-        up = {at: node for at, node in enumerate(nodes) if node is not None and self.is_up(at)}
-        models = np.empty((0, 1), np.float32)
-        if up:
-            models = np.stack([node.state.x for node in up.values()])
-        accuracy = np.full(len(hosts), np.nan)
-        accuracy[list(up)] = self._learners.accuracy(models, list(up))
+        up = self._honest_up()
+        models = _stacked([node.state.x for node in up.values()])
+        handed_out = _stacked([node.state.swarm_model() for node in up.values()])
+        scored = dict(zip(up, self._learners.evaluate_all(handed_out, list(up)), strict=False))
+        scores = [scored.get(host.place) for host in hosts]
         optimum = self._learners.optimum
         known = optimum is not None and len(up) > 0
         off = models.mean(axis=0, dtype=np.float64) - optimum if known else np.nan
@@ -349,7 +361,9 @@ class SimulatedStage(Stage):
         return Sample(
             times=self._world.loop.time(),
             presence=np.array([h.presence for h in hosts], np.int8),
-            accuracy=accuracy,
+            accuracy=np.array([one and one.accuracy for one in scores], np.float64),
+            loss=np.array([one and _loss(one) for one in scores], np.float64),
+            metrics=by_name([one.metrics if one else {} for one in scores]),
             cycles=self._honest(self._recorder.cycles),
             age=np.array([np.nan if node is None else node.state.age for node in nodes]),
             peers=np.array([np.nan if node is None else _count_peers(node) for node in nodes]),
@@ -366,28 +380,29 @@ class SimulatedStage(Stage):
             pending=float(max(pending, default=0)),
             drift=self._drift(),
             optimum=float(np.linalg.norm(off)) if known else np.nan,
-            backdoor=self._learners.backdoor_success(models),
+            backdoor=self._learners.backdoor_success(handed_out),
             suspended=self._suspended() if self._byzantine else None,
         )
 
-    async def final_accuracy(self) -> float | None:
-        """Mean accuracy of the models as an export would have them; None if no node compresses."""
-        up = {h.place: h.node for h in self._world.hosts if h.node and self.is_up(h.place)}
-        if not self._learners.has_data or not any(n.initiator.is_compressing for n in up.values()):
-            return None
+    def latest_accuracy(self) -> float | None:
+        """Mean accuracy of the own models of the honest nodes that are up."""
+        up = self._honest_up()
+        found = self._learners.evaluate_all(_stacked([n.state.x for n in up.values()]), list(up))
+        return known_mean(np.array([one.accuracy for one in found], np.float64))
 
-        async def exported(node: Node) -> Vector:
-            await node.initiator.mix_whole()
-            return node.state.x.copy()
+    def models(self) -> dict[int, Vector]:
+        """The model that each honest node would hand out now, if it has one."""
+        found = {}
+        for host in self._world.hosts:
+            if host.node is not None:
+                found[host.place] = host.node.state.swarm_model()
+            elif saved := host.disk.newest or host.disk.previous:
+                found[host.place] = saved.weights
+        return {at: model for at, model in found.items() if at not in self._byzantine}
 
-        models = await asyncio.gather(*map(exported, up.values()))
-        found = float(self._learners.accuracy(np.stack(models), list(up)).mean())
-        return found if np.isfinite(found) else None
-
-    def task_notes(self) -> list[str]:
-        """Notes on the task, with the honest nodes' present models."""
+    def _honest_up(self) -> dict[int, Node]:
         hosts = (host for host in self._world.hosts if host.place not in self._byzantine)
-        return self._learners.notes({h.place: h.node.state.x for h in hosts if h.node})
+        return {host.place: host.node for host in hosts if host.node and self.is_up(host.place)}
 
     def _honest(self, values: Sequence[int] | np.ndarray) -> Floats:
         """(n,) values with NaN for byzantine nodes."""
@@ -421,6 +436,15 @@ class SimulatedStage(Stage):
             for flow in _flows_in_flight(host, by_id):
                 total -= flow
         return float(np.linalg.norm(total)) / len(hosts)
+
+
+def _stacked(models: Sequence[Vector]) -> Vector:
+    return np.stack(models) if models else np.empty((0, 1), np.float32)
+
+
+def _loss(found: Evaluation) -> float:
+    """The test loss; infinite for a model that has diverged, since NaN means unknown."""
+    return np.inf if found.samples and np.isnan(found.loss) else found.loss
 
 
 def _weights(host: Host, initial: Vector) -> Vector:

@@ -16,6 +16,9 @@ from pydantic import (
 from p2pfl.config import NonNegative, Positive
 from p2pfl.scenario.spec.base import Table
 
+METRIC = "metrics."
+"""Begins the name of a figure that is one of the task's metrics."""
+
 
 class Measure(Table):
     """How the swarm is sampled."""
@@ -94,7 +97,10 @@ class Expect(Table):
 
     mean_accuracy: Bound | None = _figure("mean over the nodes that are up")
     worst_tenth_accuracy: Bound | None = _figure("mean over the worst tenth")
-    final_accuracy: Bound | None = _figure("compressed exchanges: mean after mixing whole models")
+    final_accuracy: Bound | None = _figure("mean at the last sample")
+    latest_accuracy: Bound | None = _figure("the same of the nodes' own models")
+    mean_loss: Bound | None = _figure("test loss, mean over the nodes that are up")
+    metrics: dict[str, Bound] = Field({}, description="the same of the task's metrics, by name")
     alone_accuracy: Bound | None = _figure(
         "measure.alone: mean over the nodes if each learnt from its own data"
     )
@@ -127,4 +133,8 @@ class Expect(Table):
 
     def bounds(self) -> dict[str, Bound]:
         """The bounds that are set, by name."""
-        return {name: bound for name, bound in self if bound is not None}
+        found = {name: bound for name, bound in self if isinstance(bound, Bound)}
+        return found | {METRIC + name: bound for name, bound in self.metrics.items()}
+
+    def __hash__(self) -> int:
+        return hash(frozenset(self.bounds().items()))

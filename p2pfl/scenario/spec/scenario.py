@@ -51,6 +51,9 @@ class Scenario(Table):
         "random-2", description="neighbour rule, or a file in topologies/; see p2pfl topology list"
     )
     seed: int = Field(0, ge=0, le=2**62, description="seeds all randomness")
+    code: str | None = Field(
+        None, description="Python file that registers rules, codecs, attacks or faults"
+    )
     lean: bool = Field(
         False,
         description="simulated nodes keep no models besides their checkpoints and gossip no "

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, TypeAlias, TypeVar
 
 from pydantic import (
     BeforeValidator,
 )
 
 from p2pfl.errors import ConfigError
+
+T = TypeVar("T")
 
 _NAMES = re.compile(r"n([0-9]{1,9})(?:-n?([0-9]{1,9}))?")
 
@@ -71,6 +73,30 @@ def resolve_names(who: Sequence[str], nodes: int) -> list[int]:
 def count_of(who: int | float, among: int) -> int:
     """Convert a number, or a share of `among`, to a node count of at least one."""
     return max(1, round(who * among)) if isinstance(who, float) else who
+
+
+def unpadded(name: str) -> str:
+    """A node's name without leading zeros: n01 is n1."""
+    return re.sub(r"^n0+(?=[0-9]+$)", "n", name)
+
+
+class ByName(dict[str, T]):
+    """Values by the name of their node; "n1" also finds "n01"."""
+
+    def _key(self, name: object) -> str:
+        return next((key for key in self if unpadded(key) == unpadded(str(name))), "")
+
+    def __missing__(self, name: str) -> T:
+        if key := self._key(name):
+            return self[key]
+        raise KeyError(name)
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(name) or bool(self._key(name))
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """A node's value, or the default."""
+        return self[name] if name in self else default  # noqa: SIM401
 
 
 def names(nodes: int) -> tuple[str, ...]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
@@ -11,6 +12,8 @@ from pydantic import (
 )
 
 from p2pfl.config import Count, NonNegative, Positive, TableConfig
+from p2pfl.errors import ConfigError
+from p2pfl.learning.partition import Labels, Partition, has_classes, parse_partition
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
 from p2pfl.scenario.spec.base import Probability, Table
 from p2pfl.scenario.spec.selectors import (
@@ -42,8 +45,8 @@ class TaskSpec(Table):
     )
     partition: str = Field(
         "dirichlet:0.1",
-        description="iid, dirichlet:ALPHA, classes:K, quantity:ALPHA, shift:SIGMA, or drawn:ALPHA "
-        "(exactly `minimum` samples each, in common with others)",
+        description="iid, dirichlet:ALPHA, classes:K, quantity:ALPHA, shift:SIGMA, drawn:ALPHA "
+        "(exactly `minimum` samples each, in common with others), or the task's owners",
     )
     no_data: Names = Field((), description="members without data; the others share all of it")
     minimum: Count = Field(10, description="samples every node has at least")
@@ -71,6 +74,24 @@ class TaskSpec(Table):
     def has_tables(self) -> bool:
         """Whether the nodes learn from tables."""
         return bool(self.tables) or self.name == CLINICS or names_table(self.name)
+
+    def split(self, y: Labels | None = None) -> Partition:
+        """The partition with its minimum; the default one is iid for targets `y` without classes.
+
+        Raises:
+            ConfigError: it cannot be read, or states another minimum than `minimum`.
+        """
+        is_default = self.partition == TaskSpec.model_fields["partition"].default
+        is_iid = is_default and y is not None and not has_classes(y)
+        partition = parse_partition("iid" if is_iid else self.partition)
+        if ":min=" not in self.partition:
+            return replace(partition, minimum=self.minimum)
+        if "minimum" in self.model_fields_set and self.minimum != partition.minimum:
+            raise ConfigError(
+                f"task.minimum is {self.minimum} and task.partition is '{self.partition}'; give "
+                "the minimum once"
+            )
+        return partition
 
     @model_validator(mode="after")
     def _check_tables(self) -> TaskSpec:

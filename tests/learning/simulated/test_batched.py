@@ -114,8 +114,9 @@ def test_batched_steps_and_accuracy_match_separate_learners(trainers, name):
             weights[at] = weights[at] + expected.delta
     evaluations = [learner.evaluate(own) for learner, own in zip(alone, weights, strict=True)]
     assert nodes[0].evaluate(weights[0]).loss == pytest.approx(evaluations[0].loss, rel=1e-4)
-    accuracy = [np.nan if one.accuracy is None else one.accuracy for one in evaluations]
-    np.testing.assert_allclose(trainer.accuracy(np.stack(weights)), accuracy)
+    for found, expected in zip(trainer.evaluate_all(np.stack(weights)), evaluations, strict=True):
+        assert found.accuracy == pytest.approx(expected.accuracy)
+        assert found.loss == pytest.approx(expected.loss, rel=1e-4)
 
 
 @pytest.mark.parametrize("name", ["perceptron", "mlp"])
@@ -171,14 +172,15 @@ def test_a_large_test_set_is_subsampled_deterministically(trainers, monkeypatch,
     weights = np.random.default_rng(0).normal(0, 1, (3, trainer.layout.size)).astype(np.float32)
     found = [trainer.evaluate(row) for row in weights]
     for _ in range(2):
-        np.testing.assert_allclose(trainer.accuracy(weights), [one.accuracy for one in found])
+        at_once = [one.accuracy for one in trainer.evaluate_all(weights)]
+        np.testing.assert_allclose(at_once, [one.accuracy for one in found])
     assert {one.samples for one in found} == {10}
 
 
 def test_a_tasks_own_accuracy_is_what_counts(trainers):
     trainer = trainers(task(relu(), metrics=lambda o, t: {"accuracy": 0.25, "rows": len(o)}))
     assert trainer.size == 6
-    assert trainer.accuracy(trainer.initial()[None]) == [0.25]
+    assert trainer.evaluate_all(trainer.initial()[None])[0].accuracy == 0.25
     assert trainer.evaluate(trainer.initial()).metrics == {"rows": 37}
 
 

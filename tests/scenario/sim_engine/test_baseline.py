@@ -17,7 +17,6 @@ from p2pfl.scenario.checks import figures
 from p2pfl.scenario.load import load
 from p2pfl.scenario.output.report import recording
 from p2pfl.scenario.sim_engine.baseline import (
-    TIME_LIMIT_S,
     train_alone,
     with_baseline,
     with_baselines,
@@ -41,13 +40,6 @@ def test_the_baseline_is_plain_local_training() -> None:
         weights = learner.initial()
         expected.append(learner.evaluate(weights + learner.step(weights, 40, None).delta).accuracy)
     assert train_alone(learners(3), 40) == (40, fmean(expected))
-
-
-def test_a_slow_learner_takes_fewer_steps_and_says_so() -> None:
-    clock = count(0.0, TIME_LIMIT_S / 2)
-    steps, accuracy = train_alone(learners(2), 2000, lambda: next(clock))
-    assert steps == 100
-    assert accuracy is not None
 
 
 def test_a_run_is_compared_with_no_more_steps_than_its_nodes_took() -> None:

@@ -63,8 +63,7 @@ def test_quadratics_begin_at_zero_and_their_swarms_optimum_is_the_mean() -> None
 @pytest.mark.parametrize("name", ["averaging", "quadratic"])
 def test_models_without_data_have_no_accuracy(name: str) -> None:
     with learners(name=name, size=3) as found:
-        assert np.isnan(found.accuracy(np.zeros((4, 3), np.float32))).all()
-        assert found.accuracy(np.empty((0, 3), np.float32)).shape == (0,)
+        assert found.evaluate_all(np.zeros((4, 3), np.float32), range(4)) == []
 
 
 def test_shards_are_disjoint_and_batches_differ_by_node_and_restart() -> None:
@@ -87,13 +86,14 @@ def test_models_are_evaluated_on_the_common_test_set() -> None:
     with learners(name="digits-numpy", partition="iid") as found:
         learner = found.create(0, 0)
         x = learner.initial()
-        before = found.accuracy(x[None])[0]
+        before = found.evaluate_all(x[None], [0])[0].accuracy
         for _ in range(40):
             x += learner.step(x, 5, None).delta
-        after, nothing = found.accuracy(np.stack([x, np.zeros_like(x)]))
-        assert before < 0.3 < 0.7 < after
-        assert nothing < 0.3
-        assert found.accuracy(x[None])[0] == after == pytest.approx(learner.evaluate(x).accuracy)
+        after, nothing = found.evaluate_all(np.stack([x, np.zeros_like(x)]), [0, 1])
+        assert before < 0.3 < 0.7 < after.accuracy
+        assert nothing.accuracy < 0.3
+        assert nothing.loss == pytest.approx(np.log(10))
+        assert after.accuracy == pytest.approx(learner.evaluate(x).accuracy)
 
 
 def test_a_node_learns_as_a_real_one_with_its_shard() -> None:

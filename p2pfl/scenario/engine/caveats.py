@@ -1,0 +1,121 @@
+"""Notes on the settings of a scenario that have no effect, or another than one would think.
+
+They are no errors, since a sweep over one key may leave another idle in some of its cells.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from p2pfl.scenario.engine.traces import read_changes
+from p2pfl.scenario.load import dump, topology_rule
+from p2pfl.scenario.spec import CLINICS, MODELLED, Scenario
+from p2pfl.scenario.trace import Trace
+
+
+def caveats(scenario: Scenario) -> list[str]:
+    """The notes that are known before the run.
+
+    Raises:
+        ConfigError: the topology or the churn trace cannot be used.
+    """
+    values = dump(scenario)
+    notes = [
+        f"{table}.{key} does nothing {when}"
+        for table, keys, when in _idle_keys(scenario)
+        for key in keys.split()
+        if key in values.get(table, ())
+    ]
+    return [*notes, *_of_events(scenario), *_of_topology(scenario), *_of_churn_trace(scenario)]
+
+
+def caveats_of_run(trace: Trace) -> Iterator[str]:
+    """The notes that depend on the engine, on the task or on the length of the run."""
+    scenario = trace.scenario
+    churn, events = scenario.churn, (*scenario.churn.events, *scenario.faults.events)
+    times = {"churn.begins_s": churn.begins_s, "adversary.begins_s": scenario.adversary.begins_s}
+    times["an event"] = max((event.at for event in events), default=0.0)
+    for what, at in times.items():
+        if at > trace.seconds:
+            yield f"{what} at {at:g} s comes after the end, {trace.seconds:.3g} s"
+    if churn.mode != "none" and not trace.done:
+        yield f'churn.mode is "{churn.mode}", but no node came or went during the run'
+    for name in sorted(scenario.expect.metrics.keys() - trace.metrics.keys()):
+        yield f"expect.metrics.{name}: the task's metrics are {', '.join(trace.metrics) or 'none'}"
+    if trace.baselines and np.isnan(trace.accuracy).all():
+        yield "baselines are compared by accuracy, and this task has none"
+    if trace.engine != "virtual":
+        if scenario.lean:
+            yield "lean does nothing with real processes"
+        if "jitter" in dump(scenario).get("compute", ()):
+            yield "compute.jitter does nothing with real processes"
+
+
+def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
+    """Yield a table, those of its keys that this scenario does not read, and why."""
+    task, churn, network = scenario.task, scenario.churn, scenario.network
+    if task.name in MODELLED:
+        rate = "learning_rate" if task.name == "averaging" else ""
+        yield "task", f"partition minimum batch_size {rate}", f"for the task {task.name}"
+    else:
+        yield "task", "size spread", "for a task with data"
+    if task.tables or task.split_by or task.name == CLINICS:
+        yield "task", "partition minimum", "where each node has a table of its own"
+    by_mode = {
+        "none": "state amnesia begins_s ends_s",
+        "on-off": "period_s",
+        "diurnal": "session_s",
+        "trace": "offline session_s period_s",
+    }
+    yield "churn", by_mode[churn.mode], f'with churn.mode = "{churn.mode}"'
+    crashes = churn.mode != "none" and (churn.state != "kept" or churn.amnesia)
+    if not (crashes or any(event.kill for event in churn.events)):
+        yield "churn", "silent", "unless a node is killed"
+    if churn.state == "lost":
+        yield "churn", "amnesia", 'with churn.state = "lost"'
+    if not (network.latency_s or network.nodes or network.links):
+        yield "network", "latency_sigma", "without latency"
+    if not scenario.byzantine:
+        yield "adversary", "who begins_s ends_s adaptive keyed", "without an attack"
+    elif scenario.node.fault_model == "crash" or scenario.node.robust.rule != "clip":
+        yield "adversary", "adaptive", "except against the rule clip"
+    if not (churn.events or scenario.faults.events or scenario.byzantine):
+        yield "measure", "recovered_within", "without a scripted fault"
+    if not topology_rule(scenario).links:
+        yield "node", "repair_topology", "unless the topology lists its links"
+
+
+def _of_events(scenario: Scenario) -> Iterator[str]:
+    if any(event.lost_state and event.start is None for event in scenario.churn.events):
+        yield "churn.events: lost_state does nothing without start"
+    if any("by_s" in e.model_fields_set and e.kind != "clock_jump" for e in scenario.faults.events):
+        yield "faults.events: by_s does nothing for a built-in fault other than clock_jump"
+
+
+def _of_topology(scenario: Scenario) -> Iterator[str]:
+    rule, gossip = topology_rule(scenario), scenario.node.gossip
+    exchanges = gossip.exchanges_per_cycle
+    if not gossip.is_auto("exchanges_per_cycle"):
+        if rule.draws not in (None, exchanges):
+            yield f"{rule.text} and gossip.exchanges_per_cycle = {exchanges}: the lower holds"
+    elif rule.name == "full" and scenario.nodes - 1 > exchanges:
+        yield (
+            f"topology full: a node mixes with {exchanges} of its neighbours a cycle, as in "
+            f"random-{exchanges}; gossip.exchanges_per_cycle sets how many"
+        )
+
+
+def _of_churn_trace(scenario: Scenario) -> Iterator[str]:
+    if scenario.churn.trace is None:
+        return
+    changes = read_changes(scenario.churn.trace, scenario.nodes)
+    if changes.origin:
+        yield f"churn.trace has Unix times: the run begins at its first, {changes.origin:.0f}"
+    if unnamed := scenario.nodes - len(np.unique(changes.node)):
+        yield f"churn.trace does not name {unnamed} of the nodes, so it never takes them down"
+    if scenario.byzantine:
+        yield "churn.trace does not apply to attackers, which stay up"
+    if scenario.churn.absent is not None:
+        yield "churn.absent keeps nodes away even if churn.trace has them up at the start"

@@ -1,0 +1,38 @@
+"""The state directories of a run's real nodes: their ids before it, and their models after it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan.storage.identity import node_key
+from p2pfl.lan.storage.kept_models import choose_model
+from p2pfl.ports import State
+from p2pfl.scenario.engine.observe import named_arrays
+from p2pfl.scenario.spec.selectors import ByName
+
+
+def order_ids(state_dirs: Sequence[Path], swarm: str) -> None:
+    """Create the directories with identities that sort as they are listed.
+
+    Raises:
+        ConfigError: one of them exists.
+    """
+    for path in filter(Path.exists, state_dirs):
+        raise ConfigError(f"{path} is of an earlier run; give a new folder")
+    drafts = [path.with_suffix(".new") for path in state_dirs]
+    drafts.sort(key=lambda draft: node_key(draft, swarm=swarm).node)
+    for draft, path in zip(drafts, state_dirs, strict=True):
+        draft.rename(path)
+
+
+def final_models(state_dirs: Iterable[Path]) -> ByName[State]:
+    """The model that each directory would export, if it has one."""
+    models = ByName[State]()
+    for path in state_dirs:
+        with suppress(ConfigError, StateError):
+            found = choose_model(path)
+            models[path.name] = named_arrays(found.layout, found.saved.weights, found.saved.learner)
+    return models
