@@ -6,6 +6,7 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -50,6 +51,7 @@ Examples:
 \b
 Files in DIR:
   sweep.png    a panel for every figure that has an expectation
+  curves.png   figures over time, with bands over the seeds; also curves.csv
   table.csv    a row for every cell: each figure's mean, half interval and n
   table.md     the main figures, to be pasted
   runs.csv     a row for every run, with the command that reproduces it
@@ -94,6 +96,7 @@ Files in DIR:
     help="Folder for all files; default: sweeps/NAME-DIGEST, which the same sweep reuses.",
 )
 @allow_code
+@click.option("--reuse", is_flag=True, help="Keep finished runs even if their data have changed.")
 @click.option("--strict", is_flag=True, help="Exit code 1 also if an expectation did not hold.")
 @json_result_option
 @click.option("--quiet", is_flag=True, help="Print neither progress nor table.")
@@ -106,6 +109,7 @@ def sweep(
     address: str | None,
     out: Path | None,
     allow_code: bool,
+    reuse: bool,
     strict: bool,
     as_json: bool,
     quiet: bool,
@@ -116,21 +120,28 @@ def sweep(
     cell, and all cells use the same seeds. The final table shows, per cell, each figure's mean and
     95% confidence interval, and how many runs met the expectations.
 
-    Finished runs are kept: repeat the command to resume an interrupted sweep and to retry failed
-    runs. The exit code is 0 only if every run completed.
+    Finished runs are kept until something that they read changes: repeat the command to resume an
+    interrupted sweep and to retry failed runs. The exit code is 0 only if every run completed.
     """
     require_packages("a sweep", "loky", "matplotlib", "scipy")
-    from p2pfl.scenario.sweep import sweep_table
-    from p2pfl.scenario.sweep.sweep import lock_folder, plan_sweep, version_of
+    from p2pfl.scenario.sweep import sweep_curves, sweep_table
+    from p2pfl.scenario.sweep.sweep import lock_folder, outdated, plan_sweep, version_of
 
-    plan = plan_sweep(scenario, over, changes, seeds, allow_code=allow_code)
+    with redirect_stdout(sys.stderr):  # what the user's code prints is no part of the JSON
+        plan = plan_sweep(scenario, over, changes, seeds, allow_code=allow_code)
     path = out if out is not None else Path("sweeps", f"{plan.name}-{plan.digest}")
     console = make_console(stderr=as_json, quiet=quiet)
     failed: dict[str, str] = {}
     try:
         with lock_folder(path):
             done = _finished_runs(plan, path, is_default=out is None)
+            with redirect_stdout(sys.stderr):
+                stale = {} if reuse else outdated(path, plan.runs, done)
+            done = {name: summary for name, summary in done.items() if name not in stale}
             _print_plan(console, plan, path, len(done))
+            for why, count in Counter(stale.values()).items():
+                runs = count_text(count, "finished run")
+                _print(console, f"{printable(why)}: computing {runs} again, which --reuse avoids")
             _print_other_versions(console, done)
             try:
                 with interruptible():
@@ -143,6 +154,7 @@ def sweep(
                 )
                 sys.exit(INTERRUPTED)
             found = sweep_table.write(plan, done, failed, path)
+            sweep_curves.write(plan, done, path)
     except OSError as error:
         raise ConfigError(f"{path} cannot be written: {error}; give another --out") from None
     _print_result(console, plan, found, failed, path)
@@ -270,7 +282,8 @@ def _print_result(
     from rich.table import Table
     from rich.text import Text
 
-    from p2pfl.scenario.sweep.sweep_table import PICTURE, RUNS, TABLE, cells
+    from p2pfl.scenario.sweep.sweep_curves import PICTURE as CURVES
+    from p2pfl.scenario.sweep.sweep_table import PICTURE, RUNS, TABLE, cells, notes
 
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
     heads, *lines = cells(plan, found)
@@ -284,10 +297,13 @@ def _print_result(
     console.print(table)
     console.print()
     console.print(Text("mean over seeds ± half the 95% confidence interval", style="dim"))
+    for note in notes(found):
+        _print(console, f"note    {printable(note)}")
     for name, reason in list(failed.items())[:_FAILURES]:
         console.print(Text(f"failed  {name}: {reason}", "red"), soft_wrap=True)
     if len(failed) > _FAILURES:
         console.print(Text(f"... and {len(failed) - _FAILURES} more", "red"))
     if failed:
         _print(console, "the same command tries them again; see runs/*/error.log")
-    _print(console, f"files   {path}: {PICTURE}, {TABLE}, {RUNS}, ...")
+    files = (name for name in (PICTURE, CURVES, TABLE, RUNS) if (path / name).exists())
+    _print(console, f"files   {path}: {', '.join(files)}, ...")

@@ -26,7 +26,7 @@ from tests.scenario.traces import EXPECT, empty, made, made_scenario, without_ac
 
 
 def test_every_expectation_that_can_be_written_has_a_figure() -> None:
-    assert set(figures(made())) == set(Expect.model_fields)
+    assert set(figures(made())) == set(Expect.model_fields) - {"metrics"}
 
 
 def test_a_run_as_expected_passes() -> None:

@@ -16,6 +16,7 @@ from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.support.units import count_text, size_text
 
 _TITLES = {
+    "up": "nodes up",
     "latest_accuracy": "accuracy of own models",
     "mean_loss": "mean test loss",
     "alone_accuracy": "accuracy alone",

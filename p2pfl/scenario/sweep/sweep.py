@@ -4,12 +4,13 @@
     cell   one value of every axis, hence one scenario
     run    a cell with a seed; cells share their seeds, so that they differ in nothing else
 
-    DIR/runs/ID/summary.json   of a run that is done; written atomically
+    DIR/runs/ID/summary.json   of a run that is done, with its curves; written atomically
     DIR/runs/ID/error.log      of a run that failed: what it printed, and the traceback
+    DIR/inputs/DIGEST.json     what some runs read (`inputs.py`); their summaries name it
 
 A run that has a summary is skipped, so a sweep can be resumed or extended with more seeds. Its ID
 includes a digest of its scenario and files (`sweep_ids.py`), so a result is never reused for other
-settings; it is kept across upgrades.
+settings. It is kept across upgrades, but not once its inputs have changed.
 
 `workers.py` executes the runs, `sweep_table.py` aggregates their results.
 """
@@ -26,6 +27,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
+from os.path import isdir
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -33,8 +35,13 @@ from p2pfl.compat.notice import silently
 from p2pfl.compat.sweeps import INDEX_OF_0_1, defaults_of_0_1, has_same_files
 from p2pfl.config.configuring import from_mapping, parse_value
 from p2pfl.errors import CodeError, ConfigError
-from p2pfl.scenario.load import load
+from p2pfl.node import check_config
+from p2pfl.scenario.engine.caveats import caveats
+from p2pfl.scenario.engine.churn import initially_absent, scenario_step_times
+from p2pfl.scenario.load import common_config, load
+from p2pfl.scenario.own_code import has_code, with_names_of
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.sweep.inputs import Stamps
 from p2pfl.scenario.sweep.sweep_ids import digest, scenario_digest, settings
 from p2pfl.scenario.sweep.workers import Summary, Workers, failure_reason
 from p2pfl.support import shell
@@ -43,7 +50,7 @@ from p2pfl.support.files import read_bounded
 from p2pfl.support.formats import check_format
 from p2pfl.support.system import LockFile
 
-SUMMARY, ERROR = "summary.json", "error.log"
+SUMMARY, ERROR, INPUTS = "summary.json", "error.log", "inputs"
 FORMAT = 1
 """Version of a run's summary; those of 0.1 and 0.2 do not state it."""
 
@@ -244,13 +251,25 @@ def plan_sweep(
         swept = [f"{one.key}={word}" for one, word in zip(axes, texts, strict=True)]
         try:
             scenario = load(text, [*changes, *swept], allow_code=allow_code)
+            _check_playable(scenario)
         except CodeError:
             raise
         except ConfigError as error:
-            raise ConfigError(f"--over {' '.join(swept)}: {error}") from None
+            raise ConfigError(
+                f"--over {' '.join(swept)}: {error}" if swept else str(error)
+            ) from None
         values = {one.key: parse_value(word) for one, word in zip(axes, texts, strict=True)}
         cells.append(Cell(values, scenario, (*changes, *swept), scenario_digest(scenario)))
     return Sweep(text, axes, tuple(changes), tuple(cells), range(first, first + seeds), allow_code)
+
+
+def _check_playable(scenario: Scenario) -> None:
+    """Raise the `ConfigError` with which each run of a cell would end, short of its task's data."""
+    config = common_config(scenario)
+    with_names_of(scenario.task.name, lambda: check_config(config))
+    scenario.task.split()
+    for read in (caveats, initially_absent, scenario_step_times):
+        read(scenario)
 
 
 def _slug(cell: Cell) -> str:
@@ -302,6 +321,24 @@ def _read_summary(path: Path) -> Summary | None:
         return None
     check_format(summary.get("format"), FORMAT, path)
     return summary if isinstance(summary.get("figures"), dict) else None
+
+
+def outdated(path: Path, runs: Iterable[Run], done: Mapping[str, Summary]) -> dict[str, str]:
+    """Say, by id, why finished runs may no longer be what their scenario gives."""
+    stamps = Stamps()
+
+    def why(scenario: Scenario, inputs: object) -> str:
+        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+            stored = json.loads(read_bounded(path / INPUTS / f"{inputs}.json"))
+            return stamps.change(stored, scenario)
+        task = scenario.task
+        has_folders = task.has_tables and any(map(isdir, task.tables or [task.name]))
+        # all other files are in the run's id
+        return "there is no record of the files read" if has_code(scenario) or has_folders else ""
+
+    finished = (run for run in runs if run.id in done)
+    reasons = {run.id: why(run.cell.scenario, done[run.id].get("inputs")) for run in finished}
+    return {name: reason for name, reason in reasons.items() if reason}
 
 
 def version_of(summary: Summary) -> str:
@@ -366,7 +403,12 @@ def _store(run: Run, future: Future[Summary], folder: Path) -> Outcome:
         with (folder / ERROR).open("a", encoding="utf-8") as log:
             log.writelines(traceback.format_exception(error))
         return Outcome(run, None, failure_reason(error))
-    summary = future.result()
+    inputs = future.result()["inputs"]
+    summary = {**future.result(), "inputs": digest(inputs)}
+    record = folder.parents[1] / INPUTS / f"{summary['inputs']}.json"
+    record.parent.mkdir(exist_ok=True)
+    with atomic_write(record) as file:
+        file.write(json.dumps(inputs, indent=2).encode())
     text = json.dumps({"format": FORMAT, **summary}, indent=2, allow_nan=False)
     with atomic_write(folder / SUMMARY) as file:
         file.write(text.encode() + b"\n")

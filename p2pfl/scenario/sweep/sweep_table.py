@@ -13,6 +13,7 @@ from __future__ import annotations
 import csv
 import itertools
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +28,7 @@ from scipy.special import stdtrit
 from p2pfl.scenario.output import wording
 from p2pfl.scenario.output.tables import json_number
 from p2pfl.scenario.spec import Bound
+from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.sweep.sweep import Axis, Cell, Sweep, version_of
 from p2pfl.scenario.sweep.workers import Summary
 from p2pfl.support.units import count_text
@@ -36,12 +38,13 @@ TABLE, MARKDOWN, RUNS, PICTURE = "table.csv", "table.md", "runs.csv", "sweep.png
 DEFAULT_FIGURES = (
     "mean_accuracy",
     "worst_tenth_accuracy",
+    "mean_loss",
     "consensus_distance",
     "bytes_per_node_per_s",
 )
 """Figures that are shown if the scenario expects nothing."""
 
-_COLOURS = ("#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377")
+COLOURS = ("#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377")
 """Tol's bright scheme."""
 _MARKS = "osD^vP"
 _LOG_FROM = 8.0
@@ -95,6 +98,7 @@ class Row:
         runs, failed: the numbers of completed and of failed runs.
         held: of `runs`, those whose expectations all held.
         figures: by name; those that no run measured are not there.
+        notes: of its runs; of those that differ only in their numbers, the first.
     """
 
     cell: Cell
@@ -102,6 +106,7 @@ class Row:
     failed: int
     held: int
     figures: Mapping[str, Estimate]
+    notes: tuple[str, ...] = ()
 
     @property
     def held_share(self) -> float | None:
@@ -125,6 +130,7 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
         failed: ids of the failed runs.
     """
     lost = set(failed)
+    first_with: dict[tuple[str, ...], Cell] = {}
     found = []
     for cell in sweep.cells:
         ids = [run.id for run in sweep.runs if run.cell is cell]
@@ -133,6 +139,10 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
         for summary in summaries:
             for name, value in figures(summary).items():
                 measured.setdefault(name, []).append(value)
+        said = _notes_of(summaries)
+        hashes = tuple(summary.get("event_hash", "") for summary in summaries)
+        if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
+            said.append(f"its nodes did exactly the same as with {twin}")
         found.append(
             Row(
                 cell=cell,
@@ -140,9 +150,27 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
                 failed=len(lost.intersection(ids)),
                 held=sum(summary["ok"] for summary in summaries),
                 figures={name: estimate(values) for name, values in measured.items()},
+                notes=tuple(said),
             )
         )
     return found
+
+
+def _notes_of(summaries: Iterable[Summary]) -> list[str]:
+    by_wording: dict[str, list[str]] = {}
+    for summary in summaries:
+        for note in summary.get("notes", ()):
+            by_wording.setdefault(re.sub(r"[-\d.,]+", "", note), []).append(note)
+    return [f"{one[0]}{' (and the like)' * (len(set(one)) > 1)}" for one in by_wording.values()]
+
+
+def notes(found: Sequence[Row]) -> list[str]:
+    """Each note once, with its cells unless all have it."""
+    lines = []
+    for note in dict.fromkeys(note for row in found for note in row.notes):
+        having = [str(row.cell) for row in found if note in row.notes]
+        lines.append(note if len(having) == len(found) else f"{'; '.join(having)}: {note}")
+    return lines
 
 
 def figures(summary: Summary) -> dict[str, float]:
@@ -161,9 +189,11 @@ def bounds(sweep: Sweep) -> dict[str, Bound | None]:
 
 
 def main_figures(sweep: Sweep, found: Sequence[Row]) -> list[str]:
-    """The figures to show: those with an expectation, or else the defaults."""
+    """The figures to show: those with an expectation, or else the defaults and the metrics."""
+    metrics = sorted({name for row in found for name in row.figures if name.startswith(METRIC)})
+    defaults = [*DEFAULT_FIGURES[:3], *metrics, *DEFAULT_FIGURES[3:]]
     expected = list(bounds(sweep))
-    wanted = [name for name in expected if name != "deaths"] or expected or DEFAULT_FIGURES
+    wanted = [name for name in expected if name != "deaths"] or expected or defaults
     return [name for name in wanted if any(name in row.figures for row in found)]
 
 
@@ -190,14 +220,14 @@ def write(
         OSError: one of them cannot be written.
     """
     found = rows(sweep, done, failed)
-    _csv(path / TABLE, _by_cell(found))
-    _csv(path / RUNS, _by_run(sweep, done, failed))
+    write_csv(path / TABLE, _by_cell(found))
+    write_csv(path / RUNS, _by_run(sweep, done, failed))
     (path / MARKDOWN).write_text(markdown(sweep, found), encoding="utf-8")
     draw(sweep, found, path / PICTURE)
     return found
 
 
-def _csv(path: Path, lines: Iterable[Mapping[str, Any]]) -> None:
+def write_csv(path: Path, lines: Iterable[Mapping[str, Any]]) -> None:
     """Write lines that may lack some columns."""
     lines = list(lines)
     names = dict.fromkeys(itertools.chain.from_iterable(lines))
@@ -233,6 +263,7 @@ def _by_run(
                 "command": run.command,
                 **(figures(summary) if summary else {}),
                 "p2pfl": version_of(summary) if summary else None,
+                "notes": "; ".join(summary.get("notes", ())),
             }
 
 
@@ -262,7 +293,7 @@ def markdown(sweep: Sweep, found: Sequence[Row]) -> str:
         f"# Sweep of {sweep.name}\n\n    {sweep.command}\n\n{drawn}\n\n"
         f"Mean over seeds ± half the width of its 95 % confidence interval (Student's t); "
         f"*held*: runs in which every expectation held.\n"
-    )
+    ) + "".join(f"\nNote: {note}\n" for note in notes(found))
 
 
 def as_json(found: Iterable[Row]) -> list[dict[str, Any]]:
@@ -274,6 +305,7 @@ def as_json(found: Iterable[Row]) -> list[dict[str, Any]]:
             "failed": row.failed,
             "held": row.held,
             "held_share": row.held_share,
+            "notes": list(row.notes),
             "figures": {
                 name: {"mean": json_number(one.mean), "ci95": one.half, "n": len(one.values)}
                 for name, one in row.figures.items()
@@ -339,12 +371,12 @@ def _panel(
         x = x if is_scale else [values.index(value) for value in x]
         dots = [(at, value) for at, (_, one) in zip(x, known, strict=True) for value in one.values]
         everything += [value for _, value in dots]
-        colour = _COLOURS[index % len(_COLOURS)]
+        colour = COLOURS[index % len(COLOURS)]
         ends = [at for at, _ in dots], [value for _, value in dots]
         singles = axes.plot(*ends, "o", color=colour, alpha=0.22)
         means, halves = [one.mean for _, one in known], [one.half or 0.0 for _, one in known]
         # when the colours are used up, other marks begin
-        mark = _MARKS[index // len(_COLOURS) % len(_MARKS)] + "-" * is_scale
+        mark = _MARKS[index // len(COLOURS) % len(_MARKS)] + "-" * is_scale
         intervals = axes.errorbar(
             x, means, halves, fmt=mark, label=label, capsize=3, color=colour
         ).get_children()

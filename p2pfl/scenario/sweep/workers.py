@@ -18,17 +18,19 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import AbstractContextManager, chdir, contextmanager, suppress
+from copy import deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 import p2pfl
-from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.scenario.load import dump
-from p2pfl.scenario.output.tables import summary
+from p2pfl.scenario.output.tables import json_number, series, summary
+from p2pfl.scenario.own_code import validated
 from p2pfl.scenario.play import play
 from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.sweep.inputs import watcher
 from p2pfl.support.system import interrupts_held, require_posix
 
 Summary: TypeAlias = Mapping[str, Any]
@@ -83,7 +85,7 @@ def _last_line(text: str) -> str:
 
 
 def run_scenario(values: Mapping[str, Any], command: str, log: Path | None = None) -> Summary:
-    """Run a scenario in a worker process and return its summary.
+    """Run a scenario in a worker process; return its summary, with `inputs` and `curves`.
 
     Args:
         values: the scenario, as `dump` gives it.
@@ -94,8 +96,12 @@ def run_scenario(values: Mapping[str, Any], command: str, log: Path | None = Non
         with log.open("wb") as file:
             os.dup2(file.fileno(), 1)
             os.dup2(file.fileno(), 2)
-    trace = play(from_mapping(values, Scenario, where="the run"))
-    return summary(trace, command)
+    watching = watcher()
+    scenario = validated(values, "the run", allow_code=True)  # `plan_sweep` has checked that
+    inputs = watching.inputs(scenario)
+    trace = play(scenario)
+    curves = {name: list(map(json_number, curve)) for name, curve in series(trace).items()}
+    return {**summary(trace, command), "inputs": deepcopy(inputs), "curves": curves}
 
 
 # --- on this machine ----------------------------------------------------------------------------

@@ -90,7 +90,7 @@ def test_a_run_says_the_command_that_reproduces_it(file: Path) -> None:
 
 
 def test_ids_are_folder_names_and_no_two_are_equal(file: Path) -> None:
-    sweep = grid(file, "topology=ring,random-2", "task.partition=iid,IID,a/b,a:b", seeds=3)
+    sweep = grid(file, "topology=ring,random-2", "task.name=iid,IID,a/b,a:b", seeds=3)
     ids = [run.id.lower() for run in sweep.runs]
     assert len(set(ids)) == len(ids) == 24
     assert not any(set(one) & set("/\\: ") for one in ids)
