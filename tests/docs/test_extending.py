@@ -12,6 +12,7 @@ import pytest
 
 from p2pfl.core import aggregation, topology
 from p2pfl.core.codecs import codecs
+from p2pfl.core.exchange import weighting
 from p2pfl.core.replication.kinds import KINDS
 from p2pfl.core.topology_analysis import adjacency, diameter, ids
 from p2pfl.scenario.spec import FAULTS
@@ -26,6 +27,7 @@ PAGE = "docs/extending.md"
 REGISTRIES: tuple[dict[str, Any], ...] = (
     aggregation.RULES,
     topology.RULES,
+    weighting.RULES,
     codecs.CODECS,
     attacks.ATTACKS,
     FAULTS,
@@ -113,8 +115,11 @@ def test_a_scenario_can_name_the_attack_and_it_pulls_honest_models_towards_zero(
 
 
 @virtual
-async def test_registering_the_codec_is_enough_for_nodes_to_use_it(swarm: Swarm) -> None:
+async def test_registering_the_codec_and_the_mixing_rule_is_enough_to_use_them(
+    swarm: Swarm,
+) -> None:
+    gossip = {"codec": "bfloat16", "mixing_rule": "hinge"}
     for name in ("a1", "b2"):
-        node = swarm.start(name, Quadratic(np.ones(9, np.float32)), gossip={"codec": "bfloat16"})
+        node = swarm.start(name, Quadratic(np.ones(9, np.float32)), gossip=gossip)
     await asyncio.sleep(5)
     assert node.recorder.counters.initiator["flow"] > 0

@@ -293,6 +293,18 @@ async def test_cycles_to_stop_after_are_counted_from_this_start(swarm: Swarm) ->
 
 
 @virtual
+async def test_nodes_say_when_they_leave_the_listed_links_or_differ_in_them(swarm: Swarm, caplog):
+    swarm.start("a1", Quadratic(TARGET), topology="edges:a1--b2,b2--c3")
+    swarm.start("c3", Quadratic(TARGET), topology="edges:c3--b2,b2--a1")
+    await asyncio.sleep(4)
+    assert "linked to 'c3' beyond the list" in caplog.text
+    assert "another topology" not in caplog.text
+    swarm.start("b2", Quadratic(TARGET), topology="ring")
+    await asyncio.sleep(4)
+    assert "another topology" in caplog.text
+
+
+@virtual
 async def test_an_edge_list_by_name_makes_neighbours_of_those_it_names_only(swarm: Swarm) -> None:
     swarm.start_all(3, Quadratic(TARGET), topology="edges:a1--b2,b2--c3", train=FAST)
     await asyncio.sleep(3)

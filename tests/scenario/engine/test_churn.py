@@ -121,7 +121,9 @@ def traced(tmp_path: Path, text: str, **churn: Any) -> list[tuple[float, str, in
 def test_a_churn_trace_is_followed_within_its_time_window(tmp_path: Path) -> None:
     text = "node,at,up\nn2,30,1\nn2, 10, 0\nn2,12,0\n3,0,0\nn1,5,1\n3,20.5,1\nn2,40,0\n"
     assert traced(tmp_path, text) == [
+        (0.0, "kill", 0),
         (0.0, "kill", 2),
+        (5.0, "start", 0),
         (10.0, "kill", 1),
         (20.5, "start", 2),
         (30.0, "start", 1),

@@ -1,0 +1,180 @@
+"""What a researcher writes down is what is played: graphs, traces, own code and own figures."""
+
+import csv
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import networkx as nx
+import numpy as np
+import pytest
+
+from p2pfl.core.exchange import weighting
+from p2pfl.errors import CodeError, ConfigError
+from p2pfl.learning.datasets import digits
+from p2pfl.scenario import Scenario
+from p2pfl.scenario.checks import figures, nodes_up
+from p2pfl.scenario.load import load, topology_rule
+from p2pfl.scenario.play import play
+from p2pfl.scenario.replay import read_manifest, write_manifest
+from p2pfl.scenario.sweep.sweep import outdated, plan_sweep, read_summaries
+from p2pfl.scenario.sweep.sweep_curves import over_seeds
+from p2pfl.support.toml import shipped_dir
+from p2pfl.testing import Swarm
+
+TASK = """
+import os
+import numpy as np
+from p2pfl.learning.numpy_learner import MLP
+x = np.linspace(-1, 1, 40)[:, None] * np.loadtxt("scale.txt") + len(os.getenv("OFFSET", ""))
+def model(): return MLP(1, 2)
+def train_data(): return x, np.arange(40) // 20
+def owners(): return np.arange(40) // 20
+def metrics(outputs, targets): return {"rows": len(targets)}
+test_data = train_data
+"""
+SCRIPT = """
+from p2pfl.core.exchange.weighting import rule
+from p2pfl.scenario import Scenario
+rule("never")(lambda meeting: 0)
+scenario = Scenario(
+    nodes=2, topology="star", task={"name": "line.py", "partition": "owners"},
+    duration={"seconds": 1}, measure={"samples": 2}, node={"gossip": {"mixing_rule": "never"}},
+)
+"""
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name, text in {"line.py": TASK, "apart.py": SCRIPT, "scale.txt": "1"}.items():
+        Path(name).write_text(text)
+    yield
+    for name in ("never", "metropolis"):
+        weighting.RULES.pop(name, None)
+
+
+def small(**values):
+    usual = {"nodes": 3, "task": "quadratic", "duration": {"seconds": 1}}
+    return Scenario(**usual | values, measure={"samples": 4})
+
+
+def test_without_its_hub_no_model_crosses_a_listed_star_even_to_a_newcomer():
+    churn = {"absent": ["n1", "n3"], "events": [{"at": 0.6, "start": "n3"}]}
+    trace = play(small(topology="edges:n1--n2,n1--n3", churn=churn))
+    assert trace.outcomes == {}
+    assert trace.age[-1, 2] < trace.age[-1, 1] / 2
+
+
+def test_rules_follow_the_names():
+    assert play(small(nodes=5, topology="star")).links == ((0, 1), (0, 2), (0, 3), (0, 4))
+
+
+def test_graphs_are_taken_as_networkx_and_people_write_them(caplog):
+    line = "edges:" + ",".join(f"n{at}--n{at + 1}" for at in range(1, 12))
+    assert ("n09", "n10") in topology_rule(small(nodes=12, topology=line)).links
+    assert len(topology_rule(small(nodes=10, topology="petersen.graphml")).links) == 15
+    grid = nx.grid_2d_graph(2, 11)
+    grid.add_node("lone")
+    grid.edges[(0, 0), (0, 1)]["weight"] = 3
+    nx.write_graphml(grid, "grid.graphml")
+    links = topology_rule(small(nodes=22, topology="grid.graphml")).links
+    assert {("n01", "n12"), ("n10", "n11")} < set(links)
+    assert "weights of its links are not used" in caplog.text
+    assert "such as 'lone'" in caplog.text
+
+
+@pytest.mark.parametrize(("origin", "state"), [(0, "checkpoint"), (1_700_000_000, "kept")])
+def test_the_trace_alone_says_who_is_up(origin, state):
+    lines = [f"{n},{origin + at},{up}" for n, at, up in [(1, 0, 1), (2, 0.4, 1), (3, 0.6, 0)]]
+    Path("up.csv").write_text("\n".join(["node,at,up", *lines]))
+    trace = play(small(churn={"mode": "trace", "trace": "up.csv", "state": state}))
+    assert nodes_up(trace).tolist() == [2, 2, 3, 2, 2]
+    assert trace.done["joined late"] == 1
+    assert any("Unix" in note for note in trace.notes) == bool(origin)
+
+
+def test_the_fixture_returns_the_models_that_it_scored():
+    nodes = Swarm("digits-linear", 10, duration={"seconds": 0.3})
+    (x, y), model = digits().test, nodes.models["n1"]
+    accuracy = np.mean((x @ model["weight"] + model["bias"]).argmax(1) == y)
+    assert accuracy == pytest.approx(nodes.trace.accuracy[-1, 0])
+    assert nodes.peers["n1"] == nodes.peers["n01"]
+
+
+def test_the_fixture_learns_a_regression_from_a_table_and_checks_what_is_expected():
+    Path("t.csv").write_text("a,b\n" + "".join(f"{v},{2 * v}\n" for v in np.sin(np.arange(300))))
+    nodes = Swarm("t.csv", 2, label="b", duration={"seconds": 1})
+    assert nodes.metrics["r2"] > 0.8
+    assert nodes.loss < nodes.trace.loss[0, 0]
+    nodes = Swarm("line.py", 2, expect={"metrics": {"rows": "> 40"}})
+    nodes.run(0.2)
+    with pytest.raises(AssertionError, match=r"metrics\.rows is 40\.0, expected > 40"):
+        _ = nodes.accuracy
+
+
+def test_a_replay_runs_the_script_that_registered_its_rule_if_it_may():
+    trace = play(load("apart.py"))
+    write_manifest(trace.scenario, "virtual", Path(), trace)
+    del weighting.RULES["never"]
+    with pytest.raises(CodeError, match=r"apart\.py"):
+        read_manifest(Path(), allow_code=False)
+    assert play(read_manifest(Path(), allow_code=True)[0]).event_hash == trace.event_hash
+
+
+@pytest.mark.slow
+def test_real_nodes_get_the_rule_and_return_their_figures_and_models():
+    scenario = load("apart.py", ["duration.settle_steps=300"])
+    trace = play(scenario, engine="processes", folder=Path("run").absolute())
+    assert not trace.deaths
+    assert "flow" not in trace.outcomes
+    assert np.nanmax(trace.metrics["rows"]) == 40
+    assert np.isfinite(trace.loss).any()
+    assert [trace.models[name]["bias"].argmax() for name in trace.names] == [0, 1]
+    ids = [json.loads(Path(f"run/{n}/identity.json").read_text())["node"] for n in trace.names]
+    assert ids == sorted(ids)
+
+
+@pytest.mark.slow
+def test_a_sweep_gets_the_rule_keeps_its_curves_and_notices_other_inputs(monkeypatch):
+    over = "gossip.mixing_rule=never,staleness"
+    words = ["sweep", "apart.py", "--over", over, "--seeds", "2", "--jobs", "1", "--out", "out"]
+    subprocess.run([sys.executable, "-m", "p2pfl", *words], check=True)
+    lines = csv.DictReader(Path("out/curves.csv").read_text().splitlines())
+    loss = {line["gossip.mixing_rule"]: float(line["mean_loss"]) for line in lines}
+    assert loss["staleness"] < loss["never"]
+    runs = plan_sweep("apart.py", [over], [], 2).runs
+    done = read_summaries(Path("out"), runs)
+
+    def reasons():
+        return list(outdated(Path("out"), runs, done).values())
+
+    Path("unrelated.txt").touch()
+    assert reasons() == []
+    monkeypatch.setenv("OFFSET", "1")
+    assert reasons() == ["what line.py gives has changed"] * 4
+    Path("scale.txt").write_text("2")
+    assert reasons() == ["scale.txt has changed"] * 4
+    del done[runs[0].id]["inputs"]  # as release 0.5 stored it
+    assert "no record" in reasons()[0]
+
+
+def test_a_sweep_refuses_an_unknown_rule_before_any_run():
+    with pytest.raises(ConfigError, match="did you mean 'never'"):
+        plan_sweep("apart.py", ["gossip.mixing_rule=staleness,nevr"])
+
+
+def test_curves_are_averaged_at_the_times_of_the_shortest_run():
+    runs = [{"seconds": [0, 1], "up": [None, 3]}, {"seconds": [0, 2], "up": [0, 2]}]
+    first, second = over_seeds(None, runs).figures["up"]
+    assert (first.mean, first.half) == (0, None)
+    assert (second.mean, second.half) == (2, pytest.approx(12.706, abs=1e-3))
+
+
+@pytest.mark.slow
+def test_the_manuals_study_learns_with_its_own_rule():
+    changes = ["gossip.mixing_rule=metropolis", "duration.seconds=2.5", "measure.samples=5"]
+    trace = play(load(str(shipped_dir("scenarios") / "own_rule.py"), changes))
+    assert figures(trace)["mean_accuracy"] > 0.45
+    assert trace.notes == ()
