@@ -6,14 +6,18 @@ import numpy as np
 import pytest
 import torch
 
+import p2pfl
 from p2pfl.learning.task import find_task
 from p2pfl.media import named
 from tests.accelerator.standin import NAME
+from tests.accelerator.test_tasks import accelerated
+from tests.learning.pytorch.test_learner import delta, learner
 from tests.loop.lockstep import RATE, loop
 from tests.loop.test_lockstep import NORTH, Slope
 from tests.loop.test_lockstep_trainers import fit_lightning, fit_transformers
+from tests.loop.test_swarm import LOCAL
 from tests.media.tiny import noise_png, tiny_image_model, tiny_text_model
-from tests.test_models import exported, run
+from tests.test_models import export, exported, run, tiny_gpt
 
 TASK = """
 import torch
@@ -40,6 +44,28 @@ def test_a_real_node_trains_a_task_file_resumes_and_is_exported(device, tmp_path
     x, y = task.test_data()
     outputs = exported(task, tmp_path / "state")(x)
     assert torch.nn.functional.cross_entropy(outputs, y).item() == pytest.approx(shown.loss, 1e-5)
+
+
+def test_a_language_model_skips_a_batch_whose_only_label_is_shifted_out():
+    pytest.importorskip("transformers", reason="transformers is not installed")
+    data = {"input_ids": [[2, 3, 4], [5, 6, 7]], "labels": [[2, 3, 4], [5, -100, -100]]}
+    task = {"model": lambda: tiny_gpt().eval(), "data": lambda: data, "batch_size": 1}
+    np.testing.assert_allclose(delta(accelerated(**task), 2), delta(learner(**task), 2), atol=1e-5)
+
+
+def test_a_loops_language_model_is_exported_as_a_pretrained_one(tmp_path):
+    pytest.importorskip("transformers", reason="transformers is not installed")
+    model, tokens = tiny_gpt().to(NAME), torch.arange(2, 8, device=NAME)[None]
+    model.transformer.h.requires_grad_(False)
+    optimizer = torch.optim.Adam(model.parameters())
+    options = {"members": 1, "steps": 1, "state_dir": tmp_path / "state", **LOCAL}
+    with p2pfl.join("export", model, optimizer, **options) as swarm:
+        model(tokens, labels=tokens).loss.backward()
+        optimizer.step()
+        swarm.step()
+    export(tmp_path / "state", tmp_path / "out", "--pretrained")
+    loaded = type(model).from_pretrained(tmp_path / "out")
+    torch.testing.assert_close(loaded.state_dict(), model.cpu().state_dict())
 
 
 def with_transformers(folder, monkeypatch):
@@ -79,8 +105,8 @@ def test_a_backbone_embeds_as_on_the_cpu_to_which_it_falls_back(kind, device, tm
 
     folder = (tiny_text_model if kind == "text" else tiny_image_model)(tmp_path / kind)
     backbone = named(kind, str(folder))
-    accelerated = embedded()
+    on_device = embedded()
     assert "on the CPU" not in caplog.text
     device.missing = ["native_layer_norm"]
-    np.testing.assert_allclose(accelerated, embedded(), atol=1e-5)
+    np.testing.assert_allclose(on_device, embedded(), atol=1e-5)
     assert "embedding on the CPU" in caplog.text
