@@ -17,7 +17,7 @@ from p2pfl.lan.storage.provenance_text import SEAL, time_text
 from p2pfl.report.estimates import Estimate
 from p2pfl.report.pooling import Overall, pool
 from p2pfl.report.sites import Missing, Site, all_together, read_sites
-from p2pfl.report.study import digest_of
+from p2pfl.report.study import author_words, digest_of
 from p2pfl.report.verification import Verification, verify, verify_digest
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.spec.spec import ClassLabel, Spec
@@ -73,6 +73,7 @@ class Run:
         study: the digest of the study that the sites have approved; empty without one.
         shortfall: why the end is partial; empty if it is complete, or if there is none yet.
         is_calibrated: a factor on the logits was fitted to the test rows.
+        purpose, contact: as the study gives them; an exported model has only its digest.
     """
 
     swarm: str
@@ -85,6 +86,8 @@ class Run:
     study: str = ""
     shortfall: str = ""
     is_calibrated: bool = False
+    purpose: str = ""
+    contact: str = ""
 
 
 @dataclass(frozen=True)
@@ -139,7 +142,7 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         made_by=f"p2pfl {__version__}",
         verification=verification,
         subject=_table(spec) if spec else _task(saved.about),
-        run=_run(seal),
+        run=_run(seal, path),
         sites=tuple(sites),
         missing=tuple(missing),
         overall=overall,
@@ -228,8 +231,9 @@ def _task(about: Mapping[str, str]) -> Subject:
     return Subject("task", "", tuple(filter(None, classes)), tuple(filter(None, columns)))
 
 
-def _run(seal: Seal) -> Run:
+def _run(seal: Seal, path: Path) -> Run:
     candidate = seal.candidate
+    purpose, contact = author_words(digest_of(seal), path)
     offers = [receipt.fact("calibration") for receipt in seal.receipts]
     try:
         sealed_at = time_text(candidate.at)
@@ -246,4 +250,6 @@ def _run(seal: Seal) -> Run:
         study=digest_of(seal),
         shortfall=seal.shortfall if seal.is_final else "",
         is_calibrated=all(offers) and "test rows" in offers,
+        purpose=purpose,
+        contact=contact,
     )

@@ -56,6 +56,8 @@ def _parts(report: Report) -> Iterator[Content]:
     is_summed = report.training is not None
     about = f"Model {report.model_id} · "
     about += "trained by secure sums" if is_summed else day(report.run.sealed_at)
+    if report.run.number > 1:
+        about += f" · run {report.run.number}"
     if report.run.shortfall and not has_failed:
         about += " · partial result"
     if report.run.study:
@@ -93,7 +95,8 @@ def _first_screen(report: Report, summary: Mapping[str, str]) -> Iterator[Conten
         for name, value, remark in headline
     ]
     yield tag("div", *cards, class_="cards") if cards else None
-    answers = summary.items()
+    of_study = {"The study's purpose": report.run.purpose, "Its contact": report.run.contact}
+    answers = [*((ask, f"“{say}”") for ask, say in of_study.items() if say), *summary.items()]
     yield tag("dl", *(one for ask, say in answers for one in (tag("dt", ask), tag("dd", say))))
     if any(estimate.low is not None for estimate in report.overall.scores.values()):
         yield note(

@@ -60,7 +60,7 @@ def participants(report: Report) -> Element | None:
     left_out = [text for site in report.sites if site.figures for text in site.figures.left_out]
     return section(
         "Which records did it learn from?",
-        table(["", *sides], rows, "described"),
+        table(["", *sides], rows, "described stacks"),
         note(" ".join(remarks)),
         paragraph(events) if (events := _events(report, list(described.values()))) else None,
         paragraph(_missing(report, list(described.values()))),

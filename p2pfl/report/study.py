@@ -7,12 +7,18 @@ site that lies.
 
 from __future__ import annotations
 
+import tomllib
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
 
 from p2pfl.core.results.seal import Seal
+from p2pfl.lan.credentials.invitation import study_digest
+from p2pfl.lan.storage.identity import STUDY_FOLDER
 from p2pfl.report.notation import names
 from p2pfl.report.sites import Site
+from p2pfl.support.files import read_bounded
 
 _FACT = "study"
 
@@ -28,6 +34,17 @@ def replaced_sites(listed: Sequence[str], seal: Seal) -> list[str]:
     if seal.gap:  # the seal says itself that sites are missing
         return []
     return [site for site in listed if site not in seal.candidate.named.values()]
+
+
+def author_words(digest: str, state_dir: Path) -> tuple[str, str]:
+    """Return the purpose and the contact of a study; empty unless the directory has that study."""
+    with suppress(OSError, ValueError):
+        text = read_bounded(state_dir / STUDY_FOLDER / "study.toml").decode()
+        if study_digest(text) == digest:
+            values = tomllib.loads(text)
+            purpose, contact = (str(values.get(key, "")).split() for key in ("purpose", "contact"))
+            return " ".join(purpose), " ".join(contact)
+    return "", ""
 
 
 def departures(digest: str, sites: Sequence[Site]) -> Iterator[tuple[str, str]]:

@@ -394,6 +394,11 @@ def limits(report: Report) -> Iterator[str]:
             "The test records were also used to fit one number, which spreads or narrows the "
             "probabilities. The calibration is therefore somewhat too good."
         )
+    if report.run.number > 1:
+        yield (
+            f"Only the sites and records of run {report.run.number} are described. A run goes on "
+            "from the model of the last, so it may still hold what earlier records taught it."
+        )
     yield NOT_TESTED_ELSEWHERE
     yield from method.hold_out_limits(report)
     if ungrouped := [site.name for site in sites if site.figures and not site.figures.is_grouped]:

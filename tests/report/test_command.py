@@ -13,10 +13,13 @@ from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.parameters.parameters import OPAQUE
 from p2pfl.core.results.provenance import Sealed, decode_seal
 from p2pfl.core.results.seal import Measure, Unsigned, Why
+from p2pfl.lan.credentials.invitation import study_digest
 from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.lan.storage.checkpoint_file import write
 from p2pfl.lan.storage.export import export
+from p2pfl.lan.storage.identity import STUDY_FOLDER
 from p2pfl.lan.storage.model_file import read_model
+from p2pfl.study.approval import STUDY_FILE
 from p2pfl.tables.model.figures.records import Figures, Gain, Subgroup, Subgroups
 from p2pfl.tables.task.samples import LABEL, sample_files
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
@@ -91,6 +94,20 @@ def failed(file):
     found = json.loads(result.stdout)
     assert (found["verification"]["status"], found["overall"]["scores"]) == ("failed", {})
     return "; ".join(found["verification"]["problems"])
+
+
+@pytest.mark.parametrize("amendment", ["", "minutes = 5\n"])
+def test_a_report_quotes_only_the_study_that_the_sites_have_signed(tmp_path, clinics, amendment):
+    study = 'purpose = "Find <b>lesions</b>."\ncontact = "ward 4"\n'
+    digest = study_digest(study)
+    stated = {name: one | {"facts": {"study": digest}} for name, one in clinics.stated.items()}
+    seal = seal_of(clinics.layout, clinics.weights, stated, swarm=f"lesions-{digest}")
+    state_dir = stored(tmp_path / "north", clinics.layout, clinics.weights, seal)
+    (state_dir / STUDY_FOLDER).mkdir()
+    (state_dir / STUDY_FOLDER / STUDY_FILE).write_text(study + amendment)
+    assert ("“Find <b>lesions</b>.”Its contact“ward 4”" in page_of(state_dir).text) != bool(
+        amendment
+    )
 
 
 def test_the_report_of_a_study_advises_the_key_and_not_the_option(tmp_path, clinics):

@@ -118,12 +118,12 @@ export class Overview {
     const better = compared.filter(({ verdict }) => verdict === "better").length;
     // The result has its own score, and one of the live models beside it would read as a second.
     if (is_told && result.score) {
-      if (compared.length) facts.push(["clearly better together", `at ${better} of ${counted(compared.length, "site")}`, "in training, against each site's model alone"]);
+      if (compared.length) facts.push([...(better ? ["clearly better together", `at ${better} of ${counted(compared.length, "site")}`] : ["training together", "no clear gain"]), "in training, against each site's model alone"]);
     } else if (scores.length) {
       const over = compared.length ? compared : scores;
       const [together, alone] = ["together", "alone"].map((key) => write.ratio(meanOf(over.map((one) => one[key]))));
       facts.push([`${title} together`, together, `mean of ${counted(over.length, "live model")}, each on its site's held-out rows`]);
-      if (compared.length) facts.push([`${title} alone`, alone, `together is clearly better at ${better} of ${compared.length}`]);
+      if (compared.length) facts.push([`${title} alone`, alone, better ? `together is clearly better at ${better} of ${compared.length}` : "no site gains clearly from training together"]);
     } else {
       const [, mean] = overall.at(-1) ?? [];
       const own = nodes.get(view.node);

@@ -1,0 +1,69 @@
+"""A site that is started after its run has ended is told of new data, and offered the next run."""
+
+import asyncio
+import shutil
+
+import pytest
+
+from p2pfl.build import config_from_options, prepare, run_node
+from p2pfl.build.next_run import FILE
+from p2pfl.cli.next_run import offer_next_run
+from tests.tables.made_up import patients, write
+
+pytestmark = pytest.mark.slow
+
+ROWS = patients(100)
+CORRECTED = [ROWS[0] | {"state": "ill" if ROWS[0]["state"] == "well" else "well"}, *ROWS[1:]]
+
+
+def prepared(folder, rows):
+    options = {"task": str(write(folder / "east.csv", rows)), "label": "state", "ignore": "cost"}
+    options |= {"state_dir": str(folder / "east"), "bind": "127.0.0.1", "mdns": False}
+    return prepare(config_from_options(options | {"members": 1, "cycles": 2}, where="test"))
+
+
+async def result_of(ready):
+    async with run_node(ready) as node:
+        await node.stopped()
+        return node.status()["progress"]["result"]["name"]
+
+
+@pytest.fixture(scope="module")
+def first_run(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("first")
+    assert asyncio.run(result_of(prepared(folder, ROWS))) == "run-1"
+    return folder
+
+
+@pytest.fixture
+def folder(first_run, tmp_path):
+    return shutil.copytree(first_run, tmp_path / "site")
+
+
+@pytest.mark.parametrize(
+    ("rows", "told"),
+    [
+        (ROWS[::-1], "have not changed since."),
+        (CORRECTED, "100 records as then, but with other values"),
+        (patients(130), "130 records now, 100 then"),
+    ],
+)
+def test_without_a_terminal_a_change_is_told_and_nothing_is_begun(folder, capsys, rows, told):
+    assert offer_next_run(prepared(folder, rows)).config.stop.next_run is None
+    assert told in capsys.readouterr().out
+
+
+def test_a_site_without_a_record_of_its_data_claims_nothing(folder, capsys):
+    (folder / "east" / FILE).unlink()
+    offer_next_run(prepared(folder, ROWS))
+    assert "is not known" in capsys.readouterr().out
+
+
+def test_the_offer_stands_until_it_is_taken(folder, monkeypatch, capsys):
+    answers = [False, True]
+    monkeypatch.setattr("p2pfl.cli.next_run._can_ask", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda question, default: answers.pop(0))
+    for name in ("run-1", "run-2"):
+        assert asyncio.run(result_of(offer_next_run(prepared(folder, CORRECTED)))) == name
+    offer_next_run(prepared(folder, CORRECTED))
+    assert capsys.readouterr().out.endswith("have not changed since.\n")
