@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -93,7 +94,11 @@ def result_of(state_dir: Path, number: int) -> Result:
         raise SumError(f"question {number} is open; `{command_for(state_dir)}` says how it stands")
     if not record.has_result:
         raise SumError(f"question {number} {wording.standing(record, None)}")
-    return folder_of(state_dir).archive.result(number)
+    folder = folder_of(state_dir)
+    with suppress(StateError):  # a result outlives a damaged status
+        if number in folder.status().outdated:
+            echo(wording.dating(record, is_outdated=True), err=True)
+    return folder.archive.result(number)
 
 
 def ask(state_dir: Path, question: Question, *, quiet: bool = False) -> int:

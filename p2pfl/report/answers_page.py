@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
 from p2pfl import __version__
@@ -41,14 +41,27 @@ class Answer:
     """A question that has ended.
 
     Attributes:
+        is_listed: the study lists it, and it is of the latest run.
         sheet: its table, if it has one.
         lines: what is said in place of a table: of a model, or why there is no result.
+        is_outdated: this site's rows have changed since.
+        is_superseded: it is of an earlier run of the listed questions.
     """
 
     record: Record
     is_listed: bool
     sheet: Sheet | None = None
     lines: tuple[str, ...] = ()
+    is_outdated: bool = False
+    is_superseded: bool = False
+
+    @property
+    def dating(self) -> str:
+        """What must be read with its result, so that it is not taken for that of newer rows."""
+        if not self.record.has_result:
+            return ""
+        text = wording.dating(self.record, is_outdated=self.is_outdated)
+        return f"{text} The question has been asked again." if self.is_superseded else text
 
 
 def read_answers(folder: QuestionsFolder) -> list[Answer]:
@@ -62,7 +75,8 @@ def read_answers(folder: QuestionsFolder) -> list[Answer]:
     if status.listed:
         spec = Spec.model_validate_json(status.spec)
         questions = parse_listed(status.listed_lines, spec, status.study_epsilon)
-        listed = dict(zip(status.listed, questions, strict=False))
+        for run in (*status.earlier_listed, status.listed):
+            listed |= zip(run, questions, strict=False)
     found = []
     for number in folder.archive.numbers():
         with suppress(StateError):  # `p2pfl questions` tells of a damaged file
@@ -70,7 +84,13 @@ def read_answers(folder: QuestionsFolder) -> list[Answer]:
             is_present = record.request.roster.hex() == status.roster
             if record.end and is_present and not calls.is_call(record.request):
                 result = folder.archive.result(number) if record.has_result else None
-                found.append(_answer(record, result, listed.get(number)))
+                answer = Answer(
+                    record,
+                    is_listed=number in status.listed,
+                    is_outdated=number in status.outdated,
+                    is_superseded=number in listed and number not in status.listed,
+                )
+                found.append(_with_result(answer, result, listed.get(number)))
     return found
 
 
@@ -84,7 +104,7 @@ def answers_page(folder: QuestionsFolder) -> str:
     if left := len(status.listed_lines) - sum(one.is_listed for one in answers):
         text = f"{left} of the {len(status.listed_lines)} questions of the study are still open."
         parts.append(tag("p", tag("strong", "Not complete. "), text, class_="alert"))
-    parts += map(_section, answers)
+    parts += map(_section, sorted(answers, key=lambda one: one.is_superseded))
     parts.append(
         section(
             "How the data were protected",
@@ -105,30 +125,36 @@ def answers_page(folder: QuestionsFolder) -> str:
     return document(title, parts)
 
 
-def _answer(record: Record, result: Result | None, listed: Listed | None) -> Answer:
-    is_listed = listed is not None
+def _with_result(answer: Answer, result: Result | None, listed: Listed | None) -> Answer:
+    record = answer.record
     if result is None:
-        return Answer(record, is_listed, lines=(f"It {wording.standing(record, None)}.",))
+        return replace(answer, lines=(f"It {wording.standing(record, None)}.",))
     if record.request.program == "train":
         lines = training_lines(Training.model_validate(result.values))
-        return Answer(record, is_listed, lines=(*lines, _HOW_TO_USE))
+        return replace(answer, lines=(*lines, _HOW_TO_USE))
     if record.request.program == "stats":
-        return Answer(record, is_listed, statistics_sheet(Statistics.model_validate(result.values)))
+        return replace(answer, sheet=statistics_sheet(Statistics.model_validate(result.values)))
     fit = Fit.model_validate(result.values)
     if listed is not None:
         with suppress(ConfigError):  # no row has the wanted reference; the table names its own
             fit = fit.restated({}, listed.increases)
             fit = fit.restated(listed.references, {})
-    return Answer(record, is_listed, fit_sheet(fit))
+    return replace(answer, sheet=fit_sheet(fit))
 
 
 def _section(answer: Answer) -> Element:
     record, sheet = answer.record, answer.sheet
     asked = f"Question {record.number} at this site, asked by {record.asker}."
+    dating = []
+    if text := answer.dating:
+        is_old = answer.is_outdated or answer.is_superseded
+        dating.append(tag("p", text, class_="alert") if is_old else note(text))
     if sheet is None:
         title = record.words[0]
-        return section(title[:1].upper() + title[1:], *map(paragraph, answer.lines), note(asked))
+        return section(
+            title[:1].upper() + title[1:], *dating, *map(paragraph, answer.lines), note(asked)
+        )
     rows = [[cell or " " for cell in row] for row in sheet.rows]  # a dash would read as a figure
     alerts = [tag("p", one, class_="alert") for one in sheet.notes if one.startswith(OUTSIDE)]
     notes = [note(one) for one in (*sheet.notes, asked) if not one.startswith(OUTSIDE)]
-    return section(sheet.title, *alerts, table(sheet.header, rows), *notes)
+    return section(sheet.title, *dating, *alerts, table(sheet.header, rows), *notes)

@@ -11,7 +11,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 import numpy as np
@@ -52,6 +52,9 @@ class Overview:
     notes: list[str]
     unheard: list[str]
     listed: list[int]
+    earlier_listed: list[list[int]] = field(default_factory=list)
+    has_ended_listed: bool = False
+    outdated: list[int] = field(default_factory=list)
 
     @classmethod
     def of(cls, site: Respondent) -> Overview:
@@ -62,6 +65,9 @@ class Overview:
             site.notes(),
             site.unheard(),
             site.listed_numbers(),
+            site.earlier_listed_numbers(),
+            site.has_ended_listed(),
+            site.outdated(),
         )
 
 

@@ -49,6 +49,7 @@ def entry(record: Record, status: Status) -> dict[str, Any]:
         "state": state,
         "standing": wording.standing(record, waiting),
         "missing": waiting.sites if waiting else (),
+        "is_outdated": record.number in status.outdated,
         "sums": record.sums,
         "warnings": record.warnings,
     }

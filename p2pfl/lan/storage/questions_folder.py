@@ -43,12 +43,14 @@ class Status(BaseModel):
     Attributes:
         spec: as JSON; empty without a table.
         limits: who sees what, in plain words.
-        waiting, notes, unheard: see `Respondent`.
+        waiting, notes, unheard, outdated: see `Respondent`.
         roster: in hex, the digest that its questions have; empty before the roll call has ended.
         study, study_name, study_epsilon: the digest, name and epsilon of its study, if any.
         roll_call: None if the roster is from a file.
         listed_lines: the questions of its study, as that words them.
-        listed: the numbers of those that have been asked so far, in the same order.
+        listed: the numbers of those that have been asked in this run, in the same order.
+        earlier_listed: the same of each earlier run.
+        can_ask_again: this run has ended, and no privacy budget stands in the way of the next.
     """
 
     format: Literal[1] = 1
@@ -66,6 +68,9 @@ class Status(BaseModel):
     roll_call: Standing | None = None
     listed_lines: list[str] = []
     listed: list[int] = []
+    earlier_listed: list[list[int]] = []
+    outdated: list[int] = []
+    can_ask_again: bool = False
 
 
 class Command(BaseModel):
@@ -79,7 +84,7 @@ class Command(BaseModel):
     """
 
     format: Literal[1] = 1
-    verb: Literal["ask", "approve", "decline", "confirm", "call-again"]
+    verb: Literal["ask", "approve", "decline", "confirm", "call-again", "ask-again"]
     number: int = 0
     accepts: tuple[str, ...] = ()
     program: str = ""

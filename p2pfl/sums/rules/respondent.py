@@ -28,6 +28,7 @@ from p2pfl.errors import StateError, SumError
 from p2pfl.sums.rules import calls, messages, wording
 from p2pfl.sums.rules.accounts import Accounts
 from p2pfl.sums.rules.archive import Archive, Record
+from p2pfl.sums.rules.listed_runs import ListedRuns
 from p2pfl.sums.rules.messages import OPEN_MAX, Answer, Inbox, Notice, Request, Stance
 from p2pfl.sums.rules.protocol import SECRET_BYTES, Party, digest, public_key
 from p2pfl.sums.rules.question import EDITION, Plan, Planner, Question, Result, Values
@@ -73,7 +74,8 @@ class Respondent:
         random_bytes: the source of secrets.
         approves_all: wait for a person only after a warning.
         listed: the questions that all sites have approved with their study. Each site asks them by
-            itself, once and in this order; they too wait for a person after a warning.
+            itself, in this order and once a run. They too wait for a person after a warning, and
+            in a run that another site has begun.
 
     Attributes:
         records: all questions, by number.
@@ -109,7 +111,6 @@ class Respondent:
         self._archive = archive
         self._random_bytes = random_bytes
         self._approves_all = approves_all
-        self._listed = [self._listed_request(*one) for one in enumerate(listed)]
         self._others = [site for site in self.roster.names if site != me]
         self._inbox = Inbox(self._others)
         self._work: dict[int, _Work] = {}
@@ -122,6 +123,8 @@ class Respondent:
             except StateError as error:  # if it is asked again, it gets a new secret
                 log.warning("question %d is left out: %s", number, error)
         self._known = {record.request.id for record in self.records.values()}
+        self._listed = ListedRuns(self._roster_digest, spec, listed, self._known)
+        self._is_outdated: dict[int, bool] = {}
         self._has_stale_totals = True
 
     # --- what a site's people and programs do ----------------------------------------------------
@@ -143,6 +146,24 @@ class Respondent:
         if not (record := self._checked(record)).warnings:
             self._consent(record, now)
         return record.number
+
+    def ask_again(self, now: float) -> int:
+        """Begin the next run of the listed questions, or approve the one that is under way.
+
+        Returns:
+            The number of its first question.
+        """
+        if not self._listed.current:
+            raise SumError("the study lists no question; ask with `p2pfl regress` or `p2pfl stats`")
+        if self.has_ended_listed():
+            for request in self._listed.next:
+                self.accounts.warnings(self._work_on(request).plan)
+            self._add(self._listed.next[0], self.me, now)
+        self._ask_listed(now)
+        numbers = self.listed_numbers()
+        for number in numbers:
+            self._save(self.records[number], source=self.me)
+        return numbers[0]
 
     def call(self, name: str, values: Values, now: float) -> int:
         """Join the next sum of this name with (d,) values, as `node.sum` does; return its number.
@@ -199,6 +220,7 @@ class Respondent:
 
     def on_rows_changed(self) -> None:
         """Plan all questions anew; an approved one ends if its rows are others."""
+        self._is_outdated.clear()
         requests = {number: self.records[number].request for number in self._work}
         self._work = {n: work for n, work in self._work.items() if calls.is_call(requests[n])}
 
@@ -254,26 +276,48 @@ class Respondent:
         return [self.roster.names[site] for site in self._others if site not in heard]
 
     def listed_numbers(self) -> list[int]:
-        """The numbers of the listed questions that have been asked so far, in the study's order."""
-        if not self._listed:
-            return []
-        numbers = {record.request: number for number, record in self.records.items()}
-        return [numbers[request] for request in self._listed if request in numbers]
+        """The numbers of the listed questions of this run so far, in the study's order."""
+        return self._numbers(self._listed.current)
+
+    def earlier_listed_numbers(self) -> list[list[int]]:
+        """The same of each earlier run."""
+        return [self._numbers(run) for run in self._listed.earlier]
+
+    def has_ended_listed(self) -> bool:
+        """Whether there are listed questions, and all of this run have ended."""
+        ended = [number for number in self.listed_numbers() if self.records[number].end]
+        return len(ended) == len(self._listed.current) > 0
+
+    def outdated(self) -> list[int]:
+        """The numbers of the ended questions that this site would now answer from other rows."""
+        for number, record in self.records.items():
+            is_of_rows = record.end == "done" and not calls.is_call(record.request)
+            if is_of_rows and number not in self._is_outdated:
+                try:
+                    self._is_outdated[number] = self._work_on(record.request).rows != record.rows
+                except SumError:  # under another spec, rows cannot be compared
+                    self._is_outdated[number] = record.request.spec == self._spec
+        return [number for number, is_outdated in self._is_outdated.items() if is_outdated]
 
     # --- from arrival to approval ----------------------------------------------------------------
 
-    def _listed_request(self, place: int, question: Question) -> Request:
-        """All sites make the same one, so they meet in it although nobody has sent it."""
-        arguments = messages.arguments_text(question)
-        nonce = digest("listed", place)
-        return Request(self._roster_digest, self._spec, "", question.program, arguments, nonce)
+    def _numbers(self, requests: Sequence[Request]) -> list[int]:
+        if not requests:
+            return []
+        numbers = {record.request: number for number, record in self.records.items()}
+        return [numbers[request] for request in requests if request in numbers]
 
     def _ask_listed(self, now: float) -> None:
         """One at a time, since the warnings of a question depend on those answered before it."""
-        if any(record.request in self._listed for record in self._open()):
+        asked = [self.records[number] for number in self.listed_numbers()]
+        if not all(record.end for record in asked):
             return
-        if request := next((one for one in self._listed if one.id not in self._known), None):
-            self._add(request, self.me, now)
+        if request := next(
+            (one for one in self._listed.current if one.id not in self._known), None
+        ):
+            self._add(request, asked[0].source if asked else self.me, now)
+        elif asked and (ahead := self._inbox.stances(self._listed.next[0].id)):
+            self._add(self._listed.next[0], min(ahead), now)
 
     def _take_requests(self, now: float) -> None:
         for site, notice in self._inbox.notices.items():
@@ -291,11 +335,12 @@ class Respondent:
         return self._add(request, self.me, now)
 
     def _add(self, request: Request, source: str, now: float) -> Record:
+        is_listed = request in (*self._listed.current, *self._listed.next)
         record = Record(
             number=self._last_number + 1,
             request=request,
             source=source,
-            asker=_STUDY if request in self._listed else self.roster.names[source],
+            asker=_STUDY if is_listed else self.roster.names[source],
             asked_at=now,
             changed_at=now,
             words=(one_line(calls.title(request)),),
@@ -329,6 +374,8 @@ class Respondent:
             return record
         warnings = self.accounts.warnings(work.plan, _stance(record).key)
         words = tuple(map(one_line, (*work.plan.words, self._cost(work.plan))))
+        if self._listed.earlier and record.request in self._listed.current:
+            words += (wording.AGAIN,)
         record = self._save(record, words=words, rows=work.rows, warnings=warnings)
         work.checked = self.accounts.changes
         return record
@@ -377,7 +424,8 @@ class Respondent:
     def _go_on(self, record: Record, stances: dict[str, Stance], now: float) -> None:
         if not record.answers and any(one.kind == "done" for one in stances.values()):
             raise SumError("the others have finished it with answers that this site has forgotten")
-        if (self._approves_all or record.request in self._listed) and not record.warnings:
+        is_own_run = record.source == self.me and record.request in self._listed.current
+        if (self._approves_all or is_own_run) and not record.warnings:
             record = self._consent(record, now)
         if not record.is_approved:
             return
@@ -479,6 +527,7 @@ class Respondent:
             **changes,
         )
         self._work.pop(number, None)
+        self._is_outdated[number] = False
         self._has_stale_totals = True
         return record
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
@@ -16,6 +17,10 @@ DELTA = 1e-5
 """At which a site without a budget of its own states the epsilon of a question."""
 _LATE_S = 10.0
 
+AGAIN = (
+    "The difference from the earlier answer shows the totals of the new rows, and so one site's "
+    "own if only that site has any."
+)
 EXACT = (
     "Totals are exact and no privacy guarantee: they show what only one site or row has, and a "
     "site that lies can read rows."
@@ -47,6 +52,17 @@ def noise_text(releases: privacy.Steps, roster: Roster, delta: float) -> str:
     alone = privacy.epsilon(weakened(releases, roster.honest), delta)
     both = _epsilons(privacy.epsilon(releases, delta), delta, roster.colluding, alone)
     return f"This question alone gives each row {both}"
+
+
+def dating(record: Record, *, is_outdated: bool) -> str:
+    """Say when a question has ended, and whether this site's rows have changed since."""
+    day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(record.changed_at))
+    if not is_outdated:
+        return f"Answered on {day}, from the rows that the sites had then."
+    return (
+        f"This is an earlier answer, of {day}. This site's rows have changed since, and the new "
+        "rows are not in it."
+    )
 
 
 def standing(record: Record, waiting: Waiting | None) -> str:

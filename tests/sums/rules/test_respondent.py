@@ -568,6 +568,43 @@ def test_a_listed_question_with_a_warning_waits_for_a_person_and_may_be_declined
     assert [one.has_result for one in sites["north"].records.values()] == [True, False, True]
 
 
+def grown(sites, name, rows, listed):
+    sites.rows[name] = np.r_[sites.rows[name], np.random.default_rng(99).random(rows) + 1]
+    sites.start(name, listed=listed)
+    sites.settle()
+
+
+def test_listed_questions_are_asked_again_for_new_rows_once_every_site_wants_that():
+    listed = MEAN, Question("mean", {"column": "y"})
+    sites = study_of(*listed)
+    grown(sites, "north", 20, listed)
+    assert (sites["north"].outdated(), sites["south"].outdated()) == ([1, 2], [])
+    assert len(sites["north"].records) == 2
+    for name in NAMES:
+        assert not any(one.answers for one in sites["north"].records.values())
+        assert sites[name].ask_again(sites.now) == 3
+        sites.start(name, listed=listed)
+        sites.settle()
+    pooled = np.concatenate(list(sites.rows.values())).mean()
+    for name in NAMES:
+        assert (sites[name].earlier_listed_numbers(), sites[name].listed_numbers()) == (
+            [[1, 2]],
+            [3, 4],
+        )
+        assert sites.result(name, 4)["mean"] == pytest.approx(pooled)
+    assert sites["north"].outdated() == [1, 2]
+
+
+def test_a_next_run_with_a_few_new_rows_waits_for_a_person():
+    sites = study_of(MEAN)
+    grown(sites, "north", 3, [MEAN])
+    for name in NAMES:
+        sites[name].ask_again(sites.now)
+    sites.settle()
+    assert "but for 3" in sites["north"].records[2].warnings[0]
+    assert stands(sites, "south", 2) == "waits for the approval of north"
+
+
 def test_a_question_that_only_another_site_lists_is_not_answered():
     sites = Sites(approving=())
     sites.start("north", listed=[MEAN])
