@@ -39,9 +39,11 @@ class Role:
         label: names the data's privacy budget, unless the user gives a name.
         follower: replaces the node when the swarm agrees on another model.
         keeps_models: whether the node saves checkpoints and keeps models.
+        accepted: the losses of protection that were approved with a study; see `protect`.
     """
 
     keeps_models = True
+    accepted: tuple[str, ...] = ()
 
     def __init__(
         self,
@@ -83,7 +85,7 @@ class Role:
         Raises:
             ProtectionError: the start would protect the data less than the last one did.
         """
-        return protect(path, self.config, access, budget)
+        return protect(path, self.config, access, budget, accepted=self.accepted)
 
     def spend(self, budget: BudgetFile) -> None:
         """Pay from the privacy budget for whatever the role publishes beside its models."""

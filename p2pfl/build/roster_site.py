@@ -10,7 +10,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -170,8 +170,12 @@ class RosterSite(Role):
             )
         return self._take_seat(me)
 
-    def _take_seat(self, me: str) -> Protected:
-        """Bind the rows to the roster, and begin to answer its questions."""
+    def _take_seat(self, me: str, same_sites: Sequence[Mapping[str, str]] = ()) -> Protected:
+        """Bind the rows to the roster, and begin to answer its questions.
+
+        Args:
+            same_sites: earlier rosters whose sites are those of this one, with other nodes.
+        """
         config, budget = self.config, self._budget
         ledgers = LedgerFiles(self._folder, me)
         accounts = Accounts(
@@ -197,14 +201,14 @@ class RosterSite(Role):
         start = RosterStart(
             self.roster,
             self._file,
-            others=accounts.other_rosters(),
+            others=[one for one in accounts.other_rosters() if one not in same_sites],
             lacks_ledger=has_answered and accounts.ledger is None,
         )
-        protected = protect(self._state_dir, config, self._access, budget, start)
+        protected = protect(self._state_dir, config, self._access, budget, start, self.accepted)
         if not self._folder.is_open:
             self._folder.open()
-        if start.others or start.lacks_ledger:
-            accounts.accept_other_rosters()
+        if start.others or start.lacks_ledger or same_sites:
+            accounts.accept_other_rosters(same_sites)
         if budget is not None and self.rows is not None:
             self.rows.recognise(budget)
         has_exact_answers = budget is not None and accounts.has_exact_answers()
@@ -237,6 +241,8 @@ class RosterSite(Role):
             "notes": now.notes,
             "unheard": now.unheard,
             "listed": now.listed,
+            "earlier_listed": now.earlier_listed,
+            "outdated": now.outdated,
         }
 
     def _hashes(self) -> Hashes:
@@ -300,6 +306,8 @@ def _carry_out(command: Command | None, respondent: Respondent, now: float) -> i
         raise SumError("the node cannot read this command; restart it with this release of p2pfl")
     if command.verb == "ask":
         return respondent.ask(Question(command.program, command.arguments), now)
+    if command.verb == "ask-again":
+        return respondent.ask_again(now)
     if command.verb == "approve":
         respondent.approve(command.number, now, accepts=command.accepts)
     elif command.verb == "decline":

@@ -18,15 +18,17 @@ from p2pfl.build.role import Job
 from p2pfl.build.roster_site import RosterSite
 from p2pfl.config import DeviceConfig
 from p2pfl.core.replication.documents import Document
-from p2pfl.errors import ConfigError, ProtectionError, StateError, SumError
+from p2pfl.core.replication.reader import Reader
+from p2pfl.errors import ConfigError, StateError, SumError
 from p2pfl.lan.credentials.invitation import Access
-from p2pfl.lan.storage.protection import Protected, RosterStart, protect
-from p2pfl.lan.storage.questions_folder import ROLL_CALL, Command
-from p2pfl.lan.storage.roster_ledger import LedgerFiles
+from p2pfl.lan.storage.protection import Protected, RosterStart, protect, unapproved
+from p2pfl.lan.storage.questions_folder import ROLL_CALL, Command, QuestionsFolder
+from p2pfl.lan.storage.roster_ledger import LedgerFiles, user_ledgers
 from p2pfl.node import Node
 from p2pfl.sums.rules.archive import model_of, pack, unpack
 from p2pfl.sums.rules.question import Plan, Question, Roster
 from p2pfl.sums.rules.roll_call import ROLL, Roll, RollCall, Standing
+from p2pfl.sums.rules.succession import SUCCEEDS, has_same_sites, statement
 
 _POLL_S = 0.2
 _RETRY_S = 5.0
@@ -53,6 +55,19 @@ class StudyTerms:
     questions: tuple[str, ...] = ()
     epsilon: float | None = None
     has_roster_file: bool = False
+
+
+def saved_roll(folder: QuestionsFolder) -> Roll | None:
+    """Return what a site has saved of its roll call, or raise `StateError` if that is damaged."""
+    if ROLL_CALL not in folder.names():
+        return None
+    file = str(folder.path / ROLL_CALL)
+    try:
+        return model_of(Roll, unpack(folder.read(ROLL_CALL), file), file)
+    except StateError as error:
+        raise StateError(
+            f"{error}; without the file, all sites have to start the roll call again"
+        ) from None
 
 
 class StudySite(RosterSite):
@@ -102,7 +117,7 @@ class StudySite(RosterSite):
             me=me,
             name=self.config.name,
             sites=self._terms.sites,
-            saved=self._saved_roll(),
+            saved=saved_roll(self._folder),
             save=lambda roll: self._folder.write(ROLL_CALL, pack(roll.model_dump())),
             random_bytes=os.urandom,
         )
@@ -110,26 +125,32 @@ class StudySite(RosterSite):
         if (names := self._roll_call.names) is not None:
             self.roster = Roster(names, self._terms.colluding)
             return super()._open(me)
-        # A change that is asked for is recorded once, when the ids are known.
-        awaited = () if self.config.change_protection else self._terms.sites
-        start = RosterStart(None, None, awaited=awaited)
-        protected = protect(self._state_dir, self.config, self._access, self._budget, start)
+        start = RosterStart(None, None)
+        protected = protect(
+            self._state_dir, self.config, self._access, self._budget, start, self.accepted
+        )
         self._folder.open()
         ledger = LedgerFiles(self._folder, me).own()
         has_exact_answers = ledger is not None and ledger.is_exact
         self._save_first_status(self.config.name, has_exact_answers=has_exact_answers)
         return protected
 
-    def _saved_roll(self) -> Roll | None:
-        if ROLL_CALL not in self._folder.names():
-            return None
-        file = str(self._folder.path / ROLL_CALL)
-        try:
-            return model_of(Roll, unpack(self._folder.read(ROLL_CALL), file), file)
-        except StateError as error:
-            raise StateError(
-                f"{error}; without the file, all sites have to start the roll call again"
-            ) from None
+    def _earlier_rosters(self, me: str) -> dict[str, dict[str, str]]:
+        """Return this site's rosters with the study's names, by the id that it had in each."""
+        return {
+            node: one.sites
+            for node, one in user_ledgers().items()
+            if node != me
+            and one.sites.get(node) == self.config.name
+            and set(one.sites.values()) == set(self._terms.sites)
+        }
+
+    def _can_pay_again(self) -> bool:
+        from p2pfl.tables.sums.listed import is_affordable
+
+        if self._budget is None or (epsilon := self.config.privacy.epsilon) is None:
+            return True
+        return is_affordable(self._listed, epsilon - self._budget.budget.spent)
 
     def _news(self) -> dict[str, Any]:
         return super()._news() | {
@@ -137,6 +158,7 @@ class StudySite(RosterSite):
             "study_name": self._terms.name,
             "study_epsilon": self._terms.epsilon,
             "roll_call": self._standing,
+            "can_ask_again": self.sums.overview.has_ended_listed and self._can_pay_again(),
             "listed_lines": list(self._terms.questions),
         }
 
@@ -176,6 +198,7 @@ class StudySite(RosterSite):
         """Go on after its end too, since slower sites still need this site's secret."""
         assert self._roll_call is not None
         store = node.documents.store
+        earlier = await asyncio.to_thread(self._earlier_rosters, node.id)
         while True:
             entries: list[Document] = list(store.named(ROLL).values())
             try:
@@ -183,14 +206,17 @@ class StudySite(RosterSite):
             except SumError:
                 await asyncio.sleep(_RETRY_S)
                 continue
+            store.publish(SUCCEEDS, statement(node.id, earlier), node.clock())
             store.publish(ROLL, own, node.clock())
             if (names := self._roll_call.names) is not None:
-                await self._take_roster(node.id, names)
+                await self._take_roster(node, names, list(earlier.values()))
             elif self.sums.roster is None:
                 node.documents.hurried_s = _SYNC_S
             await asyncio.sleep(_POLL_S)
 
-    async def _take_roster(self, me: str, names: dict[str, str]) -> None:
+    async def _take_roster(
+        self, node: Node, names: dict[str, str], earlier: list[dict[str, str]]
+    ) -> None:
         """Begin to answer questions.
 
         Raises:
@@ -198,11 +224,10 @@ class StudySite(RosterSite):
         """
         if self.sums.roster is None:
             self.roster = Roster(names, self._terms.colluding)
-            await asyncio.to_thread(self._guarded, partial(self._take_seat, me))
+            stated = Reader(SUCCEEDS).read(node.documents.store)
+            same_sites = [one for one in earlier if has_same_sites(one, names, stated)]
+            await asyncio.to_thread(self._guarded, partial(self._take_seat, node.id, same_sites))
         elif names != self.roster.names:
-            reason = "the roll call has given another roster than this site's rows are bound to"
-            raise ProtectionError(
-                f"{reason}; the same command now says who has changed, and how to go on",
-                reason=reason,
-                options=(),
+            raise unapproved(
+                "the roll call has given another roster than this site's rows are bound to"
             )

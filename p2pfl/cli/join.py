@@ -13,7 +13,7 @@ import click
 
 from p2pfl.cli.config_options import config_options
 from p2pfl.cli.help_sections import JoinCommand
-from p2pfl.cli.join_page import open_page
+from p2pfl.cli.join_page import open_page, stop_when_stdin_closes
 from p2pfl.cli.new_files import check_new
 from p2pfl.cli.node import OPTIONS, exit_now, run_here
 from p2pfl.cli.options import PARTIAL, gc_paused, json_option, quiet_option, read_config
@@ -61,6 +61,7 @@ Examples:
 @json_option
 @quiet_option
 @click.option("--verbose", is_flag=True, help="Print the protocol's figures while it trains.")
+@click.option("--until-stdin-closes", is_flag=True, hidden=True, help="For the page.")
 def join(
     invitation: Path | None,
     data: Path | None,
@@ -73,6 +74,7 @@ def join(
     as_json: bool,
     quiet: bool,
     verbose: bool,
+    until_stdin_closes: bool,
     **options: Any,
 ) -> None:
     """Take part in a study with this site's data.
@@ -89,6 +91,8 @@ def join(
             raise ConfigError("--check, --approve, --out and --json need an INVITATION; give one")
         open_page(_own_settings(config_file, settings, options))
         return
+    if until_stdin_closes:
+        stop_when_stdin_closes()
     with gc_paused():
         from p2pfl.study import check, read_invitation
 
@@ -99,7 +103,8 @@ def join(
             raise ConfigError(f"--out {out}: a report is .html")
         check_new(out, overwrite=True)
     study, invited = read_invitation(invitation)
-    if approve is not None and approve.strip().lower() != study.digest:
+    approve = approve and approve.strip().lower()
+    if approve is not None and approve.partition("-")[0] != study.digest:
         raise ConfigError(
             f"--approve is not the digest of the study in {invitation}, which may have been "
             "amended; nothing was sent. Read it with --check"
@@ -110,7 +115,8 @@ def join(
     if only_check:
         echo(json_text(checked.screen.as_json()) if as_json else _screen_text(checked.screen))
         return
-    _get_approval(checked, is_given=approve is not None, quiet=quiet)
+    checked.check_idle()
+    _get_approval(checked, is_given=(approve or "").startswith(checked.code), quiet=quiet)
     if study.method == "sums":
         from p2pfl.cli.study_sums import StudySums
 
@@ -149,7 +155,7 @@ def _get_approval(checked: Checked, *, is_given: bool, quiet: bool) -> None:
         if not (sys.stdin and sys.stdin.isatty() and sys.stdout.isatty()):
             raise ConfigError(
                 "nothing was sent, since there is no terminal at which to ask; to take part, add "
-                f"--approve {study.digest}"
+                f"--approve {checked.code}"
             )
         question = "Run this program and take part?" if study.code else "Take part?"
         if not click.confirm(f"Nothing has been sent. {question}", default=False):

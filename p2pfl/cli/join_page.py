@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import signal
 from collections.abc import Mapping
 from contextlib import suppress
 from threading import Thread
@@ -39,6 +41,25 @@ def open_page(settings: Mapping[str, Any]) -> None:
         echo("keep this running while you take part (Ctrl-C stops)")
         Thread(target=open_in_browser, args=(page.once(),), daemon=True).start()
         system.run(_serve(page))
+
+
+def stop_when_stdin_closes() -> None:
+    """Stop the page's node as a signal would, once the page has closed its pipe or has died.
+
+    On Windows, one process cannot send another a signal that lets it save.
+    """
+    # There, a library that looks at descriptor 0 as it loads would hang behind a pending read.
+    pipe, nothing = os.dup(0), os.open(os.devnull, os.O_RDONLY)
+    os.dup2(nothing, 0)
+    os.close(nothing)
+
+    def watch() -> None:
+        with suppress(OSError):
+            while os.read(pipe, 1):
+                pass
+        signal.raise_signal(signal.SIGTERM)
+
+    Thread(target=watch, name="page", daemon=True).start()
 
 
 async def _serve(page: JoinPage) -> None:

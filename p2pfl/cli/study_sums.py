@@ -24,6 +24,7 @@ from p2pfl.cli.typed_lines import TypedLines, has_terminal
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder, Status
 from p2pfl.report.answers_page import Answer, answers_page, read_answers
+from p2pfl.sums.rules import wording
 from p2pfl.sums.rules.archive import Record
 from p2pfl.sums.rules.calls import is_call
 from p2pfl.sums.rules.roll_call import Standing
@@ -34,10 +35,13 @@ from p2pfl.tables.sums.sheet import wrapped
 
 if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
+    from p2pfl.sums.service import Overview
 
 _POLL_S = 0.2
 _OTHERS_S = 120.0
 """A site that has its results waits this long at most to see that the others have theirs."""
+_LISTEN_S = 10.0
+"""A site that had its results at its start listens this long whether another one asks again."""
 _AGAIN = "again"
 _NO_RESULT = 1
 
@@ -80,7 +84,8 @@ class StudySums:
         self._is_prompt_shown = False
         self._told_roll_call = ""
         self._told_answers: set[int] = set()
-        self._ended: set[int] = set()
+        self._reported: tuple[object, ...] = ()
+        self._is_offering = False
 
     async def attend(self, started: RunningNode, ready: Prepared) -> str:
         """Return the reason why the node may stop."""
@@ -90,27 +95,60 @@ class StudySums:
         news = RosterNews(sums, state_dir, is_brief=True)
         if not self._quiet:
             self._say(banner(started, ready, verbose=self._verbose))
+        next_run = ready.config.stop.next_run
+        await self._offer_next_run(next_run)
         began, due = time.monotonic(), math.inf
+        listens_s = _LISTEN_S if sums.overview.has_ended_listed and next_run is None else 0.0
         try:
             while True:
-                records = sums.overview.records
+                now = sums.overview
+                records = list(now.records.values())
                 status = await asyncio.to_thread(self._folder.status)
                 if not self._quiet:
                     self._tell(news.lines(started.status(), time.monotonic() - began))
                 self._tell_roll_call(status.roll_call, state_dir)
-                await self._tell_answers(status, {n for n, one in records.items() if one.end})
-                if self._is_finished(status):
+                self._is_offering &= now.has_ended_listed
+                prompt = _prompt_for(status.roll_call, records)
+                if self._is_offering:
+                    prompt = prompt or _Prompt("Ask all sites again? [y/n]", self._decide)
+                else:
+                    await self._tell_answers(status, {one.number for one in records if one.end})
+                if self._is_finished(now, status) and time.monotonic() >= began + listens_s:
                     due = min(due, time.monotonic() + _OTHERS_S)
-                    if reason := _reason_to_end(list(records.values()), due):
+                    if reason := _reason_to_end(records, due):
                         return reason
-                await self._ask(_prompt_for(status.roll_call, list(records.values())))
+                await self._ask(prompt)
                 await asyncio.sleep(_POLL_S)
         finally:
             self._tell(news.last_lines())
 
-    def _is_finished(self, status: Status) -> bool:
-        has_all = len(status.listed) == len(status.listed_lines) > 0
-        return has_all and not self._stays and self._told_answers.issuperset(status.listed)
+    async def _offer_next_run(self, next_run: bool | None) -> None:
+        """Ask the listed questions again if that is wanted, or say why a site might want it."""
+        status = await asyncio.to_thread(self._folder.status)
+        if next_run and status.roster:
+            reply = await asyncio.to_thread(self._folder.send, Command(verb="ask-again"))
+            if reply.error:
+                raise ConfigError(f"--next-run: {reply.error}")
+        elif next_run is None and set(status.listed) & set(status.outdated):
+            self._tell(["This site's rows have changed since the study's questions were answered."])
+            if status.can_ask_again:
+                self._is_offering = self._typed is not None
+                how = "" if self._is_offering else " with --next-run"
+                self._tell([f"They can be asked again{how}. {wording.AGAIN}"])
+            elif status.epsilon is not None:
+                self._tell(["To ask again, have the study amended with a larger epsilon."])
+
+    def _decide(self, line: str) -> Command | None:
+        self._is_offering = line.lower() not in ("n", "no")
+        return Command(verb="ask-again") if line.lower() in ("y", "yes") else None
+
+    def _is_finished(self, now: Overview, status: Status) -> bool:
+        call = status.roll_call
+        is_needed = call is not None and (
+            call.stage != "complete" or (call.is_disputed and self._typed is not None)
+        )
+        has_told = now.has_ended_listed and self._told_answers.issuperset(now.listed)
+        return has_told and not (self._stays or is_needed)
 
     def _tell_roll_call(self, standing: Standing | None, state_dir: Path) -> None:
         if standing is None or standing.text == self._told_roll_call:
@@ -120,23 +158,23 @@ class StudySums:
         command = f"p2pfl roll-call {shell.quote(str(state_dir))}"
         if self._typed is None and standing.stage == "reading":
             self._tell([f"enter those of the others with `{command} --heard SITE=DIGITS`"])
-        elif self._typed is None and standing.stage == "stopped":
+        elif self._typed is None and (standing.stage == "stopped" or standing.is_disputed):
             self._tell([f"`{command} --again` starts it again"])
 
     async def _tell_answers(self, status: Status, ended: set[int]) -> None:
         """Print the results that are new, and write the report anew."""
-        if ended == self._ended and self._told_answers >= ended.intersection(status.listed):
+        if (news := (ended, status.roster, status.listed, status.outdated)) == self._reported:
             return
-        self._ended = ended
+        self._reported = news
         answers = await asyncio.to_thread(read_answers, self._folder)
         new = [one for one in answers if one.record.number not in self._told_answers]
         self._told_answers |= {one.record.number for one in new}
-        if any(one.is_listed and not one.record.has_result for one in answers):
-            self.exit_status = _NO_RESULT
+        lacks_result = any(one.is_listed and not one.record.has_result for one in answers)
+        self.exit_status = _NO_RESULT if lacks_result else 0
         for answer in new:
-            if not (self._quiet and answer.record.has_result):
+            if not (answer.is_superseded or (self._quiet and answer.record.has_result)):
                 self._say(f"\n{_text_of(answer)}\n")
-        if new:
+        if not all(one.is_superseded for one in answers):
             await self._write_report(status.study)
 
     async def _write_report(self, study: str) -> None:
@@ -197,7 +235,7 @@ class StudySums:
 
 def _reason_to_end(records: Sequence[Record], due: float) -> str:
     """Empty while another site may still need this site's last answer."""
-    further = "`--stay` keeps the node running for further ones"
+    further = "`--stay` keeps the node running for further ones, and `--next-run` asks them again"
     if not any(record.end and record.answers for record in records):
         return f"the study's questions have ended; {further}"
     if time.monotonic() < due:
@@ -209,8 +247,9 @@ def _reason_to_end(records: Sequence[Record], due: float) -> str:
 
 
 def _prompt_for(standing: Standing | None, records: Sequence[Record]) -> _Prompt | None:
+    again = _Prompt(f"Type `{_AGAIN}` to start the roll call again:", _again)
     if standing is not None and standing.stage == "stopped":
-        return _Prompt(f"Type `{_AGAIN}` to start the roll call again:", _again)
+        return again
     if standing is not None and standing.stage == "reading":
         site = standing.unconfirmed[0]
 
@@ -223,7 +262,7 @@ def _prompt_for(standing: Standing | None, records: Sequence[Record]) -> _Prompt
         # Its words are known once it has rows. Before that, there is nothing to read.
         if record.rows and not (record.end or record.is_approved or is_call(record.request)):
             return _approval_prompt(record)
-    return None
+    return again if standing is not None and standing.is_disputed else None
 
 
 def _again(line: str) -> Command | None:
@@ -248,10 +287,11 @@ def _approval_prompt(record: Record) -> _Prompt:
 
 
 def _text_of(answer: Answer) -> str:
+    dating = [wrapped(answer.dating)] if answer.dating else []
     if answer.sheet is not None:
-        return answer.sheet.text()
+        return "\n".join([*dating, answer.sheet.text()])
     title = f"Question {answer.record.number}: {answer.record.words[0]}"
-    return "\n".join(map(wrapped, (title, *answer.lines)))
+    return "\n".join([*dating, *map(wrapped, (title, *answer.lines))])
 
 
 def _free_name(study: str) -> Path:

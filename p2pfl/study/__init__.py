@@ -7,6 +7,8 @@
     task_file.py   what a study's program finds beside itself
     settings.py    a site's configuration under the study, and the options that it refuses
     dry_check.py   whether a site's data fit
+    budget.py      which privacy budget pays, and what was spent before
+    rosters.py     with whom the rows were summed before
     screen.py      what a site is told before it approves
     approval.py    the approval in the state directory, and amendments
     joining.py     these steps in their order

@@ -59,6 +59,7 @@ class Approval(BaseModel):
         data: the absolute path of the site's data; empty for a task that needs none.
         at: in ISO 8601.
         found: the names that the directory held before its first study, which are not the node's.
+        accepted: the keys of the losses of protection that its screen has named.
     """
 
     format: Literal[1] = 1
@@ -68,6 +69,7 @@ class Approval(BaseModel):
     at: str
     found: tuple[str, ...] = ()
     choices: OwnChoices = OwnChoices()
+    accepted: tuple[str, ...] = ()
 
 
 def read_approval(state_dir: Path) -> Approval | None:
@@ -119,7 +121,13 @@ def check_owner(state_dir: Path, study: Study, site: str, before: Approval | Non
         )
 
 
-def store_approval(state_dir: Path, study: Study, config: DeviceConfig, data: Path | None) -> None:
+def store_approval(
+    state_dir: Path,
+    study: Study,
+    config: DeviceConfig,
+    data: Path | None,
+    accepted: tuple[str, ...] = (),
+) -> None:
     """Record an approval, after setting aside what an earlier study has left.
 
     Raises:
@@ -137,6 +145,7 @@ def store_approval(state_dir: Path, study: Study, config: DeviceConfig, data: Pa
             at=datetime.now(UTC).isoformat(timespec="seconds"),
             found=found,
             choices=OwnChoices.of(config),
+            accepted=accepted,
         )
         folder = state_dir / STUDY_FOLDER
         folder.mkdir(mode=0o700, exist_ok=True)

@@ -6,31 +6,32 @@ of the study, and `Checked.prepare` refuses until the approval is stored.
 
 from __future__ import annotations
 
+import hashlib
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from p2pfl.build import Prepared, prepare, state_path
+from p2pfl.build.next_run import DataMark, FinishedRun, finished_run
 from p2pfl.build.preparation import check_options
 from p2pfl.build.roster_study import StudyTerms
 from p2pfl.config import DeviceConfig, TableConfig
-from p2pfl.errors import ConfigError
-from p2pfl.lan.credentials.invitation import Invitation
-from p2pfl.lan.storage.budget_file import BudgetFile
-from p2pfl.lan.storage.identity import check_usable
-from p2pfl.lan.storage.roster_file import read_roster
+from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan.credentials.invitation import Access, Invitation
+from p2pfl.lan.storage.identity import LOCK, check_usable, is_in_use
+from p2pfl.lan.storage.protection import foresee
+from p2pfl.node import check_config
 from p2pfl.study import approval
-from p2pfl.study.dry_check import check_data
+from p2pfl.study.budget import Budgets, find_budgets
+from p2pfl.study.dry_check import Fit, check_data
 from p2pfl.study.own_choices import OwnChoices
-from p2pfl.study.screen import Screen, make_screen
+from p2pfl.study.rosters import earlier_sums, foresee_roster
+from p2pfl.study.screen import Past, Screen, make_screen
 from p2pfl.study.settings import configure, has_roster_file, with_reading_options
 from p2pfl.study.study import Study, parse_study
 from p2pfl.tables.sums.listed import is_affordable
-
-_SPENT_SHARE = 0.99
-"""The last step leaves a little of a budget, which pays for no further one."""
 
 
 @dataclass(frozen=True)
@@ -41,6 +42,10 @@ class Checked:
         data: the absolute path of its data; None for a task that needs none.
         config: of its node.
         screen: what a person must see before approving.
+        losses: the keys of the losses of protection that the screen names.
+        budgets: None without epsilon.
+        is_new: this text was not approved here before.
+        is_next_run_due: a run by gossip has ended, and the site could train on its new data.
     """
 
     study: Study
@@ -48,6 +53,26 @@ class Checked:
     data: Path | None
     config: DeviceConfig
     screen: Screen
+    losses: tuple[str, ...] = ()
+    budgets: Budgets | None = None
+    is_new: bool = True
+    is_next_run_due: bool = False
+
+    @property
+    def code(self) -> str:
+        """What a script gives to approve this screen.
+
+        The digest stays in a script for months, so alone it accepts no loss that comes up later.
+        """
+        if self.is_new or not self._has_unaccepted_loss:
+            return self.study.digest
+        return f"{self.study.digest}-{hashlib.sha256(repr(self.losses).encode()).hexdigest()[:8]}"
+
+    @property
+    def _has_unaccepted_loss(self) -> bool:
+        stored = approval.read_approval(self.state_dir)
+        accepted = stored.accepted if stored else ()
+        return not (self.config.change_protection or set(self.losses) <= set(accepted))
 
     @property
     def state_dir(self) -> Path:
@@ -61,15 +86,28 @@ class Checked:
         ours = self.study.digest, self.config.name, "" if self.data is None else str(self.data)
         if stored is None or (stored.digest, stored.site, stored.data) != ours:
             return False
-        return not any(stored.choices.exceeded_by(self.config))
+        return not (any(stored.choices.exceeded_by(self.config)) or self._has_unaccepted_loss)
+
+    def check_idle(self) -> None:
+        """Raise `StateError` if a running node holds the state directory or the budget."""
+        if os.access(self.state_dir / LOCK, os.W_OK) and is_in_use(self.state_dir):
+            raise StateError(
+                "this site takes part already, in another window or a terminal; stop it there"
+            )
+        if self.budgets is not None and self.budgets.own.is_in_use:
+            raise StateError(
+                f"another node on this computer spends the budget '{self.budgets.own.label}'; "
+                "pause it, or wait for its end. A site whose rows only look alike needs a "
+                "privacy.directory of its own"
+            )
 
     def approve(self) -> None:
-        """Store the approval; the caller has shown the screen, or was given the digest.
+        """Store the approval; the caller has shown the screen, or was given its `code`.
 
         Raises:
             StateError: the state directory is in use, or cannot be written.
         """
-        approval.store_approval(self.state_dir, self.study, self.config, self.data)
+        approval.store_approval(self.state_dir, self.study, self.config, self.data, self.losses)
 
     def prepare(self) -> Prepared:
         """Load the site's node, which embeds its images or runs the study's task file.
@@ -81,7 +119,9 @@ class Checked:
             raise ConfigError(f"study {self.study.digest} is not approved at this site")
         approval.write_node_files(self.state_dir, self.study, self.data)
         invitation, has_code = self.invitation.text, bool(self.study.code)
-        return prepare(self.config, join=invitation, allow_code=has_code, terms=self._terms())
+        ready = prepare(self.config, join=invitation, allow_code=has_code, terms=self._terms())
+        ready.role.accepted = self.losses
+        return ready
 
     def _terms(self) -> StudyTerms | None:
         study = self.study
@@ -115,8 +155,6 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
     _check_given(study, data)
     config = configure(study, data, own)
     _check_own(study, config)
-    if "roster" in own:
-        _check_roster(study, Path(own["roster"]))
     _check_budget(study, config)
     state_dir = state_path(config)
     before = approval.read_approval(state_dir)
@@ -128,10 +166,54 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
     if study.spec is not None:
         config = with_reading_options(study, config, earlier, approved)
         fit = check_data(study.spec, config, is_resumed=not is_new)
-    spent = _spent_before(study, config) if is_new else 0.0
-    excess = list(approved.exceeded_by(config)) if not is_new else []
-    screen = make_screen(study, invitation.apply_to(config), data, fit, earlier, spent, excess)
-    return Checked(study, invitation, data, config, screen)
+    if budgets := find_budgets(study, config, fit):
+        config = budgets.named_in(config)
+        if is_new:
+            _check_left(config, budgets)
+    roster = foresee_roster(study, config, fit) if fit and study.method == "sums" else None
+    losses = foresee(
+        state_dir,
+        config,
+        invitation.access(Access()),
+        budgets.own if budgets else None,
+        roster,
+        is_amendment=is_new and before is not None,
+    )
+    run = None if is_new or roster else _finished_run(study, state_dir, fit)
+    is_spent = budgets is not None and budgets.is_spent
+    past = Past(
+        earlier,
+        excess=() if is_new else approved.exceeded_by(config),
+        losses=[f"This site's node {loss.text}." for loss in losses],
+        budget=budgets.sentences() if budgets else (),
+        sums=earlier_sums(config) if roster else (),
+        run=_of_run(run, is_spent=is_spent) if run else (),
+    )
+    return Checked(
+        study,
+        invitation,
+        data,
+        config,
+        make_screen(study, invitation.apply_to(config), data, fit, past),
+        tuple(loss.key for loss in losses),
+        budgets,
+        is_new=is_new,
+        is_next_run_due=bool(run and run.has_new_data and not is_spent),
+    )
+
+
+def _finished_run(study: Study, state_dir: Path, fit: Fit | None) -> FinishedRun | None:
+    is_read_whole = study.spec is not None and not study.spec.backbones
+    return finished_run(state_dir, DataMark.of_table(fit.table) if fit and is_read_whole else None)
+
+
+def _of_run(run: FinishedRun, *, is_spent: bool) -> Iterator[str]:
+    yield run.text
+    if is_spent:
+        yield (
+            "Nothing more is trained, since the budget is spent. A next run needs a file of only "
+            "the new rows under a new name, or an amended study with a larger epsilon."
+        )
 
 
 def _check_given(study: Study, data: Path | None) -> None:
@@ -150,6 +232,8 @@ def _check_own(study: Study, config: DeviceConfig) -> None:
     """Refuse before the approval what the node would refuse after it."""
     check_options(config)
     check_usable(state_path(config))
+    if study.task is None:  # a task file may register rules and codecs
+        check_config(config)
     if study.spec is None and config.table != TableConfig():
         option = min(config.table.model_fields_set).replace("_", "-")
         raise ConfigError(f"--{option} is for a table, but the study has a task file; leave it out")
@@ -165,29 +249,11 @@ def _check_budget(study: Study, config: DeviceConfig) -> None:
         )
 
 
-def _spent_before(study: Study, config: DeviceConfig) -> float:
-    """Return the epsilon that a private site's data have spent in earlier runs.
-
-    Raises:
-        ConfigError: nothing is left, so the site would sign a model that it has never trained.
-    """
-    privacy = config.privacy
-    if privacy.epsilon is None:
-        return 0.0
-    label = privacy.data or Path(config.task).name
-    spent = BudgetFile.spent(privacy, label)
-    if spent >= _SPENT_SHARE * privacy.epsilon and study.method == "model":
+def _check_left(config: DeviceConfig, budgets: Budgets) -> None:
+    """Refuse a study for which the site could neither train nor answer."""
+    if budgets.is_spent:
         raise ConfigError(
-            f"'{label}' has spent epsilon {spent:.3g} already, so nothing of {privacy.epsilon:g} "
-            "is left to train with; the study needs a larger epsilon, or other rows"
-        )
-    return spent
-
-
-def _check_roster(study: Study, path: Path) -> None:
-    roster = read_roster(path.expanduser())
-    if set(roster.names.values()) != set(study.sites) or roster.colluding < study.colluding:
-        raise ConfigError(
-            f"--roster {path} must list the study's sites, {', '.join(study.sites)}, with "
-            f"colluding = {study.colluding}; correct it, or leave it out"
+            f"'{budgets.own.label}' has spent epsilon {budgets.own.epsilon:.3g} already, so "
+            f"nothing of {config.privacy.epsilon:g} is left to train with; the study needs a "
+            "larger epsilon, or a file of other rows under another name"
         )

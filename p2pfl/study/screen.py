@@ -63,27 +63,39 @@ class Screen:
         return asdict(self)
 
 
+@dataclass(frozen=True)
+class Past:
+    """What a site has done before, as far as it bears on a study; all but `study` are sentences.
+
+    Attributes:
+        study: the one that is replaced in its state directory.
+        excess: how this start goes beyond the site's approval of this study.
+        losses: the protections that it gives up.
+        budget, sums: what the site has spent of epsilon, and with whom it has summed.
+        run: the run of this study that has ended.
+    """
+
+    study: Study | None
+    excess: Iterable[str]
+    losses: Iterable[str]
+    budget: Iterable[str]
+    sums: Iterable[str]
+    run: Iterable[str]
+
+
 def make_screen(
-    study: Study,
-    config: DeviceConfig,
-    data: Path | None,
-    fit: Fit | None,
-    earlier: Study | None,
-    spent: float,
-    excess: Iterable[str],
+    study: Study, config: DeviceConfig, data: Path | None, fit: Fit | None, past: Past
 ) -> Screen:
     """Describe what taking part means for one site.
 
     Args:
         config: of its node, with the invitation's addresses.
         fit: its data; None for a task file.
-        earlier: the study that this one replaces in its state directory.
-        spent: the epsilon that earlier runs have taken from the budget of these data.
-        excess: sentences on how this start goes beyond the site's approval of this study.
     """
-    parts: dict[str, Iterable[str]] = {"Changed": excess}
-    if earlier is not None:
-        parts["Amended"] = _amendment(earlier, study)
+    parts: dict[str, Iterable[str]] = {"Changed": past.excess, "Next run": past.run}
+    if past.study is not None:
+        parts["Amended"] = _amendment(past.study, study)
+    parts["You accept"] = past.losses
     parts["With"] = _company(study, config)
     if (spec := study.spec) is None or fit is None:
         parts["Code"] = _of_code(study, data)
@@ -98,8 +110,7 @@ def make_screen(
         if is_summed:
             parts["Questions"] = _questions(study, config)
         parts["Leaves"] = _of_sums(study, config) if is_summed else _of_model(spec, config)
-    if spent:
-        parts["Budget"] = [f"Earlier runs on these rows have spent epsilon {spent:.3g} already."]
+    parts |= {"Budget": past.budget, "Earlier": past.sums}
     if study.method == "model":
         parts["Ends"] = _end(study, config)
     listed = (Part(heading, tuple(map(printable, texts))) for heading, texts in parts.items())
@@ -120,10 +131,7 @@ def _amendment(earlier: Study, study: Study) -> Iterator[str]:
         yield f"{replaces}{'' if study.id else ', since it has that name and no id'}. {what}"
     has_more_epsilon = (study.epsilon or math.inf) > (earlier.epsilon or math.inf)
     if has_more_epsilon or (earlier.method, study.method) == ("sums", "model"):
-        yield (
-            "It protects the rows less than the earlier one. If that has run here, this one "
-            "starts only with --change-protection."
-        )
+        yield "It protects the rows less than the earlier one."
     if earlier.epsilon is None and study.epsilon is not None:
         yield "Epsilon cannot take back what the earlier study has sent without noise."
     if earlier.method == "model" and study.method == "sums":
@@ -292,7 +300,7 @@ def _of_sums(study: Study, config: DeviceConfig) -> Iterator[str]:
 
 def _questions(study: Study, config: DeviceConfig) -> Iterator[str]:
     if listed := study.listed():
-        yield "With the study you approve these, each to be answered once:"
+        yield "With the study you approve these, each to be answered once unless you ask again:"
         yield from (f"{number}. {one.title}" for number, one in enumerate(listed, 1))
     if config.approve_all:
         yield "With --approve-all, a question waits for you only after a warning."
@@ -332,9 +340,8 @@ def _weights(config: DeviceConfig) -> Iterator[str]:
         return
     yield (
         "The model's weights, with noise: they are differentially private for each training row, "
-        f"with epsilon {privacy.epsilon:g} and delta {privacy.delta:g}. All private studies on "
-        "these rows share that budget. It does not cover further rows of the same person, or "
-        "other uses of the rows."
+        f"with epsilon {privacy.epsilon:g} and delta {privacy.delta:g}. That does not cover "
+        "further rows of the same person, or other uses of the rows."
     )
 
 

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from p2pfl.build import run_node
+from p2pfl.build.roster_study import StudySite
 from p2pfl.errors import ConfigError, ProtectionError
 from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
@@ -16,6 +17,7 @@ from p2pfl.study import check
 from p2pfl.study.inviting import invite_to
 from p2pfl.study.study import parse_study
 from tests.build.roster import NAMES, until
+from tests.study.studies import said
 from tests.tables.made_up import write
 from tests.tables.sums.hospitals import patients
 
@@ -41,8 +43,11 @@ class Study:
         text = STUDY.format(sites=list(sites), questions=list(questions), more=more)
         self.invitation = invite_to(parse_study(text), SwarmKey.new())
 
-    def check(self, name, **own):
-        table = write(self.folder / f"{name}.csv", patients(70, len(name) + ord(name[0])))
+    def check(self, name, rows=70, **own):
+        # The sites have one user here, so a row that two of them had would link their ledgers.
+        drawn = patients(rows, len(name) + ord(name[0]))
+        apart = [row | {"age": round(row["age"] + NAMES.index(name) / 100, 2)} for row in drawn]
+        table = write(self.folder / f"{name}.csv", apart)
         own |= {"name": name, "state_dir": str(self.folder / name), "bind": "127.0.0.1"}
         return check(self.invitation, table, own | {"mdns": False})
 
@@ -120,13 +125,48 @@ async def test_nothing_is_answered_before_the_digits_and_an_amendment_keeps_ids_
     assert "Not complete" in answers_page(study.questions("east"))
 
     study.invite("stats", sites=(*NAMES, "west"))
-    with pytest.raises(ProtectionError, match="this study has north, south, east, west"):
-        async with study.node("north"):
-            pass
+    assert "another roster, since which west joined" in said(study.check("north"), "You accept")
 
 
 @pytest.mark.slow
-async def test_a_site_that_has_lost_its_state_needs_new_digits_and_a_change_of_protection(study):
+async def test_a_second_study_is_answered_only_if_its_sites_are_those_of_the_first(
+    study, monkeypatch
+):
+    async def answer(folder, question):
+        study.folder = folder
+        folder.mkdir(exist_ok=True)
+        study.invite(question)
+        assert not said(study.check("north"), "You accept")
+        async with study.running():
+            for name in NAMES:
+                await study.read_out(name)
+            await until(lambda: all(any(one.has_result for one in study.records(n)) for n in NAMES))
+
+    first = study.folder
+    await answer(first, "regress age")
+    invitation = study.invitation
+    await answer(first / "second", "regress age --by-site")
+    assert "answered other secure sums, of east, north and" in said(study.check("north"), "Earlier")
+
+    known = StudySite._earlier_rosters  # another hospital now goes by the name east
+    monkeypatch.setattr(
+        StudySite,
+        "_earlier_rosters",
+        lambda one, me: {} if one.config.name == "east" else known(one, me),
+    )
+    with pytest.raises(ProtectionError, match="summed under another roster"):
+        await answer(first / "third", "stats")
+    assert not study.records("north")
+    assert not study.check("north").is_approved
+
+    study.folder, study.invitation = first, invitation
+    assert study.check("north").is_approved
+    async with study.node("north", rows=90):
+        assert "This is an earlier answer" in answers_page(study.questions("north"))
+
+
+@pytest.mark.slow
+async def test_a_site_that_has_lost_its_state_needs_new_digits_and_a_new_approval(study):
     study.invite()
     async with study.running():
         for name in NAMES:
@@ -137,6 +177,7 @@ async def test_a_site_that_has_lost_its_state_needs_new_digits_and_a_change_of_p
     async def call_again():
         async with study.running():
             await until(lambda: study.roll_call("east").stage == "stopped")
+            await until(lambda: study.roll_call("north").is_disputed)
             for name in NAMES[:2]:
                 assert not await study.send(name, verb="call-again")
             await until(lambda: "calls itself" not in study.roll_call("east").text)
@@ -147,10 +188,11 @@ async def test_a_site_that_has_lost_its_state_needs_new_digits_and_a_change_of_p
 
     with pytest.raises(ProtectionError, match="another roster than this site's rows"):
         await call_again()
-    with pytest.raises(ProtectionError, match=r"east \(\w+\) joined and east \(\w+\) left"):
-        async with study.node("north"):
-            pass
-    async with study.node("north", change_protection=True):
+    north = study.check("north")
+    assert not north.is_approved
+    assert north.code != north.study.digest
+    assert re.search(r"east \(\w+\) joined and east \(\w+\) left", said(north, "You accept"))
+    async with study.node("north"):
         assert study.roll_call("north").stage == "complete"
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pfl.build import run_node
-from p2pfl.errors import ConfigError, ProtectionError, StateError
+from p2pfl.errors import ConfigError, StateError
 from p2pfl.study import check, parse_study, read_invitation
 from tests.build.roster import until
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
@@ -316,8 +316,42 @@ async def test_an_amended_study_keeps_the_id_and_nothing_else_of_the_earlier_one
     assert "have spent epsilon 1.0" in said(third, "Budget")
     with pytest.raises(ConfigError, match="nothing of 1 is left"):
         checked(tmp_path, invitation_to(**PRIVATE | {"epsilon": 1}))
-    with pytest.raises(ProtectionError, match="would train without noise"):
-        await started_once(checked(tmp_path, invitation_to()))
+    for study, loss in ((PRIVATE | {"epsilon": 5}, "allow epsilon 5"), ({}, "train without noise")):
+        weaker = checked(tmp_path, invitation_to(**study))
+        assert loss in said(weaker, "You accept")
+        assert await started_once(weaker) == node
+
+
+async def test_the_digest_in_a_script_accepts_no_loss_that_comes_up_later(tmp_path):
+    invitation = invitation_to(**PRIVATE)
+    await started_once(checked(tmp_path, invitation, privacy={"epsilon": 1}))
+    site = checked(tmp_path, invitation)
+    join = "join", written(tmp_path / "w.study", invitation.text), site.data, "--name", "north"
+    done = p2pfl(*join, "--state-dir", site.state_dir, "--approve", site.study.digest)
+    assert f"add --approve {site.study.digest}-" in str(done.exception)
+    assert not site.is_approved
+
+
+async def test_a_renamed_export_continues_its_budget_and_other_spending_is_listed(tmp_path):
+    def site(name, rows, **changes):
+        invitation = invitation_to(name=name, **PRIVATE | changes)
+        return check(
+            invitation, write(tmp_path / f"{name}.csv", rows), LOOPBACK | {"name": "north"}
+        )
+
+    rows = patients(300)
+    first = site("may", rows[:200])
+    first.approve()
+    async with run_node(first.prepare()):
+        grown = site("june", rows)
+        with pytest.raises(StateError, match=r"spends the budget 'may\.csv'"):
+            grown.check_idle()
+    assert "continues the budget 'may.csv', which has some of these rows" in said(grown, "Budget")
+    await started_once(grown)
+    assert [path.name for path in tmp_path.rglob("*.ledger")] == ["may.csv.ledger"]
+    told = said(site("july", rows, columns=RANGES[:1]), "Budget")
+    assert "begins the budget 'july.csv'" in told
+    assert "of the budget 'may.csv' (june, may, since 20" in told
 
 
 @pytest.mark.parametrize(

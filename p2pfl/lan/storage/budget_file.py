@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import blake2b
@@ -70,6 +71,84 @@ class _Content:
     prints: Hashes
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class Spending:
+    """A budget as it was last saved, read without its lock; the defaults are those of a new one.
+
+    Attributes:
+        label, report, id: see `BudgetFile`.
+        epsilon: what is spent.
+        prints: see `_Content`.
+    """
+
+    label: str
+    report: Path
+    prints: Hashes
+    id: str = "new"
+    epsilon: float = 0.0
+    swarms: tuple[str, ...] = ()
+    first_use: str = ""
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a node spends from it now."""
+        lock = self.report.with_suffix(".lock")
+        return os.access(lock, os.W_OK) and LockFile(lock).is_held_elsewhere()
+
+
+def spending(config: PrivacyConfig, label: str) -> Spending:
+    """Return the budget with this label, or raise `StateError` if its ledger is damaged or gone."""
+    path = BudgetFile.path_of(config, label)
+    if path.exists() or path.with_suffix(".txt").exists():
+        return _spending(path, config)
+    return Spending(label, path.with_suffix(".txt"), NO_HASHES)
+
+
+def spendings(config: PrivacyConfig) -> list[Spending]:
+    """Return all budgets of this user, or raise as `spending`."""
+    folder = BudgetFile.path_of(config, "any").parent
+    return [_spending(path, config) for path in sorted(folder.glob("*.ledger"))]
+
+
+def check_overlaps(
+    prints: Hashes, known: Hashes, others: Iterable[Spending], *, is_named: bool
+) -> None:
+    """Raise `StateError` if records that are not `known` to their budget have another one.
+
+    Args:
+        is_named: the user has named the budget, so a minority of them may only look alike.
+    """
+    for label, equal in _overlaps(_unknown(prints, known), others).items():
+        if not is_named or 2 * equal > len(prints):
+            raise StateError(
+                f"{equal:,} of these records have a privacy budget already, as '{label}'; continue "
+                f"it with --set privacy.data={shell.quote(label)}. If they only look alike, give "
+                "these a privacy.data and, if most do, a privacy.directory of their own"
+            )
+
+
+def _unknown(prints: Hashes, known: Hashes) -> Hashes:
+    return np.compress((prints != 0) & ~np.isin(prints, known), prints)
+
+
+def _overlaps(prints: Hashes, others: Iterable[Spending]) -> dict[str, int]:
+    return {one.label: n for one in others if (n := int(np.isin(prints, one.prints).sum()))}
+
+
+def _spending(path: Path, config: PrivacyConfig) -> Spending:
+    found = _read(path)
+    about = found.about
+    return Spending(
+        about["data"],
+        path.with_suffix(".txt"),
+        found.prints,
+        about.get("id", about["first_use"]),
+        found.ledger.epsilon(config.delta),
+        tuple(about["swarms"]),
+        about["first_use"],
+    )
+
+
 class BudgetFile:
     """The locked budget of one data set.
 
@@ -121,16 +200,6 @@ class BudgetFile:
         """The ledger of the data with this label."""
         folder = Path(config.directory or default_path("privacy", label).parent).expanduser()
         return folder.absolute() / f"{file_name(label)}.ledger"
-
-    @staticmethod
-    def spent(config: PrivacyConfig, label: str) -> float:
-        """Return the epsilon that the data with this label have spent, without taking their lock.
-
-        Raises:
-            StateError: their ledger is damaged.
-        """
-        path = BudgetFile.path_of(config, label)
-        return _read(path).ledger.epsilon(config.delta) if path.exists() else 0.0
 
     def close(self) -> None:
         """Release the lock; no further step can be taken."""
@@ -213,14 +282,14 @@ class BudgetFile:
             )
         if is_start and ids is not None:
             self._check_ids(prints, ids)
-        new = prints[(prints != 0) & ~np.isin(prints, self._prints)]
+        new = _unknown(prints, self._prints)
         if not len(new):
             return
-        for path in sorted(set(self._path.parent.glob("*.ledger")) - {self._path}):
-            other = _read(path)
-            if equal := int(np.isin(new, other.prints).sum()):
-                is_meant = self._config.data is not None and 2 * equal <= len(prints)
-                self._overlap(other.about["data"], equal, is_refused=is_start and not is_meant)
+        others = [one for one in spendings(self._config) if one.report != self.report]
+        if is_start:
+            check_overlaps(prints, self._prints, others, is_named=self._config.data is not None)
+        for label, equal in _overlaps(new, others).items():
+            self._note_overlap(label, equal)
         self._prints = np.union1d(self._prints, new)
         if self.budget.ledger.cohorts:
             self._save(self.budget.ledger)
@@ -235,13 +304,7 @@ class BudgetFile:
                 "record_ids() must give a record the same id at every start"
             )
 
-    def _overlap(self, label: str, equal: int, *, is_refused: bool) -> None:
-        if is_refused:
-            raise StateError(
-                f"{equal:,} of these records have a privacy budget already, as '{label}'; continue "
-                f"it with --set privacy.data={shell.quote(label)}. If they only look alike, give "
-                "these a privacy.data and, if most do, a privacy.directory of their own"
-            )
+    def _note_overlap(self, label: str, equal: int) -> None:
         log.warning(
             "privacy: %d records equal some of '%s'; if they are the same, their epsilons add up",
             equal,

@@ -296,6 +296,13 @@ def swarm_of(path: Path) -> str:
     return stored.swarm
 
 
+def node_of(path: Path) -> str:
+    """The id of a state directory's node, or empty if it has none yet; raises `StateError`."""
+    with _as_state_error(path):
+        stored = _read_identity(path)
+    return stored.node if stored else ""
+
+
 def is_in_use(path: Path) -> bool:
     """Whether a node runs in a state directory.
 

@@ -2,8 +2,9 @@
 
 protection.json holds the kind of access, the fault model, the privacy settings and the roster of
 the latest start, and no secret. A start that has less, or that would send weights trained without
-noise under the guarantee, is refused unless `change_protection` asks for it. Of a directory without
-the file, the invitation, task.json and the journal tell what they can.
+noise under the guarantee, is refused unless `change_protection` asks for it, or a study's approval
+has accepted that very loss. Of a directory without the file, the invitation, task.json and the
+journal tell what they can.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ import json
 import logging
 import math
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
@@ -33,7 +34,7 @@ from p2pfl.support.atomic_write import atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
 
 if TYPE_CHECKING:
-    from p2pfl.lan.storage.budget_file import BudgetFile
+    from p2pfl.lan.storage.budget_file import BudgetFile, Spending
     from p2pfl.sums.rules.question import Roster
 
 log = logging.getLogger(__name__)
@@ -113,41 +114,48 @@ class RosterStart:
         file: None if it is from a roll call.
         others: the sites of each other roster that has summed some of its rows.
         lacks_ledger: it has answered questions, and its ledger of them is gone.
-        awaited: the names of the sites that the roll call is to find, if they are to be compared.
+        has_ids: False in a forecast before the roll call, where names stand in for the ids.
     """
 
     roster: Roster | None
     file: Path | None
     others: Sequence[Mapping[str, str]] = ()
     lacks_ledger: bool = False
-    awaited: Sequence[str] = ()
+    has_ids: bool = True
 
 
 @dataclass(frozen=True, slots=True)
-class _Loss:
+class Loss:
     """A protection that a start would drop.
 
     Attributes:
         text: completes "state directory D ...".
         options: to add, so that it stays.
         remedy: how else it stays, where no added option can do that.
+        subject: identifies what is given up, where the text does not.
     """
 
     text: str
     options: tuple[str, ...] = ()
     remedy: str = ""
+    subject: str = ""
+
+    @property
+    def key(self) -> str:
+        """What an approval stores to accept this loss, and no other."""
+        return self.subject or self.text
 
 
-_EXPOSED = _Loss(
+_EXPOSED = Loss(
     "holds weights that were trained without noise, which epsilon cannot cover",
     remedy="leave --epsilon out",
 )
-_TRUSTING = _Loss(
+_TRUSTING = Loss(
     "was guarded against members that lie, and this start would trust them all",
     ("--fault-model", "byzantine"),
 )
 _GOSSIPING = "sent only secure sums, and this start would gossip models and statistics"
-_FORGETFUL = _Loss(
+_FORGETFUL = Loss(
     "has answered questions, but its ledger of them is gone, so that no later one gets a warning",
     remedy="put back questions/ledger",
 )
@@ -159,8 +167,12 @@ def protect(
     access: Access,
     budget: BudgetFile | None,
     roster: RosterStart | None = None,
+    accepted: Container[str] = (),
 ) -> Protected:
     """Compare a start with the protection of its locked state directory, and store the new one.
+
+    Args:
+        accepted: the keys of the losses that were approved with a study.
 
     Raises:
         ProtectionError: it would drop a protection unasked; nothing has changed.
@@ -170,18 +182,10 @@ def protect(
     before = stored or _inferred(path)
     now = _of_start(config, access, budget, _pinned(roster, before.roster))
     marks = _marks(path, before)
-    losses = _access_losses(before, now, path) + _privacy_losses(before, now, config)
-    losses += _roster_losses(before.roster, roster)
-    if stored is None and roster is None and (path / QUESTIONS).exists():
-        losses.append(_Loss(_GOSSIPING, remedy="add --roster FILE"))
-    if before.is_robust and not now.is_robust:
-        losses.append(_TRUSTING)
-    is_private_gossip = budget is not None and not (before.roster or roster)
-    is_exposed = is_private_gossip and _has_trained_plainly(path, before, marks, stored is None)
-    if is_exposed:
-        losses.append(_EXPOSED)
-    if losses and not config.change_protection:
-        raise _refusal(path, losses)
+    losses = _losses(path, before, now, config, roster, marks, is_old=stored is None)
+    is_exposed = _EXPOSED in losses
+    if not config.change_protection and (new := [one for one in losses if one.key not in accepted]):
+        raise unapproved(_sentence(path, new)) if config.study else _refusal(path, new)
     changes = before.changes
     if losses:
         change = f"{_sentence(path, losses)}. Changed on request to {_summary(now)}"
@@ -213,6 +217,38 @@ def protect(
     return protected
 
 
+def foresee(
+    path: Path,
+    config: DeviceConfig,
+    access: Access,
+    budget: Spending | None,
+    roster: RosterStart | None,
+    *,
+    is_amendment: bool,
+) -> list[Loss]:
+    """Return what `protect` will find at the start of a study's site; nothing is written.
+
+    Raises:
+        StateError: the file is damaged.
+    """
+    stored = _read(path)
+    before = stored or _inferred(path)
+    if is_amendment:
+        before = _carried(before)
+    marks = set() if is_amendment else _marks(path, before)
+    now = _of_start(config, access, budget, None)
+    return _losses(path, before, now, config, roster, marks, is_old=stored is None)
+
+
+def unapproved(reason: str) -> ProtectionError:
+    """Return the error of a study's site that meets a loss which its screen could not name."""
+    return ProtectionError(
+        f"{reason}. This site has stopped; when you go on, you are shown the change and asked",
+        reason=reason,
+        options=(),
+    )
+
+
 def has_roster(path: Path) -> bool:
     """Whether the latest start in a state directory had a roster.
 
@@ -231,13 +267,16 @@ def carry_to_amended_study(path: Path) -> None:
     Raises:
         OSError, StateError: the file cannot be written, or is damaged.
     """
-    stored = _read(path)
-    if stored is None or not (stored.roster or (stored.privacy and stored.privacy.is_on)):
-        (path / PROTECTION).unlink(missing_ok=True)
-        return
-    kept = stored.model_copy(update={"tag": None, "mark": "", "is_robust": False})
-    with atomic_write(path / PROTECTION, private=True) as file:
-        file.write(kept.model_dump_json(indent=2).encode())
+    if (stored := _read(path)) is not None:
+        with atomic_write(path / PROTECTION, private=True) as file:
+            file.write(_carried(stored).model_dump_json(indent=2).encode())
+
+
+def _carried(stored: Protection) -> Protection:
+    privacy = stored.privacy if stored.privacy and stored.privacy.is_on else None
+    return stored.model_copy(
+        update={"tag": None, "mark": "", "is_robust": False, "privacy": privacy}
+    )
 
 
 def _marks(path: Path, before: Protection) -> set[str]:
@@ -277,7 +316,10 @@ def _pinned(start: RosterStart | None, before: PinnedRoster | None) -> PinnedRos
 
 
 def _of_start(
-    config: DeviceConfig, access: Access, budget: BudgetFile | None, roster: PinnedRoster | None
+    config: DeviceConfig,
+    access: Access,
+    budget: BudgetFile | Spending | None,
+    roster: PinnedRoster | None,
 ) -> Protection:
     privacy = config.privacy
     if budget is not None:
@@ -305,21 +347,43 @@ def _of_start(
     )
 
 
-def _access_losses(before: Protection, now: Protection, path: Path) -> list[_Loss]:
+def _losses(
+    path: Path,
+    before: Protection,
+    now: Protection,
+    config: DeviceConfig,
+    roster: RosterStart | None,
+    marks: set[str],
+    *,
+    is_old: bool,
+) -> list[Loss]:
+    losses = _access_losses(before, now, path) + _privacy_losses(before, now, config)
+    losses += _roster_losses(before.roster, roster)
+    if is_old and roster is None and (path / QUESTIONS).exists():
+        losses.append(Loss(_GOSSIPING, remedy="add --roster FILE"))
+    if before.is_robust and not now.is_robust:
+        losses.append(_TRUSTING)
+    is_private_gossip = now.ledger and not (before.roster or roster)
+    if is_private_gossip and _has_trained_plainly(path, before, marks, is_old):
+        losses.append(_EXPOSED)
+    return losses
+
+
+def _access_losses(before: Protection, now: Protection, path: Path) -> list[Loss]:
     if before.tag in (None, now.tag):
         return []
     had = f"was protected by the {before.access} of {before.tag}"
     if now.tag is not None:
         text = f"{had}, and this start would share its model under the {now.access} of {now.tag}"
-        return [_Loss(text, remedy=f"give the {before.access} of {before.tag}")]
+        return [Loss(text, remedy=f"give the {before.access} of {before.tag}")]
     options = before.options
     if before.access == "key" and not (options and Path(options[1]).exists()):
         options = "--join", str(path / INVITATION_FILE)
     text = f"{had}, and this start would open its model to anybody on the network"
-    return [_Loss(text, options, "" if options else "add --cert FILE")]
+    return [Loss(text, options, "" if options else "add --cert FILE")]
 
 
-def _privacy_losses(before: Protection, now: Protection, config: DeviceConfig) -> list[_Loss]:
+def _privacy_losses(before: Protection, now: Protection, config: DeviceConfig) -> list[Loss]:
     old, new = before.privacy, now.privacy
     if old is None or old.epsilon is None or new is None:
         return []
@@ -327,66 +391,62 @@ def _privacy_losses(before: Protection, now: Protection, config: DeviceConfig) -
     settings = old.model_dump(exclude_defaults=True, exclude={"epsilon"})
     if new.epsilon is None:
         options = ("--epsilon", f"{old.epsilon:g}", *_as_options(settings))
-        return [_Loss(f"{had}, and this start would train without noise", options)]
+        return [Loss(f"{had}, and this start would train without noise", options)]
     losses = []
     if new.epsilon > old.epsilon or new.delta > old.delta:
         options = ("--epsilon", f"{old.epsilon:g}")
         if new.delta > old.delta:
             options += _as_options({"delta": old.delta})
         text = f"{had}, and this start would allow epsilon {new.epsilon:g} and delta {new.delta:g}"
-        losses.append(_Loss(text, options))
+        losses.append(Loss(text, options))
     if _is_other_budget(before, now, config):
         text = f"spends the budget '{old.data}' in {old.directory}, and this start has another"
         if (old.data, old.directory) == (new.data, new.directory):
-            losses.append(_Loss(f"{text} there", remedy="put back the budget's files"))
+            loss = Loss(f"{text} there", remedy="put back the budget's files")
         else:
-            losses.append(_Loss(text, _as_options({"data": old.data, "directory": old.directory})))
+            loss = Loss(text, _as_options({"data": old.data, "directory": old.directory}))
+        losses.append(replace(loss, subject=f"budget {before.ledger}"))
     return losses
 
 
-def _roster_losses(before: PinnedRoster | None, start: RosterStart | None) -> list[_Loss]:
+def _roster_losses(before: PinnedRoster | None, start: RosterStart | None) -> list[Loss]:
     if start is None:
         if before is None:
             return []
         if not before.file:
-            return [_Loss(_GOSSIPING, remedy="start it with `p2pfl join` and its study")]
-        return [_Loss(_GOSSIPING, ("--roster", before.file))]
+            return [Loss(_GOSSIPING, remedy="start it with `p2pfl join` and its study")]
+        return [Loss(_GOSSIPING, ("--roster", before.file))]
     if start.roster is None:
-        return _awaited_losses(before, start.awaited)
+        return []
     losses = [_FORGETFUL] if start.lacks_ledger else []
-    names = start.roster.names
-    is_changed = before is not None and before.sites and before.sites.keys() != names.keys()
-    if earlier := [*start.others, *([before.sites] if before and is_changed else [])]:
-        from p2pfl.sums.rules.accounts import roster_change
-
-        had = "has rows like some that were summed under" if start.others else "had"
-        text = (
-            f"{had} another roster, since which {roster_change(earlier[0], names)}: the difference "
-            "between the totals of both would show their data"
-        )
-        remedy = (
-            "give the earlier roster" if start.file else "keep the earlier sites and their keys"
-        )
-        losses.append(_Loss(text, remedy=remedy))
-    elif before is not None and start.roster.colluding < before.colluding:
+    losses += _other_rosters(before, start, start.roster.names)
+    if before is not None and start.roster.colluding < before.colluding:
         text = (
             f"shared its noise against {before.colluding} colluding sites, and this start would "
             f"share it against {start.roster.colluding}"
         )
-        losses.append(_Loss(text, remedy=f"write colluding = {before.colluding} in the roster"))
+        losses.append(Loss(text, remedy=f"write colluding = {before.colluding} in the roster"))
     return losses
 
 
-def _awaited_losses(before: PinnedRoster | None, awaited: Sequence[str]) -> list[_Loss]:
-    """Another number of sites is another roster; all else shows when the roll call has ended."""
-    if before is None or not (before.sites and awaited) or len(before.sites) == len(awaited):
-        return []
-    text = (
-        f"had a roster of {', '.join(before.sites.values())}, and this study has "
-        f"{', '.join(awaited)}: the difference between the totals of both would show the data of "
-        "those that are in only one"
-    )
-    return [_Loss(text, remedy="have the study list the earlier sites")]
+def _other_rosters(
+    before: PinnedRoster | None, start: RosterStart, names: Mapping[str, str]
+) -> Iterator[Loss]:
+    """Before a roll call only other names show; other nodes under the same names show after it."""
+    from p2pfl.sums.rules.accounts import roster_change
+
+    earlier = [*start.others, *([before.sites] if before and before.sites else [])]
+    remedy = "give the earlier roster" if start.file else "keep the earlier sites and their keys"
+    summed = {frozenset(one) for one in start.others}
+    for ids, sites in {frozenset(one): one for one in earlier}.items():
+        compared = sites if start.has_ids else {name: name for name in sites.values()}
+        if change := roster_change(compared, names):
+            had = "has rows like some that were summed under" if ids in summed else "had"
+            text = (
+                f"{had} another roster, since which {change}: the difference between the totals "
+                "of both would show their data"
+            )
+            yield Loss(text, remedy=remedy, subject=f"roster {' '.join(sorted(ids))}")
 
 
 def _is_other_budget(before: Protection, now: Protection, config: DeviceConfig) -> bool:
@@ -412,13 +472,13 @@ def _as_options(settings: dict[str, object]) -> tuple[str, ...]:
     return tuple(word for text in texts for word in ("--set", text))
 
 
-def _sentence(path: Path, losses: list[_Loss]) -> str:
+def _sentence(path: Path, losses: list[Loss]) -> str:
     return f"state directory {path} {'; it '.join(loss.text for loss in losses)}"
 
 
-def _refusal(path: Path, losses: list[_Loss]) -> ProtectionError:
+def _refusal(path: Path, losses: list[Loss]) -> ProtectionError:
     options = tuple(word for loss in losses for word in loss.options)
-    remedies = [loss.remedy for loss in losses if loss.remedy]
+    remedies = list(dict.fromkeys(loss.remedy for loss in losses if loss.remedy))
     keep = [f"add {shell.join(options)}"] if options else []
     change = "If the change is meant, add --change-protection once (Python: change_protection=True)"
     if _EXPOSED in losses:

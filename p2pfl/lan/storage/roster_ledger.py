@@ -31,20 +31,16 @@ class LedgerFiles:
 
     def __init__(self, folder: QuestionsFolder, node: str) -> None:
         self._folder = folder
+        self._node = node
         self._copy = _copy_of(node)
 
     def own(self) -> RosterLedger | None:
-        """That of this node; None if it has none. After a restored backup, the copy knows more."""
-        paths = self._folder.path / LEDGER, self._copy
-        found = [_read(path) for path in paths if path is not None and path.exists()]
-        return max(
-            found, key=lambda one: (len(one.shown), len(one.rows), one.is_exact), default=None
-        )
+        """That of this node; None if it has none."""
+        return own_ledger(self._folder, self._node)
 
     def others(self) -> list[RosterLedger]:
         """Those of the other nodes."""
-        paths = sorted(self._copy.parent.glob("*.ledger")) if self._copy else []
-        return [_read(path) for path in paths if path != self._copy]
+        return [_read(path) for path in _copies() if path.stem != self._node]
 
     def save(self, ledger: RosterLedger) -> None:
         """Store that of this node.
@@ -59,19 +55,42 @@ class LedgerFiles:
         self._folder.write(LEDGER, data)
 
 
+def own_ledger(folder: QuestionsFolder, node: str) -> RosterLedger | None:
+    """Return a node's ledger, if it has one. After a restored backup, the copy knows more."""
+    paths = folder.path / LEDGER, *(path for path in _copies() if path.stem == node)
+    found = [_read(path) for path in paths if path.exists()]
+    return max(found, key=lambda one: (len(one.shown), len(one.rows), one.is_exact), default=None)
+
+
+def user_ledgers() -> dict[str, RosterLedger]:
+    """Return the ledgers of all nodes of this user, by their ids."""
+    return {path.stem: _read(path) for path in _copies()}
+
+
+def _folder_of_copies() -> Path:
+    return BudgetFile.path_of(PrivacyConfig(), "any").with_name("rosters")
+
+
+def _copies() -> list[Path]:
+    try:
+        return sorted(_folder_of_copies().glob("*.ledger"))
+    except (OSError, StateError):  # `_copy_of` warns of it
+        return []
+
+
 def _copy_of(node: str) -> Path | None:
     """None for a user who has no directory of their own."""
     try:
-        budgets = BudgetFile.path_of(PrivacyConfig(), node).parent
-        budgets.mkdir(mode=0o700, parents=True, exist_ok=True)
-        (budgets / "rosters").mkdir(mode=0o700, exist_ok=True)
+        folder = _folder_of_copies()
+        for one in (folder.parent, folder):
+            one.mkdir(mode=0o700, parents=True, exist_ok=True)
     except (OSError, StateError):
         log.warning(
             "this user has no writable home, so only this state directory remembers which roster "
             "has summed its rows"
         )
         return None
-    return budgets / "rosters" / f"{node}.ledger"
+    return folder / f"{node}.ledger"
 
 
 def _read(path: Path) -> RosterLedger:

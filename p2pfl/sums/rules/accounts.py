@@ -102,7 +102,10 @@ class Accounts:
     def other_rosters(self) -> list[Mapping[str, str]]:
         """The sites of each other roster to which some of the rows are bound."""
         known = {self.roster.ids, *(self.ledger.accepted if self.ledger else ())}
-        found = [one.sites for one in self._sharing() if tuple(sorted(one.sites)) not in known]
+        sharing = self._sharing()
+        # The owner accepts a pair of rosters once, at the node of either.
+        known |= {tuple(sorted(one.sites)) for one in sharing if self.roster.ids in one.accepted}
+        found = [one.sites for one in sharing if tuple(sorted(one.sites)) not in known]
         if self.ledger and self.ledger.sites.keys() != self.roster.names.keys():
             found.insert(0, self.ledger.sites)
         return list(found)
@@ -111,14 +114,15 @@ class Accounts:
         """Whether some of the rows were ever summed without noise."""
         return any(one.is_exact for one in (self.ledger, *self._sharing()) if one)
 
-    def accept_other_rosters(self) -> None:
-        """Bind the rows to this roster, whichever they had.
+    def accept_other_rosters(self, further: Sequence[Mapping[str, str]] = ()) -> None:
+        """Bind the rows to this roster, whichever they had, and accept any `further` ones.
 
         Raises:
             OSError: the ledger cannot be saved.
         """
         ledger = self._own()
-        accepted = {*ledger.accepted, *(tuple(sorted(sites)) for sites in self.other_rosters())}
+        others = (*self.other_rosters(), *further)
+        accepted = {*ledger.accepted, *(tuple(sorted(sites)) for sites in others)}
         update = {"sites": dict(self.roster.names), "accepted": tuple(sorted(accepted))}
         self._commit(ledger.model_copy(update=update))
 
@@ -272,9 +276,13 @@ class Accounts:
 
 def roster_change(before: Mapping[str, str], now: Mapping[str, str]) -> str:
     """Who has joined and who has left, given the names by id of two rosters."""
+    shown = {
+        site: name if site == name else f"{name} ({site[:8]})"
+        for site, name in {**before, **now}.items()
+    }
     changes = {
-        "joined": [f"{name} ({site[:8]})" for site, name in now.items() if site not in before],
-        "left": [f"{name} ({site[:8]})" for site, name in before.items() if site not in now],
+        "joined": [shown[site] for site in now if site not in before],
+        "left": [shown[site] for site in before if site not in now],
     }
     return " and ".join(f"{list_text(who)} {verb}" for verb, who in changes.items() if who)
 

@@ -71,6 +71,14 @@ class Roll(BaseModel):
     secrets: dict[str, bytes] = {}
     confirmed: dict[str, str] = {}
 
+    def unconfirmed(self, own: str) -> list[str]:
+        """Return the sites of the list, but for this one, whose digits are still to be heard."""
+        return [
+            site
+            for site, node in self.ids.items()
+            if site != own and self.confirmed.get(site) != node
+        ]
+
 
 class Standing(BaseModel):
     """How a roll call stands, for the people of one site.
@@ -80,6 +88,7 @@ class Standing(BaseModel):
         missing: the sites for which it waits before there are digits.
         digits: this site's own, to be read to the others; empty until all are here.
         confirmed, unconfirmed: the other sites whose digits have been typed, and have not.
+        is_disputed: it is complete here, but another node needs it to start again.
     """
 
     stage: Literal["gathering", "reading", "complete", "stopped"]
@@ -88,6 +97,7 @@ class Standing(BaseModel):
     digits: str = ""
     confirmed: list[str] = []
     unconfirmed: list[str] = []
+    is_disputed: bool = False
 
 
 class RollCall:
@@ -130,7 +140,7 @@ class RollCall:
     @property
     def names(self) -> dict[str, str] | None:
         """The names of all sites by their ids, once every other site's digits were heard."""
-        if not self._has_digits or self._unconfirmed():
+        if not self._has_digits or self._roll.unconfirmed(self._name):
             return None
         return {self._roll.ids[site]: site for site in self._sites}
 
@@ -189,7 +199,7 @@ class RollCall:
             return Standing(stage="gathering", text=text, missing=missing)
         own = self._digits_of(self._name)
         digits = f"{own[:3]} {own[3:]}"
-        unconfirmed = self._unconfirmed()
+        unconfirmed = self._roll.unconfirmed(self._name)
         text = (
             f"All {len(self._sites)} sites are here. Call the others, and read them the digits of "
             f"{self._name}: {digits}"
@@ -204,6 +214,7 @@ class RollCall:
             digits=digits,
             confirmed=[site for site in self._others if site not in unconfirmed],
             unconfirmed=unconfirmed,
+            is_disputed=bool(obstacle),
         )
 
     def _gather(self) -> None:
@@ -263,10 +274,6 @@ class RollCall:
     @property
     def _has_digits(self) -> bool:
         return self._roll.secrets.keys() == set(self._sites)
-
-    def _unconfirmed(self) -> list[str]:
-        roll = self._roll
-        return [site for site in self._others if roll.confirmed.get(site) != roll.ids[site]]
 
     def _commitment(self, site: str, node: str, secret: bytes) -> bytes:
         return digest("p2pfl-roll-commitment-1", self._roll.swarm, site, node, secret)

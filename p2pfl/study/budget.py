@@ -1,0 +1,113 @@
+"""The privacy budget from which a site pays for a study, found and checked before the approval."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from p2pfl.config import DeviceConfig
+from p2pfl.core.privacy.budget import NO_HASHES, Hashes
+from p2pfl.errors import ConfigError
+from p2pfl.lan.storage.budget_file import Spending, check_overlaps, spending, spendings
+from p2pfl.learning.data.data import fingerprints
+from p2pfl.study.dry_check import Fit
+from p2pfl.study.study import Study
+from p2pfl.support.units import list_text
+from p2pfl.tables.model.site import Site
+
+_SPENT_SHARE = 0.99
+"""The last step leaves a little of a budget, which pays for no further one."""
+
+
+@dataclass(frozen=True)
+class Budgets:
+    """This user's budgets.
+
+    Attributes:
+        own: the one that pays for the study.
+        is_renamed: it was begun under another name than the data have now.
+        is_spent: nothing of the study's epsilon is left in it.
+    """
+
+    own: Spending
+    others: tuple[Spending, ...]
+    is_renamed: bool
+    is_spent: bool
+
+    def named_in(self, config: DeviceConfig) -> DeviceConfig:
+        """Return the configuration with which the node opens this very budget."""
+        if not self.is_renamed:
+            return config
+        privacy = config.privacy.model_copy(update={"data": self.own.label})
+        return config.model_copy(update={"privacy": privacy})
+
+    def sentences(self) -> Iterator[str]:
+        """Say what was spent, and promise nothing about rows that cannot be recognised."""
+        own = self.own
+        if own.epsilon:
+            why = "has some of these rows" if self.is_renamed else "goes by the name of the data"
+            yield (
+                f"The study continues the budget '{own.label}', which {why}. Earlier runs have "
+                f"spent epsilon {own.epsilon:.3g} of it ({_uses(own)}). New rows do not renew it."
+            )
+        else:
+            yield f"The study begins the budget '{own.label}'."
+        for one in self.others:
+            yield (
+                f"Earlier runs on this computer have spent epsilon {one.epsilon:.3g} of the budget "
+                f"'{one.label}' ({_uses(one)})."
+            )
+        yield (
+            "Studies share a budget only on this computer and account, and only if the data have "
+            "the same name, or equal rows in the same columns. Otherwise the epsilons of a "
+            "person who is in both add up."
+        )
+
+
+def find_budgets(study: Study, config: DeviceConfig, fit: Fit | None) -> Budgets | None:
+    """Return the budgets of a site with epsilon; a renamed export continues that of its rows.
+
+    Raises:
+        ConfigError, StateError: the node would refuse these rows, or a ledger is damaged.
+    """
+    privacy = config.privacy
+    if privacy.epsilon is None:
+        return None
+    prints = _fingerprints(study, config)
+    if privacy.delta * len(prints) >= 1:
+        raise ConfigError(
+            f"delta {privacy.delta:g} would allow one of {len(prints):,} rows to be published "
+            f"whole; start `p2pfl join` with --set privacy.delta={0.1 / len(prints):.0e}"
+        )
+    label = privacy.data or (fit.table.source if fit else Path(config.task).name)
+    own, known = spending(privacy, label), spendings(privacy)
+    if privacy.data is None and not own.epsilon:
+        own = max([own, *known], key=lambda one: int(np.isin(prints, one.prints).sum()))
+    others = [one for one in known if one.id != own.id]
+    is_renamed = own.label != label
+    check_overlaps(prints, own.prints, others, is_named=privacy.data is not None)
+    is_spent = own.epsilon >= _SPENT_SHARE * privacy.epsilon
+    return Budgets(own, tuple(one for one in others if one.epsilon), is_renamed, is_spent)
+
+
+def _fingerprints(study: Study, config: DeviceConfig) -> Hashes:
+    """Return those that the node will have; none if that needs embeddings or the study's code."""
+    if study.spec is None or study.spec.backbones:
+        return NO_HASHES
+    is_summed = study.method == "sums"
+    spec = study.spec if is_summed else study.spec.for_privacy()
+    options = config.table.model_copy(update={"outline": None})  # it is not written yet
+    site = Site(Path(config.task), options, pinned=spec, is_private=True)
+    examples = site.examples(spec)
+    prints = fingerprints((examples.hashes[:, None], examples.targets))
+    return prints if is_summed else prints[examples.train]
+
+
+def _uses(budget: Spending) -> str:
+    """Name its swarms, and a study's without the digest."""
+    names = dict.fromkeys(re.sub(r"-[0-9a-f]{32}$", "", swarm) for swarm in budget.swarms)
+    return f"{list_text(list(names))}, since {budget.first_use[:10]}"
