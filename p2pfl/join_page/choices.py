@@ -7,15 +7,14 @@ import os
 import time
 from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Literal
 
 from pydantic import BaseModel
 
-from p2pfl.errors import ConfigError, P2pflError, StateError
+from p2pfl.errors import ConfigError, P2pflError
 from p2pfl.join_page.kept import Joined, Kept
+from p2pfl.join_page.uploads import Upload
 from p2pfl.lan.credentials.invitation import Invitation
-from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.study import Checked, Study, check, invited
 from p2pfl.support.decoding import decode_text
 from p2pfl.support.text import json_text
@@ -47,17 +46,24 @@ class Choices:
     def __init__(self, own: Mapping[str, Any]) -> None:
         self.reading = Reading()
         self._own = own
+        self._earlier: Mapping[str, Any] = {}
         self._invitation_name = ""
         self._invited: tuple[Study, Invitation] | None = None
         self._site = ""
-        self._table: Path | None = None
+        self._table: Upload | None = None
         self._checked: Checked | None = None
         self._misfit = ""
         self._checks = 0
 
+    @property
+    def is_next_run_due(self) -> bool:
+        """Whether the approval also begins the next run, as its button says."""
+        return self._checked is not None and self._checked.is_next_run_due
+
     def choose_invitation(self, name: str, data: bytes) -> None:
         """Read an invitation; the earlier one is forgotten even if this raises `ConfigError`."""
         self._invited, self._invitation_name, self._site = None, "", ""
+        self._earlier = {}
         self._check()
         try:
             study, _ = self._invited = invited(decode_text(data))
@@ -67,13 +73,28 @@ class Choices:
         self._site = self._own["name"] if self._own.get("name") in study.sites else ""
         self._check()
 
+    def choose_again(
+        self, study: Study, invitation: Invitation, settings: Mapping[str, Any]
+    ) -> None:
+        """Take a study that the site has joined before, with the settings that it has there."""
+        self._invited, self._invitation_name = (study, invitation), "as before"
+        self._site = settings["name"]
+        table = dict(settings.get("table", {}))
+        fields = {
+            key: table.pop(key) for key in Reading.model_fields.keys() - {"missing"} if key in table
+        }
+        self.reading = Reading.model_construct(**fields)
+        self._earlier = {**settings, "table": table}
+
     def choose_site(self, site: str) -> None:
         """Take one of the study's sites."""
         self._site = site
         self._check()
 
-    def choose_table(self, table: Path | None) -> None:
-        """Take the copy of a table."""
+    def choose_table(self, table: Upload | None) -> None:
+        """Take the copy of a table, and delete the earlier one."""
+        if self._table is not None:
+            self._table.close()
         self._table = table
         self._check()
 
@@ -97,11 +118,7 @@ class Choices:
             raise ConfigError("the study or the table has changed in another tab; read it again")
         assert self._table is not None and not checked.study.code
         kept = Kept(checked.state_dir)
-        with kept.writing():
-            if kept.state_dir.is_dir() and is_in_use(kept.state_dir):
-                raise StateError(
-                    "this site takes part already, in another window or a terminal; stop it there"
-                )
+        checked.check_idle()
         joined = Joined(
             name=checked.study.name,
             digest=checked.study.digest,
@@ -111,8 +128,9 @@ class Choices:
             terms=self._terms(),
             approved_at=time.time(),
         )
-        replace(checked, data=kept.table(joined.table)).approve()
-        kept.store(joined, checked.invitation.text, self._table)
+        with self._table.on_disk() as table:
+            replace(checked, data=kept.table(joined.table)).approve()
+            kept.store(joined, checked.invitation.text, table)
         return kept, joined
 
     def view(self) -> dict[str, Any]:
@@ -131,6 +149,7 @@ class Choices:
             "checks": self._checks,
             "misfit": self._misfit,
             "terms": self._terms() or None,
+            "is_next_run_due": self.is_next_run_due,
             "shown": self._mark(),
         }
 
@@ -138,17 +157,20 @@ class Choices:
         self._checked, self._misfit = None, ""
         if self._invited is not None and self._site and self._table is not None:
             study, invitation = self._invited
-            try:
-                if why := _why_not_here(study):
-                    raise ConfigError(why)
-                self._checked = check(invitation, self._table, self._settings())
-            except P2pflError as error:
-                # the person knows the file by its name, and not by the folder of its copy
-                self._misfit = str(error).replace(f"{self._table.parent}{os.sep}", "")
+            with self._table.on_disk() as table:
+                try:
+                    if why := _why_not_here(study):
+                        raise ConfigError(why)
+                    self._checked = check(invitation, table, self._settings())
+                except P2pflError as error:
+                    # the person knows the file by its name, and not by the folder of its copy
+                    self._misfit = str(error).replace(f"{table.parent}{os.sep}", "")
         self._checks += 1
 
     def _settings(self) -> dict[str, Any]:
-        return merged(self._own, {"name": self._site, "table": self.reading.options()})
+        return merged(
+            self._earlier or self._own, {"name": self._site, "table": self.reading.options()}
+        )
 
     def _terms(self) -> list[tuple[str, list[str]]]:
         if self._checked is None:

@@ -22,7 +22,7 @@ _REMARK = re.compile(r"(?:[\d:]{8} +)?(?:note|warning)(?: p2pfl[\w.]*)?: (.*)", 
 
 
 class NodeProcess:
-    """A `p2pfl join` that runs until its study ends or it is stopped.
+    """A `p2pfl join` that runs until its study ends, it is stopped, or this process dies.
 
     Raises:
         OSError: the log cannot be written.
@@ -32,12 +32,13 @@ class NodeProcess:
         self.is_stopped = False
         with log.open("wb") as file:
             self._process = subprocess.Popen(  # noqa: S603 (our own command, without a shell)
-                [*_P2PFL, "join", *arguments],
-                stdin=subprocess.DEVNULL,
+                [*_P2PFL, "join", *arguments, "--until-stdin-closes"],
+                stdin=subprocess.PIPE,
                 stdout=file,
                 stderr=subprocess.STDOUT,
                 # or Ctrl-C would reach it twice, and it would exit without saving
                 start_new_session=True,
+                creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
             )
 
     @property
@@ -47,9 +48,9 @@ class NodeProcess:
 
     async def stop(self) -> None:
         """Let it save and leave, and wait for that."""
-        if self.exit_status is None and not self.is_stopped:
-            self.is_stopped = True
-            self._process.terminate()
+        self.is_stopped |= self.exit_status is None
+        assert self._process.stdin is not None
+        self._process.stdin.close()
         try:
             await asyncio.to_thread(self._process.wait, _STOP_S)
         except subprocess.TimeoutExpired:

@@ -1,7 +1,7 @@
 """A site that has approved a study: its node, and what the page shows of it.
 
 The node is a child process that the page asks for its status, as any reader would. So a node that
-was started elsewhere, or has outlived its page, is shown in the same way.
+was started elsewhere is shown in the same way.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from p2pfl.dashboard.proxy import Proxy
 from p2pfl.dashboard.view import progress_of
 from p2pfl.errors import P2pflError, StateError, SumError
 from p2pfl.join_page import progress, results
-from p2pfl.join_page.choices import merged
+from p2pfl.join_page.choices import Choices, merged
 from p2pfl.join_page.commands import NodeProcess, end_of_log, errors_in, remarks_in
 from p2pfl.join_page.kept import Joined, Kept, write_private
+from p2pfl.join_page.uploads import Upload
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.storage.identity import JOURNAL, is_in_use
 from p2pfl.lan.storage.journal import last_address
@@ -29,12 +30,18 @@ from p2pfl.lan.storage.question_list import listing
 from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
 from p2pfl.lan.transport.status_request import request_statuses
 from p2pfl.report.answers_page import read_answers
-from p2pfl.study import read_invitation
+from p2pfl.study import check, read_invitation
+from p2pfl.sums.rules.wording import AGAIN
 
 _STATUS_KEPT_S = 15.0
 """A node does not answer while it changes to the model that the sites have agreed on."""
 _PARTIAL = 3
 """The exit status of a node after a partial end, which is no failure."""
+_ALL_ANSWERED: dict[str, Any] = {
+    "title": "No question is open",
+    "text": "Once the others have their results, you can pause, or stay for further questions.",
+    "warnings": [],
+}
 _IDLE_TITLES = {
     "starting": "Starting",
     "stopping": "Saving and stopping",
@@ -88,7 +95,28 @@ class Participation:
         """Serve it until cancelled. It shows what peers send, and so has a port of its own."""
         await self._dashboard.serve()
 
-    def start(self) -> None:
+    def needs_approval(self) -> bool:
+        """Whether something has changed that the approval does not cover; blocks.
+
+        Raises:
+            P2pflError: the node could not start.
+        """
+        if self.is_running or not self._table.is_file():
+            return False
+        return not check(self._invitation, self._table, self._settings()).is_approved
+
+    def choices(self, table: Upload | None) -> Choices:
+        """Return the steps before an approval, filled in as last time or with a newer table."""
+        choices = Choices(self._own)
+        choices.choose_again(self.study, self._invitation, self._settings())
+        choices.choose_table(table or Upload.of(self._table))
+        return choices
+
+    def _settings(self) -> dict[str, Any]:
+        place = {"name": self.joined.site, "state_dir": str(self.kept.state_dir)}
+        return merged(merged(self.joined.settings, self._own), place)
+
+    def start(self, *, next_run: bool = False) -> None:
         """Start the node, unless it runs. It gets no `--approve`, so it needs the stored approval.
 
         Raises:
@@ -99,14 +127,16 @@ class Participation:
         if not self._table.is_file():
             raise StateError("the copy of the table is gone; go back to the start, and choose it")
         kept = self.kept
-        place = {"name": self.joined.site, "state_dir": str(kept.state_dir)}
-        settings = merged(merged(self.joined.settings, self._own), place)
         arguments = [kept.invitation, self._table, "--config", kept.settings, "--out", kept.report]
-        stay = ["--stay"] if self.study.method == "sums" else []
+        flags = ["--stay"] if self.study.method == "sums" else []
+        flags += ["--next-run"] if next_run else []
         with kept.writing():
-            write_private(kept.settings, tomli_w.dumps(settings))
-            self._process = NodeProcess([*map(str, arguments), *stay], kept.log)
+            write_private(kept.settings, tomli_w.dumps(self._settings()))
+            self._process = NodeProcess([*map(str, arguments), *flags], kept.log)
         self._status = {}
+        self._is_result_current = False
+        if next_run:
+            self._result = None
 
     async def stop(self) -> None:
         """Stop the node if this page has started it."""
@@ -142,6 +172,9 @@ class Participation:
         run["title"] = _IDLE_TITLES.get(phase)
         if phase == "running":
             run = progress.describe(self.study, self._status, self._invitation.addresses)
+            states = {one["state"] for one in sums["questions"] or ()}
+            if states and states <= {"result", "ended"}:
+                run |= _ALL_ANSWERED
         elif phase == "failed":
             run["text"] = (
                 " ".join(errors_in(log)) or "The messages of the program, below, say more."
@@ -159,9 +192,28 @@ class Participation:
             "dashboard": self._dashboard.page(self._address) if phase == "running" else "",
             "result": self._result and asdict(self._result),
             "has_copy": has_copy,
+            "next_run": self._next_run(sums),
             "folder": str(self.kept.state_dir),
             "log": log,
             "remarks": len(set(remarks_in(log))),
+        }
+
+    def _next_run(self, sums: Mapping[str, Any]) -> dict[str, str]:
+        """What to know before a next run, and the words of its button if this table allows one."""
+        if self.study.method == "sums":
+            button = "Ask the study's questions again" if sums.get("can_ask_again") else ""
+            return {"hint": AGAIN, "button": button}
+        if self.study.epsilon is not None:
+            hint = (
+                "A run spends the privacy budget of its rows, so the table may hold only new "
+                "people, and needs a new name. Otherwise ask for a study with a larger epsilon."
+            )
+            return {"hint": hint, "button": ""}
+        has_ended = self._result is not None and not self._result.is_partial
+        hint = "The next run needs all sites, also those without new rows. This result is kept."
+        return {
+            "hint": hint,
+            "button": "Start the next run with the same table" if has_ended else "",
         }
 
     def _phase(self, is_running: bool) -> str:
@@ -216,7 +268,7 @@ class Participation:
             return nothing
         damaged: list[str] = []
         try:
-            call = folder.status().roll_call
+            status = folder.status()
             found = listing(folder, damaged.append)
             answers = {one.record.number: one for one in read_answers(folder)}
         except StateError:  # the node has not written its folder yet
@@ -228,4 +280,9 @@ class Participation:
             if entry["number"] in answers or entry["state"] in ("approved", "unapproved")
         ]
         notes = [*found["notes"], *damaged]
-        return {"roll_call": call and call.model_dump(), "questions": questions, "notes": notes}
+        return {
+            "roll_call": status.roll_call and status.roll_call.model_dump(),
+            "questions": questions,
+            "notes": notes,
+            "can_ask_again": status.can_ask_again,
+        }

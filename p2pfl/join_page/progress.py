@@ -31,6 +31,10 @@ def describe(study: Study, status: Mapping[str, Any], hosts: Sequence[str]) -> d
     absent = [one["name"] for one in sites if not one["is_here"]]
     state = (progress_of(status) or {}).get("state", "")
     title, text = _TITLES.get(state, "Taking part"), run_text(status)
+    if state == "waiting" and absent:  # the node counts a site later than the rows below show it
+        text = _waiting_text(study, status, absent)
+    elif outlook := (progress_of(status) or {}).get("outlook"):
+        text += f"; {outlook}"
     if study.method == "sums":
         title, text = _TITLES["waiting"] if absent else "All sites are here", ""
     text = text and f"{text}.".replace("until Ctrl-C", "until you pause")
@@ -45,6 +49,14 @@ def describe(study: Study, status: Mapping[str, Any], hosts: Sequence[str]) -> d
             "yet, or a firewall is in the way. This computer keeps trying."
         )
     return {"title": title, "text": text, "sites": sites, "warnings": warnings}
+
+
+def _waiting_text(study: Study, status: Mapping[str, Any], absent: Sequence[str]) -> str:
+    others = [one["name"] for one in status["members"] if one["status"] != Status.DEAD]
+    text = f"Waiting for {names_text(absent)}"
+    if doubled := [site for site in study.sites if [status["name"], *others].count(site) > 1]:
+        text += f". Several computers have chosen the name {names_text(doubled)}"
+    return text
 
 
 def _site(name: str, status: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from typing import Any
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.errors import ConfigError, P2pflError
 from p2pfl.join_page.commands import errors_in, remarks_in, run_command
+from p2pfl.join_page.uploads import Upload
 from p2pfl.lan.storage.model_file import read_model
 from p2pfl.lan.storage.provenance_text import SEAL
 from p2pfl.lan.storage.questions_folder import QuestionsFolder
@@ -92,6 +93,7 @@ def result_of_sums(questions: Sequence[Mapping[str, Any]]) -> Result | None:
         title=f"{count_text(len(answered), 'question')} {verb} answered",
         words="The report has every result so far. All sites get the same figures.",
         files=(REPORT, *(_model_files() if has_model else ())),
+        alerts=[one["dating"] for one in answered[-1:] if one["is_outdated"]],
     )
 
 
@@ -99,9 +101,10 @@ def shown_answer(answer: Answer | None) -> dict[str, Any]:
     """The table of an answered question with its header first, and the sentences below it."""
     if answer is None or not answer.record.has_result:
         return {"table": [], "sentences": []}
+    shown: dict[str, Any] = {"dating": answer.dating}
     if (sheet := answer.sheet) is None:
-        return {"table": [], "sentences": answer.lines}
-    return {"table": [sheet.header, *sheet.rows], "sentences": [sheet.title, *sheet.notes]}
+        return shown | {"table": [], "sentences": answer.lines}
+    return shown | {"table": [sheet.header, *sheet.rows], "sentences": [sheet.title, *sheet.notes]}
 
 
 def saved_file(state_dir: Path, study: Study, file: str) -> Download:
@@ -120,8 +123,8 @@ def saved_file(state_dir: Path, study: Study, file: str) -> Download:
         return _made_by(command, Path(folder), name)
 
 
-def predictions(state_dir: Path, table: Path, options: Mapping[str, Any]) -> Download:
-    """Predict for a table that lies in a folder of its own.
+def predictions(state_dir: Path, table: Upload, options: Mapping[str, Any]) -> Download:
+    """Predict for a table of new cases.
 
     Args:
         options: keys of `table` that say how it is written.
@@ -135,7 +138,8 @@ def predictions(state_dir: Path, table: Path, options: Mapping[str, Any]) -> Dow
         for key, value in options.items()
         for one in (value if isinstance(value, list) else [value])
     ]
-    return _made_by(["predict", state_dir, table.name, "--out", name, *flags], table.parent, name)
+    with table.on_disk() as path:
+        return _made_by(["predict", state_dir, path.name, "--out", name, *flags], path.parent, name)
 
 
 def _made_by(command: Sequence[str | Path], folder: Path, name: str) -> Download:

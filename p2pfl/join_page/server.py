@@ -5,6 +5,7 @@
     POST invitation, site, table, reading      a choice
     POST approve, open, leave                  enter a study, or leave it for the first screen
     POST start, stop, delete                   its node, and the copy of its table
+    POST newer-table, next-run                 the same study, a month later
     POST confirm, call-again, answer           the roll call and the questions
     POST save, predict;  GET download/TOKEN    make a file, and fetch it once
     POST once, quit                            a single-use address; the end of the program
@@ -18,12 +19,12 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import closing
 from functools import cache
 from http import HTTPStatus
 from importlib.resources import files
 from itertools import count
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Literal, TypeAlias, TypeVar
 
 from aiohttp import hdrs, web
@@ -36,7 +37,7 @@ from p2pfl.join_page import results
 from p2pfl.join_page.choices import Choices, Reading
 from p2pfl.join_page.kept import Joined, Kept, joined_studies
 from p2pfl.join_page.participation import Participation
-from p2pfl.join_page.uploads import name_of, receive_table
+from p2pfl.join_page.uploads import Upload, name_of, receive_table
 from p2pfl.lan.credentials.invitation import STUDY_FILE_BYTES_MAX
 from p2pfl.lan.storage.questions_folder import Command
 from p2pfl.support.text import json_text
@@ -75,7 +76,6 @@ class JoinPage:
         self._server = LoopbackServer(0, "p2pfl join")
         self.url = self._server.root
         self._choices = Choices(own)
-        self._upload: TemporaryDirectory[str] | None = None
         self._site: Participation | None = None
         self._dashboard: asyncio.Task[None] | None = None
         self._downloads: dict[str, results.Download] = {}
@@ -99,6 +99,8 @@ class JoinPage:
             "open": self._open,
             "leave": self._leave,
             "start": self._start,
+            "newer-table": self._newer_table,
+            "next-run": self._next_run,
             "stop": self._stop,
             "delete": self._delete,
             "confirm": self._confirm,
@@ -143,7 +145,7 @@ class JoinPage:
         if self._site is not None:
             return _json(state | {"joined": await self._site.view()})
         earlier = [
-            joined.model_dump(include={"name", "site", "approved_at"})
+            joined.model_dump(include={"name", "site", "table", "approved_at"})
             | {"folder": str(kept.state_dir)}
             for kept, joined in self._earlier()
         ]
@@ -165,9 +167,8 @@ class JoinPage:
         await asyncio.to_thread(self._choices.choose_site, (await _sent(request, _Fields)).site)
 
     async def _choose_table(self, request: web.Request) -> None:
-        self._forget_table()
-        self._upload = TemporaryDirectory(prefix="p2pfl-")
-        table = await receive_table(request, Path(self._upload.name))
+        self._choices.choose_table(None)
+        table = await receive_table(request)
         await asyncio.to_thread(self._choices.choose_table, table)
 
     async def _choose_reading(self, request: web.Request) -> None:
@@ -175,8 +176,9 @@ class JoinPage:
 
     async def _approve(self, request: web.Request) -> None:
         shown = (await _sent(request, _Fields)).shown
-        reading = self._choices.reading
-        self._enter(*await asyncio.to_thread(self._choices.approve, shown)).start()
+        self._require_idle()
+        reading, next_run = self._choices.reading, self._choices.is_next_run_due
+        self._enter(*await asyncio.to_thread(self._choices.approve, shown)).start(next_run=next_run)
         self._choices.reading = reading  # for the tables to predict
 
     async def _open(self, request: web.Request) -> None:
@@ -207,13 +209,8 @@ class JoinPage:
         """Go back to the first screen."""
         if self._dashboard is not None:
             self._dashboard.cancel()
-        self._forget_table()
-        self._site, self._dashboard, self._choices = None, None, Choices(self._own)
-
-    def _forget_table(self) -> None:
         self._choices.choose_table(None)
-        if self._upload is not None:
-            self._upload.cleanup()
+        self._site, self._dashboard, self._choices = None, None, Choices(self._own)
 
     # --- after it --------------------------------------------------------------------------------
 
@@ -228,7 +225,32 @@ class JoinPage:
         self._reset()
 
     async def _start(self, _: web.Request) -> None:
-        self._joined.start()
+        await self._go_on(next_run=False)
+
+    async def _next_run(self, _: web.Request) -> None:
+        site = self._joined
+        if site.study.method == "sums" and site.is_running:
+            await site.send(Command(verb="ask-again"))
+        else:
+            await site.stop()  # it may still be passing the last result on
+            await self._go_on(next_run=True)
+
+    async def _newer_table(self, request: web.Request) -> None:
+        await self._choose_again(self._joined, await receive_table(request))
+
+    async def _go_on(self, *, next_run: bool) -> None:
+        site = self._joined
+        if await asyncio.to_thread(site.needs_approval):
+            await self._choose_again(site, None)
+        else:
+            site.start(next_run=next_run)
+
+    async def _choose_again(self, site: Participation, table: Upload | None) -> None:
+        """Go back to the screen that is approved; until then, all that is kept stays as it is."""
+        await site.stop()
+        choices = await asyncio.to_thread(site.choices, table)
+        self._reset()
+        self._choices = choices
 
     async def _stop(self, _: web.Request) -> None:
         await self._joined.stop()
@@ -256,8 +278,7 @@ class JoinPage:
 
     async def _predict(self, request: web.Request) -> Mapping[str, Any]:
         state_dir, options = self._joined.kept.state_dir, self._choices.reading.options()
-        with TemporaryDirectory(prefix="p2pfl-") as folder:
-            table = await receive_table(request, Path(folder))
+        with closing(await receive_table(request)) as table:
             made = await asyncio.to_thread(results.predictions, state_dir, table, options)
         return self._offer(made)
 

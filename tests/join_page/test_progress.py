@@ -26,6 +26,7 @@ def test_each_site_of_the_study_is_here_away_or_yet_to_come():
         "not here yet",
     ]
     assert (shown["title"], shown["warnings"]) == ("Waiting for the other sites", [])
+    assert shown["text"] == "Waiting for west and east."
 
 
 def test_a_host_that_does_not_answer_is_named_without_advice_for_a_terminal():

@@ -17,6 +17,7 @@ from p2pfl.join_page.server import JoinPage
 from p2pfl.lan.credentials.invitation import STUDY_FILE_BYTES_MAX
 from p2pfl.lan.worker import background
 from p2pfl.study.approval import read_approval
+from tests.build.roster import until
 from tests.join_page.studies import TABLES, invitation
 from tests.tables.made_up import patients, write
 
@@ -104,6 +105,7 @@ async def test_nothing_is_sent_or_kept_before_the_approval():
         async with visiting() as visitor:
             state = await visitor.choose(invitation(hosts=[f"127.0.0.1:{host.getsockname()[1]}"]))
             assert "Leaves" in dict(state["terms"])
+            assert not any(names for _, _, names in os.walk("temporary") if os.name == "posix")
         with pytest.raises(BlockingIOError):
             host.accept()
     assert [name for _, _, names in os.walk(".") for name in names] == ["patients.csv"]
@@ -173,6 +175,37 @@ async def test_a_later_page_goes_on_unasked_and_can_delete_the_copy(started, tmp
         assert not (await visitor.send("delete"))["joined"]["can_start"]
     assert len(started) == 2
     assert not copy.exists()  # noqa: ASYNC240
+
+
+async def test_a_newer_table_is_read_as_the_first_and_replaces_it_only_when_approved(started):
+    async with visiting() as visitor:
+        await visitor.choose()
+        await visitor.send("approve", shown=(await visitor.send("reading", missing="-9"))["shown"])
+        newer = write(Path("june.csv"), patients(90)).read_bytes()
+        state = await visitor.send("newer-table", newer, "june.csv")
+        assert dict(state["terms"])["Your data"][:2] == [
+            "june.csv fits, with 90 rows.",
+            "These count as missing values too: -9.",
+        ]
+        assert read_approval(STATE).data.endswith("patients.csv")
+        await visitor.send("approve", shown=state["shown"])
+        await visitor.send("next-run")
+    assert [(Path(one[1]).name, "--next-run" in one) for one in started] == [
+        ("patients.csv", False),
+        ("june.csv", False),
+        ("june.csv", True),
+    ]
+
+
+@pytest.mark.slow
+async def test_pause_closes_a_pipe_on_which_the_node_saves_and_leaves():
+    async with visiting(bind="127.0.0.1", step_s=0.05) as visitor:
+        await visitor.send("approve", shown=(await visitor.choose())["shown"])
+        await until(lambda: "status:" in (STATE / "join-page" / "node.log").read_text("utf-8"))
+        joined = (await visitor.send("stop"))["joined"]
+    assert joined["phase"] == "paused"
+    assert "stopped: " in joined["log"]
+    assert (STATE / "checkpoint.safetensors").exists()
 
 
 async def test_a_second_start_finds_the_first_page():

@@ -34,7 +34,8 @@ export class Choosing {
     document.title = "Take part in a study · p2pfl";
     setText(byId("title"), "Take part in a study");
     setText(byId("subtitle"), "This page runs on your own computer. Nothing leaves it until you approve.");
-    this.earlier(study ? [] : state.earlier);
+    // a site that is asked again can go back to its study as it was
+    this.earlier(state.earlier.filter(({ name }) => !study || name === study.name));
     this.study(state);
     setText(byId("table-name"), table || NO_FILE);
     if (!before || before.joined) {
@@ -44,12 +45,13 @@ export class Choosing {
     if (state.misfit !== before?.misfit || state.checks !== before.checks) this.misfit(state.misfit);
     showTerms(byId("terms"), terms ?? []);
     this.shown = state.shown;
+    setText(byId("approve"), state.is_next_run_due ? "Approve and start the next run" : "Approve and take part");
     const done = [study && !study.needs_terminal, site, terms, false];
     const now = done.findIndex((is_done) => !is_done);
     document.querySelectorAll(".step").forEach((step, at) => {
       step.dataset.stage = at < now ? "done" : at === now ? "now" : "later";
     });
-    if (terms && before && !before.terms && document.activeElement === byId("table")) {
+    if (terms && before && !before.terms && (before.joined || document.activeElement === byId("table"))) {
       byId("approve-title").focus();
       byId("step-approve").scrollIntoView({ block: "start" });
     }
@@ -57,11 +59,11 @@ export class Choosing {
 
   earlier(studies) {
     byId("earlier").hidden = !studies.length;
-    setItems(byId("earlier-list"), studies, ({ folder }) => folder, ({ folder, name, site, approved_at }) => {
+    setItems(byId("earlier-list"), studies, ({ folder, approved_at }) => folder + approved_at, ({ folder, name, site, table, approved_at }) => {
       const button = el("button", { type: "button", "aria-label": `Open ${name}, as ${site}` }, "Open");
       button.addEventListener("click", () => attempt(button, () => this.act("open", { folder })));
       const day = new Date(approved_at * 1000).toLocaleDateString("en-GB", { dateStyle: "long" });
-      const about = el("p", { class: "hint" }, "as ", named(site), `, approved on ${day}`);
+      const about = el("p", { class: "hint" }, "as ", named(site), ", with ", named(table), `, approved on ${day}`);
       return el("li", {}, el("div", {}, el("strong", {}, named(name)), about), button);
     });
   }

@@ -17,7 +17,7 @@ export class Sums {
   show({ roll_call, questions, notes, is_running }) {
     // slower sites need this site's digits until a result shows that all have the roster
     const is_needed = { gathering: false, complete: !questions?.some(({ state }) => state === "result") }[roll_call?.stage] ?? true;
-    this.rollCall(is_running && is_needed ? roll_call : null);
+    this.rollCall(is_running && (is_needed || roll_call.is_disputed) ? roll_call : null);
     byId("questions").hidden = !questions || (Boolean(roll_call) && roll_call.stage !== "complete");
     setLines(byId("questions-notes"), notes);
     const isAsked = ({ state }) => is_running && state === "unapproved";
@@ -33,12 +33,12 @@ export class Sums {
   rollCall(call) {
     byId("roll-call").hidden = !call;
     if (!call) return;
-    const { stage, text, digits, confirmed, unconfirmed } = call;
+    const { stage, text, digits, confirmed, unconfirmed, is_disputed } = call;
     byId("roll-call").dataset.stage = stage;
     setText(byId("roll-call-text"), text);
     setText(byId("digits"), digits);
     byId("own-digits").hidden = !digits;
-    byId("call-again").hidden = !["reading", "stopped"].includes(stage);
+    byId("call-again").hidden = !is_disputed && !["reading", "stopped"].includes(stage);
     const sites = stage === "reading" ? [...confirmed, ...unconfirmed].sort() : [];
     const keyOf = (site) => JSON.stringify([site, digits, confirmed.includes(site)]);
     setItems(byId("heard"), sites, keyOf, (site) => (confirmed.includes(site) ? confirmedSite(site) : this.digitsOf(site)));
@@ -83,9 +83,9 @@ function confirmedSite(site) {
   return el("form", {}, el("p", {}, el("b", {}, "✓ "), named(site), " has said the right digits."));
 }
 
-function updateQuestion(item, { number, asker, standing, state, description, warnings, table, sentences }) {
+function updateQuestion(item, { number, asker, standing, state, description, warnings, table, sentences, dating }) {
   const is_open = ["approved", "unapproved"].includes(state);
-  setText(item.querySelector(".hint bdi"), `Question ${number}, asked by ${asker}. It ${standing}.`);
+  setText(item.querySelector(".hint bdi"), `Question ${number}, asked by ${asker}. ${dating ?? `It ${standing}.`}`);
   setLines(item.querySelector(".notes"), is_open ? description : sentences);
   setLines(item.querySelector(".alerts"), is_open ? warnings : []);
   setItems(item.querySelector(".answer"), table.length ? [table] : [], JSON.stringify, tableOf);

@@ -5,7 +5,7 @@ import { byId, el, named, setAttributes, setFacts, setItems, setText } from "./d
 import { attempt, onFile, save, setLines } from "./requests.js";
 import { Sums } from "./sums.js";
 
-const BUTTONS = { start: "start", again: "start", "go-on": "start", stop: "stop", leave: "leave" };
+const BUTTONS = { start: "start", again: "start", "go-on": "start", stop: "stop", leave: "leave", "next-run": "next-run", "ask-again": "next-run" };
 const HINTS = {
   running: "Leave this computer on and p2pfl running. You may close this tab: start p2pfl again to come back.",
   elsewhere: "This site was started in another window or a terminal, and can be stopped only there.",
@@ -26,6 +26,7 @@ export class TakingPart {
       const work = () => save(byId("result"), "save", { name: button.dataset.save });
       button.addEventListener("click", () => attempt(button, work, "Making the file"));
     }
+    onFile(byId("newer-table"), "Checking", (file) => act("newer-table", file));
     onFile(byId("cases"), "Predicting for", (file) => save(byId("predicting"), "predict", file));
   }
 
@@ -38,6 +39,7 @@ export class TakingPart {
     this.run(joined);
     this.result(result);
     this.sums.show(joined);
+    this.nextRun(joined);
     this.kept(joined);
     const heading = byId("run").hidden ? byId("result-title") : byId("run-title");
     document.title = `${this.sums.is_waited_for ? "Your turn" : heading.textContent} · ${name} · p2pfl`;
@@ -85,6 +87,15 @@ export class TakingPart {
     setLines(byId("result-alerts"), result.alerts);
     setFacts(byId("result-figures"), result.figures);
     for (const button of document.querySelectorAll("[data-save]")) button.hidden = !result.files.includes(button.dataset.save);
+  }
+
+  nextRun({ result, questions, next_run, can_ask_again, can_start, can_stop }) {
+    byId("next").hidden = !result && !can_ask_again;
+    setText(byId("next-hint"), next_run?.hint ?? "");
+    setText(byId("next-run"), next_run?.button ?? "");
+    const is_offered = Boolean(next_run?.button) && (can_start || can_stop);
+    byId("next-run").parentNode.hidden = !is_offered;
+    byId("ask-again").hidden = !(is_offered && questions && result?.alerts.length);
   }
 
   kept({ phase, result, table, has_copy, is_running, can_start, can_stop, folder, purpose, terms, log, remarks }) {
