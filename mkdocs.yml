@@ -19,6 +19,7 @@ nav:
       - Prepare your data: data.md
       - Run a study: study.md
       - Join in a browser: join-page.md
+      - Next month, with new rows: again.md
       - Across sites: across-sites.md
       - Watch a run: monitoring.md
       - The end of a run: results.md
