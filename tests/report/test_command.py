@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from p2pfl import join
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.parameters.parameters import OPAQUE
 from p2pfl.core.results.provenance import Sealed, decode_seal
@@ -404,3 +405,11 @@ def test_a_task_files_model_has_its_scores_and_each_sites_digest(task):
 def test_a_changed_model_of_a_task_file_fails(task, change):
     rewritten(task, **change)
     assert "weights" in failed(task)
+
+
+@pytest.mark.slow
+def test_a_loop_that_gossips_is_told_how_a_loop_gets_a_seal(tmp_path):
+    options = {"state_dir": str(tmp_path), "mdns": False, "bind": "127.0.0.1", "quiet": True}
+    with join("kitchen", np.zeros(2), **options) as swarm:
+        swarm.mix(np.ones(2))
+    assert "give `p2pfl.join` members=N" in refusal("report", tmp_path)
