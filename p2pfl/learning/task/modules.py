@@ -64,9 +64,7 @@ def _installed_folders() -> tuple[str, ...]:
 def _prefer_neighbours(path: Path) -> None:
     folder = path.parent
     importlib.invalidate_caches()
-    names = {found.name for found in pkgutil.iter_modules([str(folder)])}
-    names |= {Path(file).parent.name for file in glob("*/*.py", root_dir=folder)}  # noqa: PTH207
-    names -= {path.stem, "p2pfl", "__main__", "conftest"}
+    names = _neighbours(folder) - {path.stem, "p2pfl", "__main__", "conftest"}
     loaded = {n: one for n, one in sys.modules.copy().items() if n.partition(".")[0] in names}
     files = {name: file for name, one in loaded.items() if (file := getattr(one, "__file__", ""))}
     here = {name for name, file in files.items() if _is_from(folder, name, file)}
@@ -77,6 +75,17 @@ def _prefer_neighbours(path: Path) -> None:
         if name.partition(".")[0] in stale:
             del sys.modules[name]
     _add_to_path(folder, names)
+
+
+def _neighbours(folder: Path) -> set[str]:
+    """The modules and packages in a folder; those without `__init__.py` if their name is in use."""
+    names = {found.name for found in pkgutil.iter_modules([str(folder)])}
+    for name in glob("*", root_dir=folder):  # noqa: PTH207
+        # any other subfolder may hold a million images, and is not looked into
+        is_in_use = name.isidentifier() and (name in sys.modules or PathFinder.find_spec(name))
+        if is_in_use and glob("*.py", root_dir=folder / name):  # noqa: PTH207
+            names.add(name)
+    return names
 
 
 def _packages(modules: Iterable[str]) -> set[str]:

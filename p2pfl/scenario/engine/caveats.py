@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pfl.scenario.engine.traces import read_changes
 from p2pfl.scenario.load import dump, topology_rule
-from p2pfl.scenario.spec import CLINICS, MODELLED, Scenario
+from p2pfl.scenario.spec import CLINICS, MODELLED, Faults, Scenario
 from p2pfl.scenario.trace import Trace
 
 
@@ -34,9 +34,9 @@ def caveats(scenario: Scenario) -> list[str]:
 def caveats_of_run(trace: Trace) -> Iterator[str]:
     """The notes that depend on the engine, on the task or on the length of the run."""
     scenario = trace.scenario
-    churn, events = scenario.churn, (*scenario.churn.events, *scenario.faults.events)
+    churn, faults = scenario.churn, scenario.faults
     times = {"churn.begins_s": churn.begins_s, "adversary.begins_s": scenario.adversary.begins_s}
-    times["an event"] = max((event.at for event in events), default=0.0)
+    times["an event"] = max([0.0, *(e.at for e in churn.events), *(e.at for e in faults.events)])
     for what, at in times.items():
         if at > trace.seconds:
             yield f"{what} at {at:g} s comes after the end, {trace.seconds:.3g} s"
@@ -77,6 +77,9 @@ def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
         yield "churn", "amnesia", 'with churn.state = "lost"'
     if not (network.latency_s or network.nodes or network.links):
         yield "network", "latency_sigma", "without latency"
+    has_lines = network.up_bytes_per_s or network.down_bytes_per_s or network.nodes
+    if not (network.latency_sigma or has_lines or scenario.faults != Faults()):
+        yield "network", "fifo", "while all messages take equally long"
     if not scenario.byzantine:
         yield "adversary", "who begins_s ends_s adaptive keyed", "without an attack"
     elif scenario.node.fault_model == "crash" or scenario.node.robust.rule != "clip":

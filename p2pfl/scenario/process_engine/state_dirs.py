@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.identity import node_key
-from p2pfl.lan.storage.kept_models import choose_model
+from p2pfl.lan.storage.kept_models import choose_model, list_models
 from p2pfl.ports import State
 from p2pfl.scenario.engine.observe import named_arrays
 from p2pfl.scenario.spec.selectors import ByName
@@ -29,10 +29,10 @@ def order_ids(state_dirs: Sequence[Path], swarm: str) -> None:
 
 
 def final_models(state_dirs: Iterable[Path]) -> ByName[State]:
-    """The model that each directory would export, if it has one."""
+    """The model that each node was scored by, if it has saved one; a seal would be older."""
     models = ByName[State]()
     for path in state_dirs:
         with suppress(ConfigError, StateError):
-            found = choose_model(path)
+            found = choose_model(path, "mean" if list_models(path).find("mean") else "latest")
             models[path.name] = named_arrays(found.layout, found.saved.weights, found.saved.learner)
     return models
