@@ -15,16 +15,20 @@ from p2pfl.core.membership import JOIN_RUMOURS, JOINS_PER_INTERVAL, REFUSED_FACT
 from p2pfl.core.membership.failure_detector import RETRY_MAX_S, URGENT_PROBES, ProbeRequest
 from p2pfl.core.membership.members import ADDRESSES, MAX_RUMOUR_LEAD
 from p2pfl.core.wire.messages import Rumour, Status
-
-ALIVE, SUSPECT, DEAD = Status.ALIVE, Status.SUSPECT, Status.DEAD
-CONFIG = MembershipConfig()
-INTERVAL, TIMEOUT = CONFIG.probe_interval_s, CONFIG.probe_timeout_s
-
-
-def suspicion_s(n: int, config: MembershipConfig = CONFIG) -> float:
-    """The minimum suspicion time: suspicion_mult x max(1, log10(n + 1)) x probe_interval_s."""
-    return config.suspicion_mult * max(1.0, math.log10(n + 1)) * config.probe_interval_s
-
+from tests.core.membership.views import (
+    ALIVE,
+    CONFIG,
+    DEAD,
+    INTERVAL,
+    SUSPECT,
+    TIMEOUT,
+    member,
+    receive,
+    rumour_of,
+    suspicion_s,
+    view,
+    watch,
+)
 
 # --- a swarm in virtual time ---------------------------------------------------------------------
 
@@ -354,56 +358,6 @@ def test_the_same_seed_gives_the_same_history():
 
 
 # --- one view, step by step ----------------------------------------------------------------------
-
-
-def view(peers: str = "bcde", *, config: MembershipConfig = CONFIG, max_peers: int = 64):
-    """The view of node "a" at time 0, with these peers verified and no broadcast pending."""
-    membership = Membership("a", 5, config, np.random.default_rng(7), max_peers=max_peers)
-    for peer in peers:
-        receive(membership, peer)
-    while any(rumour.node != "a" for rumour in membership.rumours_for("", 64)[1:]):
-        pass
-    for peer in peers:
-        membership.rumours_for(peer)
-    membership.tick(0.0)
-    return membership
-
-
-def receive(membership, peer, now=0.0, *, incarnation=1, refutation=0, steps=0, addresses=None):
-    addresses = (f"{peer}:1",) if addresses is None else addresses
-    return membership.on_message(peer, addresses, incarnation, refutation, steps, now)
-
-
-def rumour_of(peer, status=ALIVE, incarnation=1, refutation=0, steps=0, addresses=None) -> Rumour:
-    addresses = (f"{peer}:1",) if addresses is None else addresses
-    return Rumour(peer, addresses, status, incarnation, refutation, steps)
-
-
-def member(membership, peer):
-    return next(m for m in membership.members() if m.node == peer)
-
-
-def watch(membership, start: float, end: float, *, replying: str = ""):
-    """Tick every 0.1 s; only the peers in `replying` reply.
-
-    Returns:
-        [(time, request)] and the changes.
-    """
-    requests, changes, due = [], [], []
-    for step in range(round((end - start) / 0.1)):
-        now = start + 0.1 * step
-        for at, request in [entry for entry in due if entry[0] <= now]:
-            due.remove((at, request))
-            changes += membership.on_timeout(request.target, now)
-        for request in membership.tick(now):
-            requests.append((now, request))
-            if request.target in replying:
-                receive(membership, request.target, now)
-                membership.on_ack(request.target)
-            else:
-                due.append((now + request.timeout_s, request))
-        changes += membership.changes()
-    return requests, changes
 
 
 def test_only_the_first_message_of_a_member_is_a_change():
@@ -869,3 +823,193 @@ def test_direct_contact_evicts_an_unverified_member_but_a_rumour_does_not():
     assert (met.peer, met.status) == ("d", "alive")
     assert receive(membership, "e", 1.0) == []
     assert membership.live() == ("a", "b", "d")
+
+
+def test_direct_contact_evicts_a_dead_member_before_an_unverified_one():
+    membership = view("", max_peers=2)
+    membership.on_rumours([rumour_of("x"), rumour_of("y", DEAD)], "z", 0.0)
+    receive(membership, "b")
+    assert [one.node for one in membership.members()] == ["b", "x"]
+
+
+def test_a_banned_member_is_dead_forgotten_and_never_admitted_again():
+    membership = view("bc")
+    membership.on_rumours([rumour_of("b", SUSPECT)], "c", 0.0)
+    assert membership.ban("b", 0.0) == [MemberChanged(0.0, "b", "dead", 1, "denied")]
+    assert receive(membership, "b") == membership.on_rumours([rumour_of("b")], "c", 0.0) == []
+    requests, changes = watch(membership, 0.0, 6.0, replying="c")
+    assert ({request.target for _, request in requests}, changes) == ({"c"}, [])
+    assert membership.status_of("b") is None
+
+
+# --- what is known of a member -------------------------------------------------------------------
+
+
+def test_a_rumoured_member_is_probed_at_once_and_verified_by_its_first_message():
+    membership = view("b")
+    assert not membership.has_unreached
+    membership.on_rumours([rumour_of("x", incarnation=5000)], "b", 0.0)
+    assert [request.target for request in membership.tick(0.0)] == ["x"]
+    assert (membership.verified(), membership.has_unreached) == (("a", "b"), True)
+    assert membership.last_heard("x") == membership.last_heard("y") == -math.inf
+    receive(membership, "x", 0.2, incarnation=5000)
+    assert (membership.verified(), membership.has_unreached) == (("a", "b", "x"), False)
+    assert membership.last_heard("x") == 0.2
+
+
+def test_the_version_of_a_view_grows_with_a_new_name_and_with_a_new_status():
+    membership = view("b")
+    first = membership.version
+    membership.on_message("b", (), 1, 1, 0, 0.0, "north")
+    assert membership.names() == {"b": "north"}
+    second = membership.version
+    membership.on_rumours([rumour_of("b", SUSPECT, refutation=1)], "c", 0.0)
+    assert first < second < membership.version
+
+
+@pytest.mark.parametrize("reason", ["restarted", "rumour"])
+def test_a_restart_is_a_change_and_brings_a_new_address_and_step_count(reason):
+    membership = view("b")
+    receive(membership, "b", steps=500)
+    news = {"incarnation": 2, "steps": 7, "addresses": ("b:2",)}
+    if reason == "rumour":
+        changes = membership.on_rumours([rumour_of("b", **news)], "c", 0.0)
+    else:
+        changes = receive(membership, "b", **news)
+    assert changes == [MemberChanged(0.0, "b", "alive", 2, reason)]
+    assert (membership.addresses("b"), membership.steps_of("b")) == (("b:2", "b:1"), 7)
+    membership.prefer("b", "b:1")
+    assert membership.addresses("b") == ("b:1", "b:2")
+
+
+def test_the_step_count_of_one_incarnation_only_rises():
+    membership = view("b")
+    for refutation, steps, newest in [(0, 50, 50), (1, 40, 50), (2, 60, 60)]:
+        receive(membership, "b", refutation=refutation, steps=steps)
+        assert membership.steps_of("b") == newest
+    membership.on_rumours([rumour_of("b", refutation=2, steps=55)], "c", 0.0)
+    assert membership.steps_of("b") == 60
+
+
+@pytest.mark.parametrize(
+    ("rumour", "version"),
+    [
+        (rumour_of("b", incarnation=3), (1, 0)),
+        (rumour_of("b", SUSPECT, refutation=3), (1, 0)),
+        (rumour_of("b", refutation=3), (1, 3)),
+    ],
+)
+def test_a_message_disproves_a_rumoured_restart_or_suspicion_but_no_refutation(rumour, version):
+    membership = view("b")
+    membership.on_rumours([rumour], "c", 0.0)
+    receive(membership, "b")
+    assert member(membership, "b").version == version
+
+
+@pytest.mark.parametrize("was_heard", [False, True])
+def test_a_refutation_that_another_forwards_ends_the_suspicion(was_heard):
+    membership = view("bc")
+    membership.on_rumours([rumour_of("b", SUSPECT)], "c", 0.0)
+    if was_heard:
+        receive(membership, "b")
+    membership.on_rumours([rumour_of("b", refutation=1)], "c", 0.0)
+    assert membership.status_of("b") is ALIVE
+    assert "b" not in [rumour.node for rumour in membership.rumours_for("b")]
+
+
+def test_a_late_rumour_does_not_bring_in_a_stranger_that_has_left():
+    membership = view("b")
+    membership.on_rumours([rumour_of("x", DEAD, refutation=1, addresses=())], "b", 0.0)
+    membership.on_rumours([rumour_of("x"), rumour_of("y", addresses=())], "b", 0.0)
+    assert (membership.status_of("x"), membership.status_of("y")) == (DEAD, None)
+    assert not membership.has_unreached
+    receive(membership, "x", incarnation=2)
+    assert membership.status_of("x") is ALIVE
+
+
+def test_a_member_that_was_taken_for_dead_may_turn_out_to_have_left():
+    membership = view("bc")
+    membership.on_rumours([rumour_of("b", DEAD)], "c", 60.0)
+    [change] = membership.on_rumours([rumour_of("b", DEAD, refutation=1, addresses=())], "c", 60.0)
+    assert change.reason == "left"
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_a_member_that_returns_gets_the_member_list(has_restarted):
+    membership = view("bcdefg")
+    if not has_restarted:
+        membership.on_rumours([rumour_of("b", DEAD)], "c", 60.0)
+    receive(membership, "b", 60.0, incarnation=1 + has_restarted)
+    assert {rumour.node for rumour in membership.rumours_for("b")} >= set("cdefg")
+
+
+def test_a_silent_member_that_another_vouches_for_is_only_out_of_reach():
+    membership = view("bc")
+    membership.is_vouched_for = lambda node: node == "b"
+    _, changes = watch(membership, 0.0, 10.0, replying="c")
+    assert (changes, membership.live(), membership.has_unreached) == ([], ("a", "c"), True)
+    assert membership.rumours_for("c") == ()
+    for steps in (70, 60):
+        membership.on_rumours([rumour_of("b", steps=steps)], "c", 10.0)
+        assert membership.steps_of("b") == 70
+
+
+# --- the end of a suspicion ----------------------------------------------------------------------
+
+DIRECT = MembershipConfig(indirect_probes=0)
+
+
+def fail_probe(membership, peer, now, *, is_gone=False):
+    membership.on_failure(peer, now)
+    assert peer in [request.target for request in membership.tick(now)]
+    return membership.on_timeout(peer, now, is_gone=is_gone)
+
+
+def test_a_suspect_dies_on_time_and_the_others_are_told():
+    membership = view("bc", config=DIRECT)
+    fail_probe(membership, "b", 0.0)
+    _, [death] = watch(membership, 0.0, suspicion_s(3) + 0.2, replying="c")
+    assert death.at == pytest.approx(suspicion_s(3))
+    assert rumour_of("b", DEAD) in membership.rumours_for("c")
+
+
+def test_a_suspicion_lasts_longer_in_a_large_swarm():
+    config = MembershipConfig(suspicion_max_mult=1)
+    membership = view([f"p{number}" for number in range(30)], config=config)
+    membership.on_rumours([rumour_of("p0", SUSPECT)], "p1", 0.0)
+    assert member(membership, "p0").due == pytest.approx(suspicion_s(31))
+
+
+def test_a_second_suspicion_gets_its_full_time_whatever_the_first_had():
+    membership = view("b")
+    fail_probe(membership, "b", 0.0, is_gone=True)
+    receive(membership, "b", 0.2)
+    fail_probe(membership, "b", 0.5)
+    _, [death] = watch(membership, 0.5, 10.0)
+    assert death.at == pytest.approx(0.5 + suspicion_s(2), abs=0.11)
+
+
+def test_a_refused_connection_shortens_a_suspicion_that_others_have_confirmed():
+    membership = view(config=DIRECT)
+    for accuser in "cde":
+        membership.on_rumours([rumour_of("b", SUSPECT)], accuser, 0.0)
+    fail_probe(membership, "b", 0.0, is_gone=True)
+    assert member(membership, "b").due == pytest.approx(REFUSED_FACTOR * suspicion_s(5))
+
+
+def test_a_confirmation_after_a_stall_does_not_count_the_stalled_time():
+    membership = view()
+    membership.on_rumours([rumour_of("b", SUSPECT)], "c", 0.0)
+    membership.tick(60.0)
+    for accuser in "de":
+        membership.on_rumours([rumour_of("b", SUSPECT)], accuser, 60.0)
+    assert member(membership, "b").due == pytest.approx(60 + suspicion_s(5), abs=INTERVAL)
+    assert membership.health == 1
+
+
+def test_a_message_after_a_probe_makes_up_for_its_lost_ack():
+    membership = view("b")
+    membership.on_failure("b", 0.0)
+    assert membership.tick(0.0)
+    receive(membership, "b", 0.1)
+    assert (membership.on_timeout("b", TIMEOUT), membership.health) == ([], 0)
