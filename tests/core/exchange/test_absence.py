@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 
 from p2pfl.config import GossipConfig
+from p2pfl.core.exchange.absence import FEW_CYCLES, Absences
 from p2pfl.core.wire.messages import CatchUp, CaughtUp, Flow
-from tests.core.world import gossip_state, initiate, normal, respond, run_all, settle
+from tests.core.world import gossip_state, initiate, make_request, normal, respond, run_all, settle
 
 
 def train(state, cycles):
@@ -87,3 +88,22 @@ def test_a_replaced_model_is_not_replaced_again_before_it_has_finished_a_cycle()
     assert isinstance(exchange(fast, slow), CaughtUp)
     train(fast, 100)
     assert isinstance(exchange(fast, slow), Flow)
+
+
+def test_only_what_was_learnt_since_the_last_flow_protects_a_model():
+    absences = Absences(missed_cycles=60, limit=8, steps_apart=1000)
+    for _ in range(2):
+        for _ in range(FEW_CYCLES + 1):
+            absences.on_cycle(5, has_moved=True)
+        assert not absences.have_we_missed("peer", 1000)
+        absences.on_flow("peer", 0)
+        assert absences.have_we_missed("peer", 1000)
+
+
+@pytest.mark.parametrize(("own", "peers"), [(50, 5), (5, 50)])
+def test_missed_progress_is_counted_in_the_longest_cycle_of_either_node(own, peers):
+    absences = Absences(missed_cycles=60, limit=8)
+    for own_steps, peers_steps in [(own, peers), (1, 1)]:
+        absences.on_cycle(own_steps, has_moved=True)
+        absences.on_flow("peer", 0, replace(make_request(normal(8)), cycle_steps=peers_steps))
+    assert [absences.have_we_missed("peer", lead) for lead in (3000, 3001)] == [False, True]

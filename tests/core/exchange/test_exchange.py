@@ -9,12 +9,14 @@ from itertools import zip_longest
 import numpy as np
 import pytest
 
-from p2pfl.config import GossipConfig
+from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
 from p2pfl.core.codecs import CODECS, Encoded
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.catch_up import Transfer
 from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.links.links import RttEstimator
 from p2pfl.core.parameters import CHUNK
+from p2pfl.core.parameters.parts import span
 from p2pfl.core.wire.messages import (
     Ack,
     Busy,
@@ -24,6 +26,7 @@ from p2pfl.core.wire.messages import (
     Flow,
     Model,
     ModelReply,
+    QueryOutcome,
     Reason,
     Refused,
 )
@@ -375,6 +378,176 @@ def test_sixteen_outstanding_exchanges_diverge_without_the_mixing_budget():
     assert after > 1000 * before
     _, bounded = spread_after(30, GossipState, max_in_flight=16)
     assert bounded < before
+
+
+# --- what an exchange tells, and what it leaves behind -------------------------------------------
+
+
+def test_a_request_describes_its_snapshot_and_how_long_that_has_waited():
+    state = gossip_state(constant(0))
+    run_all(state.apply(constant(1), 7, 0.1, state.lineage))
+    exchange = state.open("j", 1.0)
+    with state.snapshot("float32", 2.0) as snapshot:
+        run_all(state.apply(constant(1), 5, 0.1, state.lineage))
+        sent = state.build_request(exchange, snapshot, 4.5)
+    assert (sent.age, sent.own_steps, sent.cycle_steps, sent.residence_s) == (1007, 7, 5, 2.5)
+
+
+@pytest.mark.parametrize("told", [{"residence_s": 6.0}, {"lag_cycles": 3.0}])
+def test_both_ends_report_the_staleness_that_follows_from_a_request(told):
+    i, j = gossip_state(constant(0)), gossip_state(constant(1))
+    j.on_cycle(2.0, 0.1, 0.0)
+    exchange, request = initiate(i, "j", 0.0)
+    flow, answered = respond(j, replace(request, **told))
+    assert answered.staleness == settle(i, exchange, flow).staleness == 3.0
+
+
+@pytest.mark.parametrize("ages", [(900, 1000), (1000, 900)])
+def test_both_ends_count_a_flow_once_and_take_the_larger_age(ages):
+    i, j = (gossip_state(constant(age), age=age) for age in ages)
+    exchange, request = initiate(i, "j", 0.0)
+    flow, _ = respond(j, request)
+    assert [settle(i, exchange, flow).outcome for _ in range(2)] == ["flow", "repeated"]
+    assert (i.age, i.mixes) == (j.age, j.mixes) == (1000, 1)
+
+
+def test_the_weight_of_a_settled_flow_is_spent_until_no_exchange_is_in_flight():
+    state = gossip_state(constant(0))
+    (first, request), (second, _) = initiate(state, "j", 0.0), initiate(state, "k", 0.0)
+    flow, _ = respond(gossip_state(constant(1)), request)
+    settle(state, first, flow)
+    assert (flow.weight, second.weight, state.max_reply_weight()) == (0.5, 0.25, 0.5)
+    settle(state, second, Busy(0.0))
+    assert (len(state.open_exchanges), state.max_reply_weight()) == (0, 1.0)
+
+
+def test_a_node_begins_no_exchange_while_behind_downloading_or_out_of_weight():
+    state = gossip_state(constant(0))
+    state.catching_up.fall_behind()
+    assert not state.can_initiate()
+    with state.catching_up.fetching(Transfer.PULL):
+        assert state.max_reply_weight() > 0
+    with state.catching_up.fetching(Transfer.DOWNLOAD):
+        assert (state.can_initiate(), state.max_reply_weight()) == (False, 0)
+    initiate(state, "j", 0.0)
+    assert state.can_initiate()
+    respond(state, make_request(constant(1)))
+    assert not state.can_initiate()
+
+
+@pytest.mark.parametrize(
+    ("age", "options", "cached"),
+    [
+        (0, {}, Cancelled(0)),
+        (10**6, {}, CaughtUp(0)),
+        (0, {"robust": RobustConfig()}, Cancelled(0)),
+    ],
+)
+def test_a_request_that_was_not_mixed_for_its_age_is_not_mixed_when_repeated(age, options, cached):
+    state = gossip_state(constant(0), **options)
+    respond(state, make_request(constant(1), age=age))
+    assert respond(state, make_request(constant(1), age=age))[0] == cached
+
+
+def test_a_duplicate_gets_no_flow_that_is_still_being_computed():
+    state = gossip_state(constant(0))
+    flow, _, mixing = state.on_request("aa", 1, make_request(constant(1)), newest_steps=0, now=0.0)
+    assert respond(state, make_request(constant(1)))[0].reason is Reason.STALE_SEQ
+    run_all(mixing)
+    assert respond(state, make_request(constant(1)))[0] is flow
+
+
+def test_a_peer_whose_reply_could_not_be_cached_is_told_to_wait():
+    state = gossip_state(constant(0), limits=LimitsConfig(max_peers=1))
+    respond(state, make_request(constant(1)))
+    assert isinstance(respond(state, make_request(constant(1)), peer="bb")[0], Busy)
+    assert isinstance(state.on_query_outcome("bb", 1, QueryOutcome(0), 0.0), Busy)
+    state.decline("bb", 1, 0, 0.0)
+    assert len(state.reply_cache) == 1
+
+
+def test_unresolved_exchanges_and_cached_replies_expire():
+    state = gossip_state(constant(0), dedup_window_s=100)
+    respond(state, make_request(constant(1)))
+    exchange, _ = initiate(state, "j", 50.0)
+    settle(state, exchange, Ack(0, 0))
+    assert (state.expire(140.0), state.expire(160.0)) == ([], [exchange])
+    assert len(state.reply_cache) == 1
+    state.expire(300.0)
+    assert len(state.reply_cache) == 0
+
+
+def test_the_responder_learns_the_usual_distance_from_the_models_that_it_mixes():
+    state = gossip_state(constant(1, 64))
+    before = state.distances.farthest()
+    respond(state, make_request(constant(4, 64)))
+    assert state.distances.farthest() > before
+
+
+# --- parts of a model ----------------------------------------------------------------------------
+
+SIZE = 8192
+QUARTER = span(SIZE, 0, SIZE / 4)[0]
+partial_requests = pytest.mark.parametrize(("codec", "part"), [("float32", QUARTER), ("near", b"")])
+
+
+@partial_requests
+@pytest.mark.parametrize("ages", [(1, 1000), (1000, 1)])
+def test_a_part_is_not_mixed_with_a_far_older_model_which_is_to_be_downloaded(ages, codec, part):
+    i, j = (gossip_state(normal(SIZE), age=age) for age in ages)
+    exchange, request = initiate(i, "peer", 0.0, codec, part)
+    assert settle(i, exchange, respond(j, request, peer="peer")[0]).outcome == "cancelled"
+    due = {state.age: state.catching_up.take_older() for state in (i, j)}
+    assert due == {1: ("peer", 1000), 1000: None}
+    assert i.catching_up.take_older() is j.catching_up.take_older() is None
+
+
+def test_parts_of_models_that_have_hardly_trained_are_mixed():
+    _, request = initiate(gossip_state(normal(SIZE), age=0), "j", 0.0, part=QUARTER)
+    assert respond(gossip_state(normal(SIZE), age=5), request)[1].outcome == "flow"
+
+
+@partial_requests
+def test_robust_mode_refuses_parts(codec, part):
+    _, request = initiate(gossip_state(normal(SIZE)), "j", 0.0, codec, part)
+    reply, _ = respond(gossip_state(normal(SIZE), robust=RobustConfig()), request)
+    assert reply.reason is Reason.PARTIAL
+
+
+def test_a_flow_for_another_part_ends_the_exchange_without_a_change():
+    state = gossip_state(constant(0, SIZE))
+    exchange, _ = initiate(state, "j", 0.0, part=QUARTER)
+    flow, _ = respond(gossip_state(constant(1, SIZE)), make_request(state.x))
+    settle(state, exchange, flow)
+    assert (len(state.open_exchanges), state.x.any()) == (0, False)
+
+
+def test_a_near_flow_keeps_the_sum_and_both_ends_adapt_their_ranges():
+    i, j = gossip_state(normal(SIZE)), gossip_state(normal(SIZE) + 1e-3 * normal(SIZE, 1))
+    total, ranges = sum64(i.x, j.x), [state.ranges.of_blocks.copy() for state in (i, j)]
+    exchange, request = initiate(i, "j", 0.0, "near")
+    assert settle(i, exchange, respond(j, request)[0]).norm.norm > 0
+    assert np.allclose(sum64(i.x, j.x), total, atol=1e-6, rtol=0)
+    assert (i.ranges.of_blocks != ranges[0]).any()
+    assert (j.ranges.of_blocks != ranges[1]).any()
+
+
+@pytest.mark.parametrize(
+    ("codec", "part", "busy", "exceeds"),
+    [
+        ("near", QUARTER, "", True),
+        ("near", QUARTER, "i", False),
+        ("near", QUARTER, "j", False),
+        ("near", b"", "", False),
+        ("int8", QUARTER, "", False),
+    ],
+)
+def test_only_a_small_near_part_between_idle_nodes_exceeds_its_weight(codec, part, busy, exceeds):
+    states = {name: gossip_state(normal(SIZE)) for name in "ij"}
+    if busy:
+        states[busy].open("k", 0.0)
+    _, request = initiate(states["i"], "j", 0.0, codec, part)
+    assert (respond(states["j"], request)[0].weight > request.weight) == exceeds
 
 
 # --- training and averaging together (invariant 6) -----------------------------------------------

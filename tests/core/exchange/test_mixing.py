@@ -19,6 +19,7 @@ from p2pfl.core.exchange.mixing import (
     MixingBudget,
     add_flow_step,
     consensus_distance,
+    finish,
     mixing_weight,
     staleness,
     subtract_flow_step,
@@ -302,3 +303,17 @@ def test_one_random_exchange_contracts_as_in_section_7_invariant_2(c):
     if c == 0.5:
         assert expected == pytest.approx(0.93333, abs=1e-5)
     assert np.mean(after) / before == pytest.approx(expected, rel=1e-6)
+
+
+@pytest.mark.parametrize("is_reply", [False, True])
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_a_mixing_that_is_dropped_or_fails_its_check_zeroes_only_a_reply(is_reply, is_dropped):
+    values, steps, ends = np.ones(4, np.float32), [], []
+    payload = Encoded("float32", 4, values.view(np.uint8))
+    mixing = Mixing(payload, steps.append, ends.append, is_reply=is_reply)
+    mixing.check_chunk = lambda _: False
+    if is_dropped:
+        del mixing
+    else:
+        finish(mixing)
+    assert (steps, ends, values.any()) == ([], [False], not is_reply)

@@ -224,3 +224,44 @@ class CacheModel(RuleBasedStateMachine):
 
 CacheModel.TestCase.settings = settings(max_examples=150, stateful_step_count=40)
 TestCacheModel = pytest.mark.slow(CacheModel.TestCase)
+
+
+def test_a_peer_is_busy_while_a_reply_is_awaited_or_many_outcomes_are_unknown():
+    table = open_exchanges()
+    waiting, slow = opened(table, "a"), opened(table, "b")
+    table.detach(slow)
+    assert (table.busy_peers(), list(table.in_flight)) == ({"a", "b"}, [waiting])
+    for exchange in (waiting, slow, *(opened(table, "c") for _ in range(8))):
+        table.mark_unresolved(exchange, 0.0)
+    assert table.busy_peers() == {"c"}
+
+
+def test_only_a_request_that_was_sent_to_that_peer_can_cross_one_of_its_own():
+    table = open_exchanges()
+    opened(table, "a").nbytes = 16
+    opened(table, "b")
+    assert [table.is_asking(peer, b"") for peer in "abc"] == [True, False, False]
+
+
+def test_only_an_unresolved_exchange_is_queried_and_not_before_its_time():
+    table = open_exchanges()
+    lost, _ = opened(table, "a"), opened(table, "b")
+    table.mark_unresolved(lost, 0.0)
+    lost.next_attempt = 2.0
+    assert (table.overdue(1.0), table.overdue(2.0)) == ([], [lost])
+
+
+def test_an_expired_reply_counts_as_finished_and_one_in_progress_does_not_expire():
+    cache = reply_cache()
+    cache.keep("a", 1, flow(3), 0.0)
+    cache.keep("b", 1, flow(3), 0.0).is_mixing = True
+    cache.expire(3 * HORIZON_S)
+    assert [cache.is_finished("a", seq) for seq in (3, 4)] == [True, False]
+    assert [cache.find(peer, 3) is None for peer in "ab"] == [True, False]
+
+
+def test_the_floors_of_peers_without_cached_replies_are_kept():
+    cache = reply_cache()
+    for peer in "ab":
+        cache.acknowledged(peer, 1, 5)
+    assert [cache.is_finished(peer, 4) for peer in "ab"] == [True, True]
