@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfl.build import run_node
+from p2pfl.build import run_node, start_node
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.study import check, parse_study, read_invitation
 from tests.build.roster import until
@@ -188,6 +188,21 @@ def test_a_task_finds_a_folder_that_cannot_be_linked(tmp_path, monkeypatch, refu
     for rows in (30, 40):
         np.savez(data / "d.npz", x=np.zeros((rows, 2)), y=np.arange(rows) % 2)
         assert site.prepare().learner.samples == rows
+
+
+def test_an_amendment_does_not_set_aside_data_that_lie_in_the_state_directory(tmp_path):
+    checked(tmp_path, invitation_to()).approve()
+    table, other = (write(tmp_path / "north" / name, patients(200)) for name in ("a.csv", "b.csv"))
+    own = LOOPBACK | {"name": "north", "state_dir": str(table.parent)}
+    check(invitation_to(purpose="Who stays well?"), table, own).approve()
+    assert (table.exists(), other.exists()) == (True, False)
+
+
+async def test_a_directory_in_which_a_node_of_another_swarm_has_run_is_refused(tmp_path):
+    async with start_node("other", task="breast-cancer", state_dir=tmp_path / "north", **LOOPBACK):
+        pass
+    with pytest.raises(StateError, match="belongs to swarm 'other'; give another --state-dir"):
+        checked(tmp_path, invitation_to())
 
 
 def test_studies_with_one_name_stand_side_by_side_and_each_can_be_amended(tmp_path):

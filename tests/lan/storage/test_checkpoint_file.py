@@ -11,7 +11,7 @@ import subprocess
 import threading
 import tracemalloc
 from collections.abc import Callable, Iterator
-from dataclasses import fields
+from dataclasses import fields, replace
 from hashlib import blake2b
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,8 +26,11 @@ from safetensors.numpy import load_file
 
 from p2pfl import __version__
 from p2pfl.core.parameters import Entry, Layout, Vector
+from p2pfl.core.results.provenance import UNKNOWN, Provenance
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.checkpoint_file import (
+    FROZEN,
+    KEPT_AS,
     METADATA,
     NEWEST,
     PREVIOUS,
@@ -35,9 +38,12 @@ from p2pfl.lan.storage.checkpoint_file import (
     Checkpoints,
     newest,
     read,
+    read_about,
+    read_frozen,
 )
 from p2pfl.lan.storage.export import export
-from p2pfl.ports import Checkpoint
+from p2pfl.ports import OPTIMIZER, Checkpoint
+from tests.platforms import needs_posix
 
 NODE = "0123456789abcdef" * 2
 LAYOUT = Layout((Entry("fc.weight", (3, 2)), Entry("fc.bias", (2,)), Entry("scale", ())))
@@ -76,7 +82,8 @@ def laid_out(draw: st.DrawFn) -> tuple[Layout, Checkpoint]:
     flat = hnp.arrays(np.float32, layout.size, elements=finite)
     extra = st.none() | flat
     counts, is_last = (draw(count), draw(count), draw(count)), draw(st.booleans())
-    return layout, Checkpoint(draw(flat), draw(extra), draw(extra), *counts, is_last=is_last)
+    saved = Checkpoint(draw(flat), draw(extra), draw(extra), *counts, is_last=is_last)
+    return layout, replace(saved, correction=draw(extra))
 
 
 # --- round trip ---------------------------------------------------------------------------------
@@ -96,12 +103,73 @@ def test_load_gives_bit_for_bit_what_was_saved_and_so_does_safetensors(
         ours, theirs = getattr(saved, field.name), getattr(found, field.name)
         assert np.array_equal(ours, theirs) if isinstance(ours, np.ndarray) else ours == theirs
     expected: dict[str, Vector] = dict(layout.views(saved.weights))
-    more = {"momentum": saved.momentum, "previous": saved.previous}
+    more = {"momentum": saved.momentum, "previous": saved.previous, "correction": saved.correction}
     expected |= {f"p2pfl:{name}": vector for name, vector in more.items() if vector is not None}
     assert arrays.keys() == expected.keys()
     for name, array in expected.items():
         assert (arrays[name].shape, arrays[name].dtype) == (array.shape, np.float32)
         assert arrays[name].tobytes() == array.tobytes()
+
+
+def test_peers_provenance_and_the_state_of_the_learner_come_back(tmp_path: Path) -> None:
+    learner = {"count": np.array([2**40 + 1]), f"{OPTIMIZER}m": np.ones((2, 3), np.float16)}
+    provenance = Provenance(5.0, 7, {NODE: "north"}, steps_apart=2, run=3)
+    store(tmp_path).save(replace(state(7), learner=learner, provenance=provenance))
+    found = store(tmp_path).load()
+    assert (found.peers, found.provenance) == (state(7).peers, provenance)
+    for name, array in learner.items():
+        np.testing.assert_array_equal(found.learner[name], array, strict=True)
+    lean = newest(tmp_path, training=False).saved
+    assert (lean.momentum, list(lean.learner)) == (None, ["count"])
+
+
+@needs_posix
+def test_only_the_owner_may_read_checkpoints_kept_models_and_frozen_values(tmp_path: Path) -> None:
+    checkpoints = store(tmp_path)
+    for value in (1, 2):
+        checkpoints.save(state(value))
+    checkpoints.save_as(tmp_path / "kept", state(1), "best")
+    checkpoints.save_frozen(lambda: {"table": np.ones(2)})
+    assert [path.stat().st_mode & 0o777 for path in tmp_path.iterdir()] == [0o600] * 4
+
+
+def test_frozen_values_are_written_once_for_each_model(tmp_path: Path) -> None:
+    for layout, value, kept in [(LAYOUT, 1, 1), (LAYOUT, 2, 1), (LARGE, 3, 3)]:
+        store(tmp_path, layout).save_frozen({"table": np.array([value])}.copy)
+        assert read_frozen(tmp_path / FROZEN, layout.digest)["table"].tolist() == [kept]
+
+
+def test_a_file_that_is_rewritten_keeps_its_swarm_but_not_what_described_its_model(tmp_path):
+    store(tmp_path).save_as(
+        tmp_path / "old", replace(state(1), provenance=Provenance(5.0, 1)), "best"
+    )
+    assert read_about(tmp_path / "old")[KEPT_AS] == "best"
+    with (tmp_path / "new").open("wb") as file:
+        read(tmp_path / "old").write_as(file, replace(state(2), peers={}), {"privacy": "none"})
+    new = read(tmp_path / "new")
+    assert (value_of(new.saved), new.saved.peers, new.saved.provenance) == (2, {}, UNKNOWN)
+    assert [*map(new.about.get, ("swarm", "privacy", KEPT_AS))] == ["digits", "none", None]
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_only_a_last_checkpoint_stays_in_memory_if_it_cannot_be_written(tmp_path, is_last):
+    checkpoints = store(tmp_path / "absent")
+    with pytest.raises(FileNotFoundError):
+        checkpoints.save(replace(state(1), is_last=is_last))
+    assert (checkpoints.unsaved is not None) == is_last
+    (tmp_path / "absent").mkdir()
+    checkpoints.save(state(2))
+    assert checkpoints.unsaved is None
+
+
+@pytest.mark.parametrize("loads", [False, True])
+def test_the_first_save_after_a_restart_keeps_the_checkpoint_before_it(tmp_path, loads):
+    store(tmp_path).save(state(1))
+    restarted = store(tmp_path)
+    if loads:
+        restarted.load()
+    restarted.save(state(2))
+    assert value_of(read(tmp_path / PREVIOUS).saved) == 1
 
 
 def test_the_metadata_identify_the_node_and_the_model(tmp_path: Path) -> None:
