@@ -16,7 +16,7 @@ from p2pfl.sim.network import MemoryDiscovery
 from tests.node.swarm import FAST, NAMES, TARGET, Quadratic, Swarm, targets, virtual
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_nodes_with_different_data_end_near_the_mean_of_their_optima(swarm: Swarm) -> None:
     """PROTOCOL section 7.6: f_i = |x - b_i|^2 / 2, equal speeds, within 0.11 of the mean of b."""

@@ -577,7 +577,7 @@ def bias_after(speeds: np.ndarray, *, scaled: bool = False) -> float:
     return float(np.linalg.norm(mean - b.mean(axis=0)))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_equal_speeds_end_at_the_mean_of_all_optima_and_unequal_ones_beside_it():
     speeds = np.random.default_rng(0).lognormal(0, 0.8, 20)
     assert bias_after(np.ones(20)) < 0.11
