@@ -2,6 +2,7 @@
 
 import importlib
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.compat import names
-from tests.compat.surface import problem, python_lines
+from tests.compat.surface import documented_names, problem, python_lines
 
 HERE = Path(__file__).parent
 LEARNERS = ("numpy_learner.NumpyLearner(", "torch_learner.TorchLearner(")
@@ -24,8 +25,11 @@ def test_everything_that_a_release_documented_works_without_a_notice(release, no
     assert notices() == []
 
 
-def test_the_list_has_what_packages_export_and_what_classes_inherit():
-    names = {line.split()[1].partition("(")[0] for line in python_lines(HERE.parents[1])}
+def test_the_list_has_what_packages_export_and_what_classes_inherit(tmp_path):
+    packages = "codecs", "exchange", "membership", "parameters", "wire"
+    paths = [*(f"core.{package}" for package in packages), "loop.Swarm"]
+    (tmp_path / "page.md").write_text("".join(f"::: p2pfl.{path}\n" for path in paths))
+    names = {line.split()[1].partition("(")[0] for line in python_lines(tmp_path)}
     assert {
         "p2pfl.core.codecs.Snapshots",
         "p2pfl.core.exchange.GossipState.roll_back",
@@ -34,6 +38,14 @@ def test_the_list_has_what_packages_export_and_what_classes_inherit():
         "p2pfl.core.wire.decode_header",
         "p2pfl.loop.Swarm.step",
     } <= names
+
+
+def test_the_manual_promises_no_more_of_the_core_than_extensions_import(tmp_path):
+    root = HERE.parents[1]
+    shutil.copy(root / "docs/extending.md", tmp_path)
+    for_extensions = tuple(documented_names(tmp_path))
+    of_core = [name for name in documented_names(root) if name.startswith("p2pfl.core.")]
+    assert [name for name in of_core if not name.startswith(for_extensions)] == []
 
 
 def gone_names():
