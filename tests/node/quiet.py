@@ -8,11 +8,11 @@ from p2pfl.core.events import Exchanged
 from tests.node.swarm import NAMES
 
 
-async def quiet_nodes(swarm, count=2, **config):
+async def quiet_nodes(swarm, count=2, size=4, **config):
     """Start nodes that have met; the first has the weights 0, the second 1, and so on."""
     nodes = []
     for value, name in enumerate(NAMES[:count]):
-        weights = np.full(4, value, np.float32)
+        weights = np.full(size, value, np.float32)
         node = swarm.start_averaging(name, weights, **config)
         node.mode.train = asyncio.Event().wait  # its learner hangs, so no cycle ends
         nodes.append(node)

@@ -107,3 +107,12 @@ def test_missed_progress_is_counted_in_the_longest_cycle_of_either_node(own, pee
         absences.on_cycle(own_steps, has_moved=True)
         absences.on_flow("peer", 0, replace(make_request(normal(8)), cycle_steps=peers_steps))
     assert [absences.have_we_missed("peer", lead) for lead in (3000, 3001)] == [False, True]
+
+
+def test_a_flow_that_a_node_has_asked_for_counts_as_sharing_what_it_has_learnt():
+    sleeper, awake = acquainted()
+    for state in (sleeper, awake):
+        train(state, FEW_CYCLES + 1)
+    exchange(sleeper, awake)
+    train(awake, 100)
+    assert isinstance(exchange(awake, sleeper), CaughtUp)

@@ -17,6 +17,7 @@ from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.links.links import RttEstimator
 from p2pfl.core.parameters import CHUNK
 from p2pfl.core.parameters.parts import span
+from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.wire.messages import (
     Ack,
     Busy,
@@ -466,6 +467,15 @@ def test_a_peer_whose_reply_could_not_be_cached_is_told_to_wait():
     assert len(state.reply_cache) == 1
 
 
+def test_a_cycle_tells_the_update_rule_its_pace_unless_it_learns_nothing():
+    learning, idle = gossip_state(constant(0)), gossip_state(constant(0))
+    for state, learning_rate in [(learning, 0.1), (idle, 0.0)]:
+        state.rule.correction = DriftCorrection(3, None)
+        for now in range(100):
+            state.on_cycle(1.0, learning_rate, now)
+    assert learning.pace(99.0) > idle.pace(99.0) == 0
+
+
 def test_unresolved_exchanges_and_cached_replies_expire():
     state = gossip_state(constant(0), dedup_window_s=100)
     respond(state, make_request(constant(1)))
@@ -500,6 +510,16 @@ def test_a_part_is_not_mixed_with_a_far_older_model_which_is_to_be_downloaded(ag
     due = {state.age: state.catching_up.take_older() for state in (i, j)}
     assert due == {1: ("peer", 1000), 1000: None}
     assert i.catching_up.take_older() is j.catching_up.take_older() is None
+
+
+def test_requests_for_different_parts_do_not_cross_and_each_averages_its_own():
+    i, j = gossip_state(normal(SIZE)), gossip_state(normal(SIZE, 1))
+    second, _ = span(SIZE, span(SIZE, 0, SIZE / 4)[1], SIZE / 4)
+    initiate(j, "i", 0.0, part=QUARTER)
+    exchange, request = initiate(i, "j", 0.0, part=second)
+    settle(i, exchange, respond(j, request, peer="i")[0])
+    is_equal = np.isclose(i.x, j.x, atol=1e-6).reshape(4, -1).all(axis=1)
+    assert is_equal.tolist() == [False, True, False, False]
 
 
 def test_parts_of_models_that_have_hardly_trained_are_mixed():

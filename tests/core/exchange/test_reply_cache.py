@@ -265,3 +265,9 @@ def test_the_floors_of_peers_without_cached_replies_are_kept():
     for peer in "ab":
         cache.acknowledged(peer, 1, 5)
     assert [cache.is_finished(peer, 4) for peer in "ab"] == [True, True]
+
+
+def test_the_floor_passes_the_last_exchange_once_that_is_closed():
+    table = open_exchanges()
+    table.close(opened(table, "a"))
+    assert table.ack_floor("a") == 1

@@ -244,3 +244,14 @@ def test_a_corrupt_flow_is_not_subtracted():
     assert mixed.norm.is_cut
     assert (i.x == X).all()
     assert len(i.open_exchanges) == 0
+
+
+@pytest.mark.parametrize("initiates", [False, True])
+def test_swaps_raise_the_age_to_that_of_several_peers(initiates):
+    state = gossip_state(X, age=990, robust=MEDIAN)
+    for seed, peer in enumerate("abcde"):
+        other = gossip_state(near(X, 0.1, seed), age=1000, robust=MEDIAN)
+        i, j = (state, other) if initiates else (other, state)
+        exchange, request = initiate(i, peer, 0.0)
+        assert settle(i, exchange, respond(j, request, peer=peer)[0]).outcome == "swap"
+    assert state.age == 1000

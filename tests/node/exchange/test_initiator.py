@@ -142,3 +142,32 @@ async def test_unanswered_queries_back_off_until_the_exchange_is_reported_as_los
     await asyncio.sleep(14)
     assert 4 <= a1.transport.failures <= 8
     assert swarm.details("a1", "unresolved") == [f"exchange 0 with {b2.id}"]
+
+
+@virtual
+async def test_one_exchange_is_never_queried_twice_at_a_time(swarm):
+    a1, b2 = await quiet_nodes(swarm, around=Faulty)
+    a1.transport.kinds = QueryOutcome
+    exchange = a1.state.open(b2.id, a1.clock())
+    await asyncio.gather(a1.initiator.resolve(exchange), a1.initiator.resolve(exchange))
+    assert a1.transport.failures == 1
+
+
+@virtual
+async def test_parts_take_turns_until_the_whole_model_is_averaged(swarm):
+    a1, b2 = await quiet_nodes(swarm, size=8192, gossip={"codec": "float32", "part": 0.25})
+    await b2.initiator.exchange(a1.id)
+    assert set(a1.state.x) == {0.0, 0.5}
+    for _ in range(3):
+        await b2.initiator.exchange(a1.id)
+    assert set(a1.state.x) == set(b2.state.x) == {0.5}
+
+
+@virtual
+async def test_a_large_flow_is_acknowledged_without_waiting_for_the_next_probe(swarm):
+    config = {"gossip": {"codec": "float32", "part": 1.0}, "membership": {"probe_interval_s": 600}}
+    a1, b2 = await quiet_nodes(swarm, size=300_000, **config)
+    await b2.initiator.exchange(a1.id)
+    assert a1.state.reply_cache.nbytes > 1 << 20
+    await asyncio.sleep(0.1)
+    assert a1.state.reply_cache.nbytes == 0
