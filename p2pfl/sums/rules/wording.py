@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import Literal, NamedTuple
 
 from p2pfl.core.privacy import privacy
@@ -56,7 +56,7 @@ def noise_text(releases: privacy.Steps, roster: Roster, delta: float) -> str:
 
 def dating(record: Record, *, is_outdated: bool) -> str:
     """Say when a question has ended, and whether this site's rows have changed since."""
-    day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(record.changed_at))
+    day = datetime.fromtimestamp(record.changed_at, UTC).strftime("%Y-%m-%d %H:%M UTC")
     if not is_outdated:
         return f"Answered on {day}, from the rows that the sites had then."
     return (
