@@ -178,8 +178,7 @@ def test_an_example_is_learnt_by_a_simulated_swarm_with_a_crash(name, figure, le
     for action in (lambda: None, lambda: nodes.kill("n2"), nodes.heal):
         action()
         nodes.run(0.5)
-    words = " ".join(nodes.trace.notes).split()
-    assert (float(words[words.index(figure) + 1]) if figure else nodes.accuracy) > least
+    assert (nodes.metrics[figure] if figure else nodes.accuracy) > least
 
 
 def test_the_classes_of_a_label_encoder_are_compared(tmp_path):

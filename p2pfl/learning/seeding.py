@@ -87,6 +87,20 @@ class Generators:
         return any(is_ours and now != first for is_ours, now, first in pairs)
 
 
+class Untouched(Generators):
+    """For a task that is no file: the program that made it seeds the generators itself."""
+
+    def __init__(self) -> None:
+        super().__init__(0)
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Let the block draw from the process's own states."""
+        yield
+
+    loading = in_use
+
+
 @contextmanager
 def numpy_seeded(seed: int) -> Iterator[None]:
     """Seed numpy's global generator inside the block, unless the task has seeded it."""

@@ -12,7 +12,7 @@ from typing import Any
 from p2pfl.core.wire.fields import brief_repr
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.scaling import Scaling
-from p2pfl.learning.seeding import Generators
+from p2pfl.learning.seeding import Generators, Untouched
 from p2pfl.learning.validation import Arrays, Metrics
 from p2pfl.ports import Learner
 
@@ -92,7 +92,7 @@ class Task:
     is_precision_given: bool = False
     path: Path | None = None
     digest: str = ""
-    generators: Generators = field(default_factory=lambda: Generators(0), compare=False)
+    generators: Generators = field(default_factory=Untouched, compare=False)
 
     def __post_init__(self) -> None:
         def require(names: Iterable[str], holds: Callable[[Any], bool], bound: str) -> None:

@@ -23,14 +23,14 @@ from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
 from p2pfl.learning.partition import OWNERS, Shard
 from p2pfl.learning.private import private_data
-from p2pfl.learning.seeding import Generators, numpy_seeded
-from p2pfl.learning.task.held_out import DrawnData, read_test
+from p2pfl.learning.seeding import Generators, Untouched, numpy_seeded
 from p2pfl.learning.task.loading import (
     PrivateReloading,
     Reloading,
     call_data,
     checked,
     own_part,
+    read_data,
     setting_value,
 )
 from p2pfl.learning.task_type import Task
@@ -78,6 +78,8 @@ def build_learner(
     learner = parts.learner(train, seed, parts.model, mechanism)
     learner.task_digest = task.digest
     if task.path is not None and (parts.repeats_draws or parts.generators.has_drawn):
+        from p2pfl.learning.task.held_out import DrawnData
+
         learner = cast(Learner, DrawnData(learner, task))
     if task.reload_every_s is None:
         return learner
@@ -99,7 +101,7 @@ class Prepared(LoadedTask):
         repeats_draws: both data functions compute one random split.
     """
 
-    generators: Generators = field(default_factory=lambda: Generators(0))
+    generators: Generators = field(default_factory=Untouched)
     repeats_draws: bool = False
 
     def learner(
@@ -198,7 +200,12 @@ def prepare(
         train = scaling.apply(train, task.name)
     if ids is not None:
         train, ids = private_data.with_labels(train, ids)
-    test, repeats_draws = read_test(task, train, schema, generators)
+    if task.path is None:
+        test, repeats_draws = read_data(task, "test_data", schema)[0], False
+    else:
+        from p2pfl.learning.task.held_out import read_test
+
+        test, repeats_draws = read_test(task, train, schema, generators)
     if test_rows is not None and count(test) > test_rows:
         test = subset(test, np.random.default_rng(0).choice(count(test), test_rows, replace=False))
     start = swarm_seed(swarm)

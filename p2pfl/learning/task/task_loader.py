@@ -18,7 +18,6 @@ from typing import Any
 from p2pfl.errors import CodeError, TaskError
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
-from p2pfl.learning.task.modules import run_file
 from p2pfl.learning.task_type import REQUIRED, Task, source_digest
 from p2pfl.learning.user_code import user_errors
 
@@ -85,6 +84,8 @@ def check_code(text: str, *, allow_code: bool) -> None:
 
 def _load(path: Path, seed: int) -> Task:
     """Import the user's file and build a `Task` from the names that it defines."""
+    from p2pfl.learning.task.modules import run_file
+
     generators = Generators(seed)
     with generators.loading(), user_errors("running the file", path):
         digest = source_digest(path.read_bytes())
