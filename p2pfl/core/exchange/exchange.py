@@ -149,10 +149,13 @@ class GossipState(Replica):
 
     def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
         """Record the time since the previous cycle, after `apply`."""
-        self.cycle_s = self._cycle_stalls.smoothed(self.cycle_s, seconds)
+        # the first cycle is a single step, beside which the second would look like a stall
+        usual_s = self.cycle_s
+        self.cycle_s = self._cycle_stalls.smoothed(usual_s, seconds) if usual_s else seconds
         steps = self.cycle_steps if learning_rate > 0 else 0
         self._round_trip_s = self.times.median_s()
-        self.rule.on_cycle(steps, self.cycle_s, self._round_trip_s, now)
+        # a long cycle may have as many more steps, so cutting its time would overstate the pace
+        self.rule.on_cycle(steps, smoothed(usual_s, seconds), self._round_trip_s, now)
 
     @property
     def can_mix_midway(self) -> bool:
