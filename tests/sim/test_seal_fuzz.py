@@ -15,7 +15,7 @@ SLOW = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 9, *(pytest.param(n, marks=SLOW) for n in (1, 2, 130, 148, 1106))]
+    "seed", [0, 9, *(pytest.param(n, marks=SLOW) for n in (2, 13, 130, 148, 1106))]
 )
 def test_all_sites_end_with_one_model(seed):
     assert failures_of(seed) == []
@@ -44,7 +44,12 @@ PLANTED = {
     "not trained the model in run 2": (Credit, "enter_run", lambda credit, number: False),
     "without a listed site": (names, "lacking", lambda listed, given: []),
 }
-FIRST_SEED = {"status 0 and two models": 3, "weights from another run": 6}
+FIRST_SEED = {
+    "status 0 and two models": 3,
+    "weights from another run": 6,
+    "not trained the model in run 2": 13,
+    "without a listed site": 9,
+}
 """Where to begin the search for a fault that few seeds show."""
 
 
