@@ -43,6 +43,8 @@ class _Run:
             self._loops.host(f"n{number}", 1.0 if is_large else pick(rng, [0.25, 0.5, 1.0]))
         self._is_plain = rng.random() < 0.6
         self._keeps_state = rng.random() < 0.5
+        # a young model and `mixed` force hand-overs, which would hide a wrong pace
+        self._age = 1000 if seed % 3 == 2 else 0
         self._steps = [0] * count
         self._running = set()
         self._results = {}
@@ -92,7 +94,9 @@ class _Run:
         self._charge_stalls_as_cpu_time(host)
         rng = self.world.rng("program", host.place, host.starts)
         weights = np.zeros(self._size, np.float32)
-        with join(weights, resume=True, **(PLAIN if self._is_plain else {})) as swarm:
+        with join(
+            weights, resume=True, age=self._age, **(PLAIN if self._is_plain else {})
+        ) as swarm:
             if swarm.status()["age"]:
                 weights = swarm.mix(weights)  # gives those of the checkpoint
             while self.world.loop.time() < FAULTS_S + CALM_S and swarm.is_running:
@@ -100,7 +104,7 @@ class _Run:
                 weights[host.place] += 1
                 self._steps[host.place] += 1
                 weights = swarm.mix(weights)
-                if rng.random() < 0.04:
+                if rng.random() < 0.04 and not self._age:
                     with swarm.mixed():
                         swarm.report(accuracy=rng.random())
                 elif rng.random() < 0.01:
