@@ -188,9 +188,9 @@ async def test_a_robust_node_gets_whole_models_from_one_that_prefers_near(swarm)
 @pytest.mark.slow
 def test_private_nodes_learn_through_near():
     node = {"privacy": {"epsilon": 8, "steps": 100, "hours": 0}, "gossip": {"codec": "near"}}
-    nodes = Swarm("digits-linear", 3, partition="dirichlet:0.5", node=node)
-    nodes.run(12)
-    assert nodes.trace.final_accuracy > 0.8
+    keys = {"partition": "dirichlet:0.5", "node": node, "duration": {"seconds": 12}}
+    swarms = [Swarm("digits-linear", 3, seed, **keys) for seed in range(3)]  # 10 points apart
+    assert np.mean([nodes.trace.final_accuracy for nodes in swarms]) > 0.8
 
 
 @virtual
