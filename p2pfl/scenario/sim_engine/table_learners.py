@@ -11,7 +11,6 @@ import weakref
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from statistics import fmean
 from tempfile import mkdtemp
 from typing import Any
 
@@ -109,16 +108,11 @@ class TableLearners:
             return scores.evaluate(np.concatenate(truth), np.concatenate(predicted))
 
     def notes(self, models: Mapping[int, Vector]) -> list[str]:
-        """The scores of these nodes' models; with `measure.alone`, each beside its site alone."""
+        """With `measure.alone`, the scores of these nodes' models beside their sites' own."""
         models = dict([one for one in models.items() if one[0] in self._sites][:_COMPARED])
-        found = [self.evaluate(model) for model in models.values()]
-        if not found or not found[0].samples:
-            return []
-        names = [name for name in found[0].metrics if all(name in one.metrics for one in found)]
-        means = ", ".join(
-            f"{name} {fmean(one.metrics[name] for one in found):.4g}" for name in names
-        )
-        notes = [f"at the end, on all sites' held-out rows, mean of {len(found)} nodes: {means}"]
+        notes: list[str] = []
+        if not any(len(one.held_out) for one in self._examples.values()):
+            return notes
         if self.scenario.measure.alone:
             notes += [self._at_home(at, model) for at, model in models.items()]
         if self.scenario.node.privacy.is_on and self.scenario.task.table.spec is None:
