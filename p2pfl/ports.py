@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
@@ -24,7 +24,7 @@ from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.settings import Settings
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.core.results.listing import Listed, Listing
-from p2pfl.core.results.provenance import UNKNOWN, Provenance
+from p2pfl.core.results.provenance import LATEST, UNKNOWN, Provenance
 from p2pfl.core.update.moments import SharedMoments
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.core.wire.messages import Packet, Revocation
@@ -557,6 +557,7 @@ class Checkpoint:
         learner: the result of `Learner.state`.
         provenance: who trained the weights, and their score.
         correction: c of PROTOCOL section 3, None where not used yet.
+        mean: the estimate of the swarm's mean, (d,) float32; None until the node has mixed.
     """
 
     weights: Vector
@@ -570,6 +571,13 @@ class Checkpoint:
     learner: State = field(default_factory=dict)
     provenance: Provenance = UNKNOWN
     correction: Vector | None = None
+    mean: Vector | None = None
+
+    def as_model(self, name: str) -> Checkpoint:
+        """Return it with one model as its `weights`: the own for "latest", else the swarm's."""
+        mean = self.mean if self.provenance.has_mean and name != LATEST else None
+        weights = self.weights if mean is None else mean
+        return replace(self, weights=weights, mean=None, provenance=self.provenance.of_model(name))
 
 
 class Store(Protocol):

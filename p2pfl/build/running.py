@@ -52,12 +52,16 @@ class RunningNode:
         return describe(self.node)
 
     def weights(self) -> dict[str, NDArray[np.float32]]:
-        """A copy of the model's shared values: float32 arrays by their names.
+        """A copy of the swarm's model as this node estimates it: float32 arrays by their names.
 
         Once the node has stopped, they are the swarm's result, as `p2pfl export` would give it.
         """
         node = self.node
-        x = node.keeper.final_weights() if node.keeper and self._task.done() else node.state.x
+        x = (
+            node.keeper.final_weights()
+            if node.keeper and self._task.done()
+            else node.state.swarm_model()
+        )
         return node.layout.arrays(x.copy())
 
     async def sum(self, name: str, array: ArrayLike) -> NDArray[np.float64]:

@@ -115,7 +115,7 @@ def export(
 
     The file has all that load_state_dict needs: shared, private and frozen values and statistics.
     Its metadata say when the model was trained, by whom, and its score.
-    A running node saves first; on slow links it mixes whole models before, which takes a while.
+    A running node saves first.
 
     A table's model can also be saved as .onnx, which holds the encoding of its columns and runs
     without p2pfl.

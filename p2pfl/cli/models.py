@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -67,9 +67,9 @@ def models(state_dir: Path, as_json: bool) -> None:
     """List the models that a node has kept, newest first.
 
     `run-1`, `run-2` and so on are the results of the swarm's runs. `sealed` is the newest model
-    that the sites have signed, `latest` this node's checkpoint, `shared` its last copy while the
-    whole swarm trained, and `best` the best on its own test data. The others are a history that
-    thins out with age.
+    that the sites have signed, `mean` this node's estimate of the swarm's model, `shared` the last
+    mean of all members, `latest` this node's own model, and `best` the best on its own test data.
+    The others are a history that thins out with age.
     """
     from p2pfl.lan.storage.kept_models import choose_model, list_models
 
@@ -80,7 +80,7 @@ def models(state_dir: Path, as_json: bool) -> None:
         entries = [_entry(model, listing) for model in listing.models]
         echo(json.dumps({"default": listing.default, "models": entries}))
         return
-    for line in table_lines([_row(model, listing) for model in listing.models]):
+    for line in table_lines([row for model in listing.models for row in _rows(model, listing)]):
         echo(line)
     scores = [model.provenance.score for model in listing.models if model.provenance.score]
     if not all(score.is_exact for score in scores):
@@ -123,9 +123,20 @@ def _seal_entry(sealed: Sealed) -> dict[str, Any]:
     }
 
 
-def _row(model: Listed, listing: Listing) -> dict[str, str]:
-    provenance = model.provenance
-    names, results = _names(model, listing), listing.results()
+def _rows(model: Listed, listing: Listing) -> list[dict[str, str]]:
+    """One for each model of a file; a checkpoint may have the swarm's and the own."""
+    from p2pfl.core.results.provenance import LATEST, MEAN
+
+    names = _names(model, listing)
+    if not model.provenance.has_mean:
+        return [_row(model, names, listing)]
+    own = replace(model, provenance=model.provenance.of_model(LATEST))
+    of_mean = sorted(name for name in names if name != LATEST)
+    return [_row(replace(model, id=MEAN), of_mean, listing), _row(own, [LATEST], listing)]
+
+
+def _row(model: Listed, names: list[str], listing: Listing) -> dict[str, str]:
+    provenance, results = model.provenance, listing.results()
     result = next((name for name in names if name in results), "")
     is_partial = result and provenance.sealed is not None and provenance.sealed.shortfall
     return {
@@ -201,7 +212,7 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
     elif latest.steps_apart and latest.age > chosen.age:
         notes.append(
             f"the latest has {count_text(latest.steps_apart, 'more step')}, but without some of "
-            "them, and may have forgotten what they knew; --model latest takes it"
+            f"them, and may have forgotten what they knew; --model {latest.present} takes it"
         )
     if listing.best is not None and (gain(listing.best.provenance, chosen) or 0.0) > 2 * TOLERANCE:
         notes.append(f"--model best has {listing.best.provenance.score} on this node's test data")

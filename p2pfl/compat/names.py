@@ -109,7 +109,7 @@ MOVED: dict[str, str] = {
     "p2pfl.core.sums": "p2pfl.sums.rules",
     "p2pfl.node.lockstep": "p2pfl.lockstep",
     "p2pfl.node.results": "p2pfl.results",
-    **_moved("core.results", "results.rules", "attendance average candidates contributors ends"),
+    **_moved("core.results", "results.rules", "attendance candidates contributors ends"),
     **_moved("core.results", "results.rules", "ledger pace plateau roster score_watch sealing"),
     **_moved("core.results", "results.rules", "statement trainers wording"),
     **_moved("node.results", "results", "answers copies credit departure hosting run_status"),

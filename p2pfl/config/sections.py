@@ -96,11 +96,7 @@ class GossipConfig(WithAuto):
         "picks one, and a share of the model, for each link",
     )
     part: float = Field(1.0, gt=0, le=1, description="largest share of the model in an exchange")
-    last_mix_s: NonNegative = Field(
-        60.0,
-        description="where exchanges are compressed, whole models are mixed for up to this long "
-        "before an export and when a stop condition holds",
-    )
+    last_mix_s: NonNegative = Field(60.0, description="has no effect, and warns of that")
     mixing_rule: str = Field(
         "staleness", description="chooses each exchange's mixing weight; you can register your own"
     )

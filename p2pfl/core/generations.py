@@ -7,6 +7,8 @@ of a higher generation replaces one of a lower, however many steps that has.
 
 from __future__ import annotations
 
+NEGLIGIBLE_AGE = 0.05
+"""A model with this share of a later one's training had hardly begun to learn."""
 _STEP_BITS = 36
 """Enough for ten years at 200 steps a second, and for 131,072 generations."""
 

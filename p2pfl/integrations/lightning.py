@@ -15,6 +15,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.integrations.copies import check_options, state_for_copy
 from p2pfl.integrations.loaders import rows_of
 from p2pfl.loop import Swarm, join
+from p2pfl.loop.swarm import put_back, show_mean
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +74,9 @@ class SwarmCallback(Callback):
             )
         # Lightning calls no hook before it saves only the weights
         trainer.save_checkpoint = partial(self._mix_and_save, trainer, trainer.save_checkpoint)
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        put_back(self.swarm)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
         if self.swarm and trainer.global_step > self._step:  # not while gradients accumulate
@@ -143,7 +147,7 @@ class SwarmCallback(Callback):
         if self.swarm and _is_finished(trainer):
             self.swarm.result()
         elif self.swarm:
-            self.swarm.sync()
+            show_mean(self.swarm)
 
 
 def _fingerprint(module: Any) -> bytes:

@@ -12,6 +12,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.integrations.copies import check_options, state_for_copy
 from p2pfl.integrations.loaders import rows_of
 from p2pfl.loop import Swarm, join
+from p2pfl.loop.swarm import put_back, show_mean
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +56,9 @@ class SwarmCallback(TrainerCallback):
         self.swarm = join(self._name, given["model"], given["optimizer"], **options)
         self._saved_apart.clear()
 
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        put_back(self.swarm)
+
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self.swarm:
             self._tell_of_unreported()
@@ -74,7 +78,7 @@ class SwarmCallback(TrainerCallback):
         if control.should_training_stop:
             self.swarm.result()
         else:
-            self.swarm.sync()
+            show_mean(self.swarm)
         provenance = self.swarm.provenance
         if provenance.has_drifted or not provenance.contributors:
             self._saved_apart.add(state.global_step)

@@ -65,9 +65,6 @@ class LockstepMode:
     async def catch_up(self, peer: str, age: int) -> None:
         """Do nothing, since only the rounds say which model is the common one."""
 
-    async def before_export(self) -> None:
-        """Do nothing, since all members have the model of the last round."""
-
     async def provenance(self) -> Provenance:
         """Tell which members' updates are in the model."""
         return self.member.provenance()

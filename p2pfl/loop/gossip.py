@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from p2pfl.core.parameters import LARGE_VALUES, Vector
-from p2pfl.core.results.provenance import LATEST, Provenance, contributors_text
+from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors_text
 from p2pfl.errors import ConfigError
 from p2pfl.loop.learner import ArrayWeights, LoopLearner
 from p2pfl.loop.protocol import CloseCause
@@ -71,7 +71,8 @@ class GossipLoop:
     @property
     def has_shared_result(self) -> bool:
         """See `Loop`."""
-        return (self._choice or self._keeper.default()) != LATEST or self._keeper.latest().is_shared
+        is_kept = (self._choice or self._keeper.default()) not in (MEAN, LATEST)
+        return is_kept or self._keeper.latest().is_shared
 
     @property
     def last_updates_s(self) -> float:
@@ -146,7 +147,7 @@ class GossipLoop:
             if choice is None:
                 self._tell_of_outdated()
             return latest
-        if choice is None:
+        if choice is None and not kept.provenance.has_mean:
             self._tell_of(kept)
         self._shown = kept
         if isinstance(self._weights, ArrayWeights) and not self._is_closed:
@@ -169,8 +170,8 @@ class GossipLoop:
 
     def report(self, found: Evaluation) -> None:
         """See `Loop`."""
-        weights = self._synced
-        if weights is None and self._shown is None and self._keeper.is_best(found):
+        weights = self._synced if self._shown is None else self._shown.weights
+        if weights is None and self._keeper.is_best(found):
             weights = self._weights.read()
         self._thread.report(found, weights, self._shown)
 
@@ -183,7 +184,6 @@ class GossipLoop:
                 self._learner.flush(self._state, SYNC_TIMEOUT_S)
                 if cause not in ("exception", "error"):
                     self._finish()
-                self._thread.mix_whole()
                 self.show(None)
                 if self._learner.has_steps:
                     log.warning(
@@ -191,9 +191,13 @@ class GossipLoop:
                     )
         finally:
             self._thread.stop()
-        is_latest = sync and self._shown is None and not self._learner.has_steps
-        if is_latest and self._state.mixes:  # exchanges have gone on until the node stopped
+        if not sync or self._learner.has_steps or not self._state.mixes:
+            return
+        # exchanges have gone on until the node stopped
+        if self._shown is None:
             self._weights.write(self._state.x)
+        elif self._shown.provenance.has_mean:
+            self._weights.write(self._state.swarm_model())
 
     def _held(self) -> Any:
         """Return the program's model, in the form in which it has joined."""
@@ -222,7 +226,6 @@ class GossipLoop:
         This runs in the node's thread.
         """
         node = self._thread.node
-        self._keeper.shared.after_last_update()
         peers = node.peers
         neighbours = filter(peers.has_data, node.initiator.neighbours())
         steps = {peer: peers.peer(peer).steps for peer in neighbours}
@@ -260,7 +263,7 @@ class GossipLoop:
             log.warning(
                 "the result is the model that %s trained together, age %d; the latest has gone on "
                 "for %d steps without some of them and may have forgotten what they knew; "
-                "join(result='latest') takes it all the same",
+                "join(result='mean') takes it all the same",
                 one_line(contributors_text(kept.provenance)),
                 kept.age,
                 latest.steps_apart,

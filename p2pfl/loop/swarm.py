@@ -24,7 +24,7 @@ from p2pfl.build import (
     prepare,
     state_path,
 )
-from p2pfl.core.results.provenance import BEST, LATEST, SHARED, Provenance
+from p2pfl.core.results.provenance import BEST, LATEST, MEAN, SHARED, Provenance
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data.data import Schema, as_data
@@ -105,7 +105,7 @@ def join(
         resume: True continues from the node's checkpoint, False from the weights in `model`.
         age: the local steps that those weights count for. Nodes whose model has less than a tenth
             of that take it over.
-        result: "latest", "shared" or "best", in place of the choice that `Swarm.result` makes.
+        result: "mean", "shared", "latest" or "best", in place of the choice of `Swarm.result`.
         members: how many loops train in lockstep; `wait_minutes` limits each wait for them.
         steps: the optimizer steps that this loop will take in the lockstep, from now on.
         round_steps: those of a round; by default 5, and 10 for two members from 200 steps on.
@@ -128,9 +128,9 @@ def join(
         raise ConfigError(f"join: age is {age!r}, expected a count of steps >= 0")
     if resume not in (None, True, False):
         raise ConfigError(f"join: resume is {resume!r}, expected True, False or None")
-    if result not in (None, LATEST, SHARED, BEST):
+    if result not in (None, MEAN, LATEST, SHARED, BEST):
         raise ConfigError(
-            f"join: result is {result!r}, expected 'latest', 'shared', 'best' or None"
+            f"join: result is {result!r}, expected 'mean', 'latest', 'shared', 'best' or None"
         )
     if processor is not None and not hasattr(processor, "save_pretrained"):
         raise ConfigError(
@@ -353,7 +353,7 @@ class Swarm:
     def sync(self) -> Any:
         """Wait for a few exchanges, and put the mixed weights into the model.
 
-        A loop's model leans towards its own data, so call this before evaluating or saving it. In
+        The model still leans towards this node's data, so evaluate and save it within `mixed`. In
         a lockstep it gives the model of the last round, and does not wait.
 
         Returns:
@@ -365,14 +365,14 @@ class Swarm:
     def result(self, model: str | None = None) -> Any:
         """As `sync`, but give the swarm's result, for when training is over.
 
-        That is the latest model while the swarm trains together. Once members have stopped, the
-        latest forgets what only they knew, and it is the last model that all have shared. A step
-        after this call is dropped: training goes on from the latest. With a large model it first
+        That is the mean of the members' models, as this node estimates it. Once some have stopped,
+        the others forget what only they knew, and it is the last mean that all have shared. A step
+        after this call is dropped: training goes on from the own model. With a large model it first
         waits for the peers' next updates, so that those who end together get the same. In a
         lockstep it waits for the last round, and the loop takes no further steps.
 
         Args:
-            model: "latest", "shared", "best" or an id of `p2pfl models`, to choose another.
+            model: a name or an id of `p2pfl models`, to choose another; "latest" is the own model.
 
         Raises:
             ConfigError: there is no such model.
@@ -490,6 +490,23 @@ class Swarm:
             return GossipLoop(*parts, choice=self._choice, quiet=self._quiet)
         leave = partial(self._close, "error", sync=False)
         return LockstepLoop(*parts, share=self._share, leave=leave, quiet=self._quiet)
+
+
+def show_mean(swarm: Swarm) -> None:
+    """Put the swarm's present model into a trainer's module, to evaluate or save until `put_back`.
+
+    It is never an earlier model, since the trainer may resume from what it saves.
+    """
+    if swarm._share is None and swarm._choice != LATEST and swarm.is_running:
+        swarm._started_loop().show(MEAN)
+    else:
+        swarm.sync()
+
+
+def put_back(swarm: Swarm | None) -> None:
+    """Undo `show_mean`, before the trainer's next step."""
+    if swarm is not None and swarm._share is None and swarm.is_running:
+        swarm._started_loop().put_back()
 
 
 def _uncaught_error() -> BaseException | None:

@@ -105,23 +105,21 @@ class NodeThread:
         """Record the loop's evaluation of the latest model, or of a `kept` one.
 
         Args:
-            weights: those evaluated; needed only if the latest model is the best so far.
+            weights: those evaluated; needed only if they are the best so far.
         """
 
         async def record() -> None:
             age = self.state.age
             self.node.progress.record_evaluation(found, age)
             if kept is None:
+                self.node.progress.record_own(found)
+                self.keeper.on_own_evaluation(found)
+            if kept is None or kept.provenance.has_mean:
                 self.keeper.on_evaluation(found, age, lambda: cast(Vector, weights))
             else:
                 self.keeper.shared.on_evaluation(kept, found)
 
         self.call(record)
-
-    def mix_whole(self) -> None:
-        """Mix whole models if exchanges are compressed, for at most `gossip.last_mix_s`."""
-        node = self.node
-        self.call(node.initiator.mix_whole, node.config.gossip.last_mix_s)
 
     def call(self, function: Callable[[], Coroutine[Any, Any, T]], more_s: float = 0) -> T | None:
         """Run a coroutine on the node's loop; None if the node has stopped, or on a timeout."""

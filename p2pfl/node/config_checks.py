@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from p2pfl.config import NodeConfig
+from p2pfl.compat.notice import deprecated
+from p2pfl.config import GossipConfig, NodeConfig
 from p2pfl.core import aggregation
 from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
 from p2pfl.core.exchange import weighting
@@ -19,6 +20,8 @@ def check_config(config: NodeConfig) -> None:
     Raises:
         ConfigError: the codec or a rule is unknown, or does not fit the table `[robust]`.
     """
+    if config.gossip.last_mix_s != GossipConfig.model_fields["last_mix_s"].default:
+        deprecated("the key gossip.last_mix_s", "it has no effect, as exports need no last mix")
     standalone(config.gossip.codec)
     parse_rule(config.topology)
     aggregation.check(config)

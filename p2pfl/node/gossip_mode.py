@@ -88,14 +88,11 @@ class GossipMode:
             before_update=self._before_update,
             is_halted=self._is_halted,
             before_pause=node.checkpointer.save_if_due,
-            before_end=initiator.mix_whole,
         )
 
     def _before_update(self) -> None:
-        if self._run is not None:
-            self._run.before_update()
-            if self._run.is_early():  # or it might end the run before the others have trained
-                self._node.progress.cycles_of_run = 0
+        if self._run is not None and self._run.is_early():
+            self._node.progress.cycles_of_run = 0  # or it might end before the others have trained
 
     def _is_halted(self) -> bool:
         return self._run is not None and self._run.halts_training()
@@ -111,10 +108,6 @@ class GossipMode:
     async def catch_up(self, peer: str, age: int) -> None:
         """Download the peer's model if it is far ahead of this node's."""
         await self._node.puller.catch_up(peer, age)
-
-    async def before_export(self) -> None:
-        """Mix whole models, since compressed exchanges leave the nodes' models apart."""
-        await self._node.initiator.mix_whole()
 
     async def provenance(self) -> Provenance:
         """Tell who has trained the model, and when they last did so together."""

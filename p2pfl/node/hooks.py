@@ -57,9 +57,6 @@ class Run(Service, Protocol):
     def keeps_apart(self, peer: str) -> bool:
         """Return whether a member must not mix with this node."""
 
-    def before_update(self) -> None:
-        """Take note that the node is about to add an update of its own."""
-
     def stays(self, reason: str) -> bool:
         """Return whether the node stays for now, although this stop condition holds."""
 
@@ -76,14 +73,22 @@ class Keeping(Protocol):
     async def run(self) -> None:
         """Write what is to be kept, until cancelled."""
 
-    async def before_update(self, *, is_second_half: bool) -> None:
+    async def before_update(self) -> None:
         """Look at the model before the node adds an update of its own."""
 
-    def on_evaluation(self, found: Evaluation, age: int, weights: Callable[[], Vector]) -> None:
-        """Take an evaluation; `weights` returns a copy of what was measured."""
+    def present(self) -> Vector:
+        """Return the weights that stand for the swarm now."""
 
-    async def score_kept(self, evaluate: Callable[[Vector], Awaitable[Evaluation]]) -> None:
-        """Evaluate a kept model that lacks a score."""
+    def on_evaluation(self, found: Evaluation, age: int, weights: Callable[[], Vector]) -> None:
+        """Take an evaluation of those; `weights` returns a copy of what was measured."""
+
+    def on_own_evaluation(self, found: Evaluation) -> None:
+        """Take an evaluation of the node's own model."""
+
+    async def score_kept(
+        self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
+    ) -> Evaluation | None:
+        """Return the evaluation of a kept model that users get in place of the present one."""
 
     async def before_checkpoint(self) -> Provenance:
         """Describe the model that is about to be saved."""

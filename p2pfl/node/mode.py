@@ -47,9 +47,6 @@ class Mode(Protocol):
     async def catch_up(self, peer: str, age: int) -> None:
         """Take the model of a peer that was just met, if its age calls for that."""
 
-    async def before_export(self) -> None:
-        """Bring the model into the state in which a user may take it away."""
-
     async def provenance(self) -> Provenance:
         """Describe the model as it is now, for a checkpoint."""
 

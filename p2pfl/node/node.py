@@ -20,6 +20,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core import events
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
+from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.generations import steps_of
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.links.data_plan import DataPlan
@@ -234,6 +235,7 @@ class Node:
             steps_apart=saved.provenance.steps_unshared,
             first_seq=first_seq,
         )
+        self.state.mean = SwarmMean(saved.mean, self.state.age, models_seen=saved.cycles)
         if not saved.is_last and pace.loss_s() > LOSS_S:
             self.state.catching_up.fall_behind()
         self.recorder = Recorder(journal, clock, config.limits.max_peers)
@@ -554,8 +556,7 @@ class Node:
         return [one for one in self.documents.store if not is_of_other_run(one.author)]
 
     async def prepare_export(self) -> None:
-        """Mix whole models if exchanges are compressed, and write a checkpoint."""
-        await self._guarded(self.mode.before_export(), "export")
+        """Write a checkpoint, and the kept models."""
         if not self.responder.is_leaving:
             await self._save()
 
@@ -658,7 +659,6 @@ class Node:
         stop = self.config.stop
         if stop.minutes is not None:
             await asyncio.sleep(self.started_at + limit_s(stop) - self.clock())
-            await self.initiator.mix_whole()
             raise Finished(stop_reason(stop, seconds=limit_s(stop)))
 
     # --- evidence and shutdown -------------------------------------------------------------------

@@ -87,6 +87,7 @@ FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "cycle_s": lambda node: node.state.cycle_s,
     "loss": lambda node: node.progress.loss,
     "accuracy": lambda node: node.progress.accuracy,
+    "own_accuracy": lambda node: node.progress.own_accuracy,
     "test": lambda node: format_metrics(node.progress.evaluation),
     "epsilon_spent": lambda node: _privacy(node).get("spent"),
     "budget_left": lambda node: _privacy(node).get("share_left"),

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any, Protocol, TypeVar
 
+import numpy as np
+
+from p2pfl.core.parameters import Vector, chunks
 from p2pfl.ports import Executor
 
 T = TypeVar("T")
@@ -55,3 +58,16 @@ class Serial:
         """Wait until no other call runs, and keep the others waiting."""
         async with self._lock:
             yield self._executor
+
+
+async def copy_of(weights: Vector, out: Vector | None = None) -> Vector:
+    """Copy a model, (d,) float32, without holding up the event loop; into `out` if given."""
+    copy = np.empty_like(weights) if out is None else out
+
+    def by_chunks() -> Iterator[None]:
+        for at in chunks(weights.size):
+            copy[at] = weights[at]
+            yield
+
+    await drive(by_chunks())
+    return copy

@@ -26,11 +26,15 @@ class Credit:
     Args:
         me, name: this node's.
         saved: the provenance of the checkpoint that the node starts from.
+
+    Attributes:
+        of_mean: the trainers as of the latest flow, who are thus in the estimate of the mean.
     """
 
     def __init__(
         self, *, me: str, name: str, state: GossipState, peers: PeerTable, saved: Provenance
     ) -> None:
+        self.of_mean: frozenset[str] = frozenset()
         self._me = me
         self._run = saved.run
         self._state = state
@@ -43,15 +47,15 @@ class Credit:
         self._of_flows: dict[str, frozenset[str]] = {}
         self._heard: dict[str, frozenset[str]] = {}
 
-    def enter_run(self, number: int) -> bool:
-        """Return whether this is another run than before; nobody has trained in it then."""
+    def enter_run(self, number: int) -> None:
+        """Take the number of the node's run; nobody has trained in a new one."""
         if number == self._run:
-            return False
+            return
+        self.of_mean = frozenset()
         self._run = number
         self._trainers = Trainers(self._me, (), self._state.own_steps, self._state.lineage)
         self._of_flows = dict.fromkeys(self._of_flows, frozenset())
         self._heard.clear()
-        return True
 
     def keys(self) -> frozenset[str]:
         """Return the keys of those who have trained the weights as they are now."""
@@ -101,6 +105,7 @@ class Credit:
         if outcome in (Outcome.FLOW, Outcome.SWAP):
             self.keys()
             self._trainers.add(keys)
+            self.of_mean = self._trainers.keys
         elif outcome == Outcome.CAUGHT_UP and role == "responder":
             self._trainers.offer(keys)
             self.keys()

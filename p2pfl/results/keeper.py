@@ -8,18 +8,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import replace
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters import Vector, read_only
+from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.provenance import (
     BEST,
     HISTORY,
     LATEST,
+    MEAN,
     SEALED,
     SHARED,
     Provenance,
@@ -28,7 +28,6 @@ from p2pfl.core.results.provenance import (
     is_negligible,
 )
 from p2pfl.core.results.seal import model_digest
-from p2pfl.errors import LearnerError, TaskError
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelStore
 from p2pfl.results.model_writer import ModelWriter
@@ -52,7 +51,7 @@ class Keeper:
     Attributes:
         watch: warns of a fall of the score.
         results: stores sealed models.
-        shared: guesses when the swarm last trained together, and has the model of that moment.
+        shared: has the mean from the time when the swarm last trained together.
     """
 
     def __init__(
@@ -103,6 +102,7 @@ class Keeper:
             model=shared,
             on_new_company=self._make_history_due,
         )
+        self._evaluated: tuple[Provenance, Evaluation] | None = None
         self._history_age = state.age
         self._started_at = clock()
         self._history_due = clock() + config.checkpoint_every_s
@@ -118,6 +118,10 @@ class Keeper:
         """Describe the model as it is now."""
         return self.shared.latest()
 
+    def present(self) -> Vector:
+        """Return the swarm's mean, or the own weights of a node that is alone; both may change."""
+        return self.shared.present()
+
     def has_outgrown_seal(self) -> bool:
         """Whether the sealed model is from before most of the learning."""
         return self.sealed is not None and is_negligible(self.sealed.provenance, self.latest())
@@ -125,8 +129,8 @@ class Keeper:
     def default(self) -> str:
         """Name the swarm's result."""
         if not self._store.is_enabled:
-            return LATEST
-        shared = self.shared.model.provenance if self.shared.model else None
+            return self.latest().present
+        shared = self.shared.described()
         sealed = self._fitting_sealed()
         of_sealed = sealed.provenance if sealed else None
         if of_sealed and of_sealed.sealed and of_sealed.sealed.is_interim:
@@ -156,7 +160,10 @@ class Keeper:
         """
         await self.shared.copy_if_shared()
         choice = choice or self.default()
-        if choice == LATEST or (choice == SHARED and self.latest().is_shared):
+        latest = self.latest()
+        if choice == MEAN or (choice == SHARED and latest.is_shared):
+            return self.results.model(self.present().copy(), latest) if latest.has_mean else None
+        if choice == LATEST:
             return None
         if choice == SHARED and self.has(SHARED):
             return self.shared.lend()
@@ -168,12 +175,12 @@ class Keeper:
         choice = self.default()
         if model := {SEALED: self.sealed, SHARED: self.shared.model}.get(choice):
             return model.weights
-        return self._state.x if choice == LATEST else self._store.load(choice).weights
+        return self.present() if choice in (MEAN, LATEST) else self._store.load(choice).weights
 
     # --- scores -----------------------------------------------------------------------------------
 
     def on_evaluation(self, found: Evaluation, age: int, weights: Callable[[], Vector]) -> None:
-        """Take an evaluation of the latest model; `weights` returns a copy of what was measured."""
+        """Take a score of the present model; `weights` returns what was measured, to keep."""
         score = self.results.score_of(found)
         if score is None:
             return
@@ -181,14 +188,27 @@ class Keeper:
         self.shared.observe()
         self._warn(score, found, age)
         if self.is_best(found):
-            self._best = replace(self.latest(), age=age, score=score)
+            self._best = replace(self.latest().of_model(MEAN), age=age, score=score)
             self._writer.pending[BEST] = self.results.model(weights(), self._best)
 
-    async def score_kept(self, evaluate: Callable[[Vector], Awaitable[Evaluation]]) -> None:
-        """Evaluate the shared model, once the swarm has parted."""
-        if (shared := self.shared.unscored()) is not None:
-            with suppress(LearnerError, TaskError):  # it then keeps its approximate score
-                self.shared.on_evaluation(shared, await evaluate(read_only(shared.weights)))
+    def on_own_evaluation(self, found: Evaluation) -> None:
+        """Take an evaluation of the node's own model."""
+        self.shared.own_score = self.results.score_of(found)
+
+    async def score_kept(
+        self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
+    ) -> Evaluation | None:
+        """Evaluate the shared model once the swarm has parted; return that while users get it."""
+        can_score = self.has(SHARED) and not self._learner.has_private
+        if not can_score or self.latest().is_shared or (shared := self.shared.lend()) is None:
+            return None
+        if self._evaluated is None or self._evaluated[0].at != shared.provenance.at:
+            if (found := await evaluate(shared.weights)) is None:
+                return None
+            self._evaluated = shared.provenance, found
+            self.shared.on_evaluation(shared, found)
+        is_result = default_choice(self.latest(), self.shared.described(), self._best) == SHARED
+        return self._evaluated[1] if is_result else None
 
     def is_best(self, found: Evaluation) -> bool:
         """Whether a model with this evaluation is to be kept as the best; any thread may ask."""
@@ -221,9 +241,9 @@ class Keeper:
             if self._store.is_enabled:
                 await self._write_due()
 
-    async def before_update(self, *, is_second_half: bool) -> None:
+    async def before_update(self) -> None:
         """Look at the model before the node adds an update of its own."""
-        await self.shared.before_update(is_second_half=is_second_half)
+        await self.shared.before_update()
 
     async def before_checkpoint(self) -> Provenance:
         """Write the shared model if a checkpoint no longer is one; describe that checkpoint."""
@@ -259,7 +279,7 @@ class Keeper:
         if self.shared.model is not None and latest.is_shared:
             self.shared.add_to_history()
         else:
-            x = self._state.x  # a large model is written as it changes, like a checkpoint
+            x = self.present()  # a large model is written as it changes, like a checkpoint
             await self._writer.write(
                 self.results.model(x if x.size > PART_VALUES else x.copy(), latest), HISTORY
             )

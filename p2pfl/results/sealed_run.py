@@ -107,10 +107,6 @@ class SealedRun:
         """Return whether a member must not mix with this node; after the end, no site does."""
         return self.sealer.is_of_other_run(peer)
 
-    def before_update(self) -> None:
-        """Take the weights into the average from which candidates are frozen."""
-        self.sealer.before_update()
-
     def stays(self, reason: str) -> bool:
         """Return whether the node stays to seal a last model with the others."""
         return self.sealer.departure.on_stop(reason, self.sealer.clock())

@@ -33,7 +33,6 @@ from p2pfl.results.departure import Departure
 from p2pfl.results.hosting import Hosting
 from p2pfl.results.result_store import ResultStore
 from p2pfl.results.rules import wording
-from p2pfl.results.rules.average import RunningAverage
 from p2pfl.results.rules.ends import ENDS, Ends
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.results.rules.phases import Phase
@@ -98,11 +97,9 @@ class Sealer:
     hosting: Hosting | None = None
     is_alone_since_start: bool = True
     _ends: Reader[Ends] = field(default_factory=lambda: Reader(ENDS))
-    _averaged_trainers: frozenset[str] = frozenset()
     departure: Departure = field(init=False)
     _proposer: Proposer = field(init=False)
     _answers: Answers = field(init=False)
-    _average: RunningAverage = field(default_factory=RunningAverage)
     _statements: Reader[Statement] = field(default_factory=lambda: Reader(STATEMENT))
     _published: Statement | None = None
     _evaluated: tuple[bytes, Evaluation] | None = None
@@ -218,17 +215,12 @@ class Sealer:
         final = self.final
         return final is None or peer in final.candidate.named or not self.peers.has_data(peer)
 
-    def trained_by(self, keys: frozenset[str] | None = None) -> dict[str, str]:
-        """Return the names by id of these trainers; by default those of the present weights."""
+    def trained_by(self) -> dict[str, str]:
+        """Return the names, by id, of those who have trained the present weights."""
         ledger = self.sealing.ledger
         known = dict(ledger.own.result.trainers) if ledger.own.result else {}
         known |= {node: one.name for node, one in ledger.statements.items()}
-        return self.credit.named(self.credit.keys() if keys is None else keys, known)
-
-    def before_update(self) -> None:
-        """Call before the node adds an update of its own."""
-        self._average.add(self.state.x, self.state.age, self.state.lineage)
-        self._averaged_trainers = self.credit.keys()
+        return self.credit.named(self.credit.keys(), known)
 
     async def finish(self) -> None:
         """Ask for the run to end now."""
@@ -280,8 +272,7 @@ class Sealer:
     def _follow_run(self) -> None:
         run = self.sealing.ledger.own.run
         self.on_run(run)
-        if self.credit.enter_run(run):
-            self._averaged_trainers = frozenset()
+        self.credit.enter_run(run)
 
     def _situation(self) -> Situation:
         return Situation(
@@ -398,16 +389,17 @@ class Sealer:
 
     def _fresh(self) -> Proposal:
         sealing, state = self.sealing, self.state
-        frozen = self._average.frozen(state.x, state.age, state.lineage, state.cycle_steps)
+        # the mean moves only with flows, so it lacks what a site has learnt alone
+        is_in_company = len(sealing.roster.sites) > 1 and state.mean.is_current(state.age)
+        has_all = self.credit.of_mean >= self.credit.keys()
+        frozen = (state.swarm_model() if is_in_company and has_all else state.x).copy()
         model = self.copies.add(frozen)
         overhead = _ROUND_BYTES + _STATEMENTS_PER_ROUND * self._statements.nbytes
         if sealing.members:  # or a tiny model would wait for minutes for each seal that it needs
             overhead = min(overhead, 2 * frozen.nbytes)
         cost = 2 * frozen.nbytes + overhead
         sealing.pace.on_proposal(state.own_steps, self._situation().traffic_bytes, cost)
-        is_averaged = self._average.is_usable(state.age, state.lineage, state.cycle_steps)
-        trainers = self.trained_by(self._averaged_trainers if is_averaged else None)
-        candidate = self._proposer.fresh_candidate(model, trainers)
+        candidate = self._proposer.fresh_candidate(model, self.trained_by())
         return Proposal(candidate, model, drafts=self._answers.drafts_among(candidate.sites))
 
     def _next_draft(self, draft: Proposal) -> Proposal:
@@ -452,6 +444,6 @@ class Sealer:
         state = self.state
         if self.config.fault_model != "byzantine" or proposal.candidate.ending:
             return True
-        own = self._average.frozen(state.x, state.age, state.lineage, state.cycle_steps)
+        own = state.swarm_model()
         moved = math.sqrt(squared(state.x - own))
         return math.sqrt(squared(weights - own)) <= state.distances.clip() + 2 * moved

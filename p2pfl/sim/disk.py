@@ -12,7 +12,7 @@ from pathlib import Path
 from p2pfl.core.parameters import Layout
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.results.listing import Listed, Listing, model_id
-from p2pfl.core.results.provenance import LATEST
+from p2pfl.core.results.provenance import LATEST, MEAN
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.node.training.kept_models import without_training
 from p2pfl.ports import Checkpoint, StoredModel
@@ -41,11 +41,11 @@ class File:
         path = _FOLDER / self.id
         return Listed(self.id, path, self.reason, saved.provenance, self.layout.digest, nbytes)
 
-    def stored(self) -> StoredModel:
+    def stored(self, name: str = MEAN) -> StoredModel:
         """A copy of it, as a real file would be read."""
         about = {name.replace(" ", "_"): text for name, text in self.layout.facts.items()}
         about["layout"] = self.layout.digest
-        saved = replace(without_training(self.saved), peers=self.saved.peers)
+        saved = replace(without_training(self.saved.as_model(name)), peers=self.saved.peers)
         return StoredModel(_FOLDER / self.id, self.layout, _copy(saved), about)
 
 
@@ -128,7 +128,7 @@ class Disk:
         listed = listing.find(choice or listing.default)
         if listed is None:
             raise ConfigError(f"the simulated disk has no model '{choice or LATEST}'")
-        return self._files()[listed.id].stored()
+        return self._files()[listed.id].stored(choice or listing.default)
 
     def checkpoint(self) -> StoredModel | None:
         """Load the newest readable checkpoint that a node has written."""
@@ -245,4 +245,5 @@ def _copy(checkpoint: Checkpoint) -> Checkpoint:
         momentum=None if checkpoint.momentum is None else checkpoint.momentum.copy(),
         previous=None if checkpoint.previous is None else checkpoint.previous.copy(),
         correction=None if checkpoint.correction is None else checkpoint.correction.copy(),
+        mean=None if checkpoint.mean is None else checkpoint.mean.copy(),
     )

@@ -38,8 +38,8 @@ def test_the_most_precise_codec_that_fits_is_chosen(budget, rate, codec, share):
 
 @virtual(latency_s=0.002)
 async def test_a_link_that_slows_tenfold_gets_a_tenth_within_ten_exchanges_and_recovers(swarm):
-    node = swarm.start_averaging("a1", normal(200_000), train={"cycle_min_s": 0.2})
-    other = swarm.start_averaging("b2", normal(200_000, 1), train={"cycle_min_s": 1000})
+    node = swarm.start_averaging("a1", normal(800_000), train={"cycle_min_s": 0.2})
+    other = swarm.start_averaging("b2", normal(800_000, 1), train={"cycle_min_s": 1000})
 
     async def share_after_ten(rate):
         limit(other, rate)
@@ -100,16 +100,21 @@ async def test_a_slow_node_that_starts_no_exchanges_is_picked_again(swarm):
 
 
 @virtual(latency_s=0.002)
-async def test_the_last_mixing_on_a_slow_line_does_not_wait_for_other_exchanges(swarm):
-    node = swarm.start_averaging("a1", normal(30_000), train={"cycle_min_s": 0.1})
-    swarm.start_averaging("b2", normal(30_000), train={"cycle_min_s": 1000})
-    limit(node, 125e3)
-    await asyncio.sleep(8)
-    node.state.open("a peer that takes long", node.clock() + 60)
+async def test_a_slow_line_is_never_idle_and_no_model_goes_to_a_sleeper(swarm):
+    node = swarm.start_averaging("a1", normal(20_000), train=FAST)
+    limit(node, 100e3)
+    for name in NAMES[1:5]:
+        sleeper = swarm.start_averaging(name, normal(20_000), train={"cycle_min_s": 1000})
+    await asyncio.sleep(3)
+    while sleeper.id in node.state.open_exchanges.busy_peers():  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    sleeper.transport.is_asleep = True
     await asyncio.sleep(1)
-    await node.initiator.mix_whole()
-    last = swarm.memories["a1"].of(Exchanged)[-1]
-    assert last.outcome == "flow" and last.bytes_in > 30_000
+    swarm.memories["a1"].events.clear()
+    await asyncio.sleep(4)
+    exchanges = swarm.memories["a1"].of(Exchanged)
+    assert sleeper.id not in {one.peer for one in exchanges}
+    assert sum(one.seconds for one in exchanges) == pytest.approx(4, rel=0.1)
 
 
 @virtual(latency_s=0.002)
@@ -124,12 +129,12 @@ async def test_one_lost_model_does_not_make_a_link_slow(swarm):
 
 
 @virtual(latency_s=0.002)
-async def test_a_cautious_first_exchange_on_a_fast_link_calls_for_no_last_mixing(swarm):
-    once = {"train": {"cycle_min_s": 1000}, "gossip": {"exchanges_per_cycle": 1}}
-    node, peer = swarm.start_all_averaging([normal(100_000)] * 2, **once)
-    await asyncio.sleep(1)
-    assert node.state.times.of(peer.id).choice.share < 1
-    assert not node.initiator.is_compressing
+async def test_a_small_first_exchange_does_not_make_a_fast_link_slow(swarm):
+    node, peer = swarm.start_all_averaging([normal(100_000)] * 2)
+    await asyncio.sleep(2)
+    assert swarm.memories["a1"].of(Exchanged)[0].bytes_in < 1 << 14
+    assert node.state.times.of(peer.id).choice[:2] == ("float32", 1)
+    assert not node.state.link_policy.takes_turns
 
 
 @pytest.mark.slow

@@ -21,7 +21,6 @@ from p2pfl.lan.storage.restore import restore
 from p2pfl.learning.task import find_task, prepare
 from p2pfl.node.status import describe
 from p2pfl.node.training.kept_models import KeptModels
-from p2pfl.ports import Update
 from tests.node.swarm import NAMES, Quadratic, targets, virtual
 
 PACE = {"cycle_min_s": 0.25, "evaluate_every_s": 1.0}
@@ -85,7 +84,7 @@ async def test_nodes_that_end_one_after_another_all_keep_the_swarms_model(
 
 
 @virtual
-async def test_the_result_stays_the_latest_if_a_peer_leaves_after_the_last_update(swarm, tmp_path):
+async def test_the_result_stays_the_mean_if_a_peer_leaves_after_the_last_update(swarm, tmp_path):
     start(swarm, tmp_path, "a1", learner(range(5)))
     start(swarm, tmp_path, "b2", learner(range(5, 10)))
     await asyncio.sleep(4)
@@ -93,10 +92,11 @@ async def test_the_result_stays_the_latest_if_a_peer_leaves_after_the_last_updat
         swarm.nodes[name].trainer._wait_s = lambda: 60.0  # as when a loop has ended
         await asyncio.sleep(0.6)
     keeper = swarm.nodes["a1"].keeper
-    assert keeper.default() == "latest"
+    assert keeper.default() == "mean"
+    together = keeper.final_weights().copy()
     await swarm.stop("b2")
     await asyncio.sleep(2)
-    assert keeper.default() == "latest"
+    assert keeper.final_weights() == pytest.approx(together, abs=0.05)
 
 
 @pytest.mark.slow
@@ -271,58 +271,81 @@ async def test_kept_models_respect_the_disks_wear_and_still_save_the_shared_one(
     assert list_models(tmp_path / "a1").shared.provenance.age > 0.9 * age
 
 
-class PullingLoop(Quadratic):
-    """Every step pulls one way, so a weight tells how many more steps one side has in a model."""
-
-    is_loop = True
-    evaluation_steps = None
-    steps = 10
-
-    def step(self, weights, steps, drift):
-        return Update(self.target * self.steps, self.steps, 1.0, 0.1)
+def loop_of(classes):
+    loop = learner(classes)
+    step = loop.step
+    loop.is_loop, loop.evaluation_steps = True, None
+    loop.step = lambda weights, steps, drift: step(weights, 25, drift)
+    return loop
 
 
-async def loops_in_step(swarm, folder):
-    """a1 updates every 8 s, b2 two seconds later; returns shortly after they both have."""
-    train = {"cycle_min_s": 8.0, "momentum": 0.0}
-    nodes = []
-    for name, pull in (("a1", 1.0), ("b2", -1.0)):
-        loop = PullingLoop(np.full(4, pull, np.float32))
-        nodes.append(start(swarm, folder, name, loop, train=train))
-        await asyncio.sleep(2)
-    await asyncio.sleep(40)
-    return nodes
-
-
-async def result_of(node):
-    kept = await node.keeper.result(None)
-    return (node.state.x if kept is None else kept.weights).copy()
-
-
-@pytest.mark.parametrize("leaving", [0, 1])
+@pytest.mark.parametrize("ending", [0, 1])
+@pytest.mark.parametrize("lag_s", [0.5, 4, 6.5])
 @virtual
-async def test_a_loop_with_long_cycles_keeps_a_model_with_both_last_updates(
-    swarm, tmp_path, leaving
-):
-    nodes = await loops_in_step(swarm, tmp_path)
-    staying = nodes[1 - leaving]
-    together = staying.state.x.copy()
-    await swarm.stop(("a1", "b2")[leaving])
+async def test_loops_with_long_cycles_both_end_with_all_classes(swarm, tmp_path, ending, lag_s):
+    """Each update pulls both models to one side's classes, so no moment's model is that good."""
+    train = {"cycle_min_s": 8.0}
+    nodes = [start(swarm, tmp_path, "a1", loop_of(range(5)), train=train)]
+    await asyncio.sleep(lag_s)
+    nodes.append(start(swarm, tmp_path, "b2", loop_of(range(5, 10)), train=train))
+    await asyncio.sleep(32.3 - (0 if ending else lag_s))
+    nodes[ending].trainer._wait_s = lambda: 1000.0
+    nodes[ending].trainer.after_cycle = lambda: None
+    await asyncio.sleep(0.7 + (8 - lag_s if ending else lag_s))  # for the peer's next update
+    await swarm.stop(NAMES[ending])
     await asyncio.sleep(16)
-    assert abs(staying.state.x - together).min() >= 10
-    assert await result_of(staying) == pytest.approx(together, abs=0.01)
+    await swarm.stop_all()
+    for name in NAMES[:2]:
+        assert accuracy(tmp_path / name) > 0.83 > accuracy(tmp_path / name, "latest")
 
 
 @virtual
-async def test_a_loop_that_has_ended_leaves_out_a_peers_later_cycle(swarm, tmp_path):
-    leader, follower = await loops_in_step(swarm, tmp_path)
-    together = follower.state.x.copy()
-    follower.trainer._wait_s = lambda: 60.0
-    follower.keeper.shared.after_last_update()
-    await asyncio.sleep(8)
-    assert follower.state.x == pytest.approx(together + 5, abs=0.01)
-    assert await result_of(follower) == pytest.approx(together, abs=0.01)
-    assert leader.keeper.default() == "latest"
+async def test_the_mean_is_shown_and_exported_and_survives_a_restart(swarm, tmp_path):
+    node = start(swarm, tmp_path, "a1", learner(range(5)))
+    start(swarm, tmp_path, "b2", learner(range(5, 10)))
+    await asyncio.sleep(3)
+    assert describe(node)["accuracy"] > describe(node)["own_accuracy"] + 0.05
+    await swarm.stop("a1")
+    mean = node.state.swarm_model()
+    for name in (None, "mean", "shared"):
+        assert (choose_model(tmp_path / "a1", name).saved.weights == mean).all()
+    own = choose_model(tmp_path / "a1", "latest").saved
+    assert (own.weights == node.state.x).all()
+    assert own.provenance.score.accuracy == describe(node)["own_accuracy"]
+    assert (start(swarm, tmp_path, "a1", learner(range(5)), 2).state.swarm_model() == mean).all()
+
+
+@virtual
+async def test_a_node_that_is_left_alone_shows_the_accuracy_of_what_it_exports(swarm, tmp_path):
+    node = start(swarm, tmp_path, "a1", learner(range(5)))
+    start(swarm, tmp_path, "b2", learner(range(5, 10)))
+    await asyncio.sleep(4)
+    await swarm.stop("b2")
+    await asyncio.sleep(6)
+    await swarm.stop("a1")
+    assert describe(node)["accuracy"] == accuracy(tmp_path / "a1")
+    assert describe(node)["own_accuracy"] < describe(node)["accuracy"] - 0.05
+
+
+@virtual
+async def test_where_members_come_and_go_only_a_goodbye_stops_the_mean(swarm, tmp_path):
+    nodes = [
+        start(swarm, tmp_path, name, Quadratic(x))
+        for name, x in zip(NAMES, targets(6), strict=True)
+    ]
+
+    async def default_while_away(*places):
+        for place, node in enumerate(nodes):
+            node.transport.is_unplugged = node.transport.is_asleep = place in places
+        await asyncio.sleep(6)
+        return nodes[0].keeper.default()
+
+    assert await default_while_away() == "mean"
+    assert await default_while_away(3, 4, 5) == "shared"
+    await default_while_away(5)
+    assert await default_while_away(5) == "mean"
+    await swarm.stop("b2")
+    assert await default_while_away(5) == "shared"
 
 
 @virtual

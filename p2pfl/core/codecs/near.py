@@ -41,7 +41,9 @@ _FAIR_DRAWS = 0.2
 _WAIT_KEPT = 0.6
 """Share of a unit's waiting time that is left when it is drawn, and again when it is mixed."""
 _THRESHOLD = 0.6
-"""In rms; it lets a ternary flow carry most of a normal block, 81 % of its squares."""
+"""In rms; it lets a ternary flow carry the most of a normal block."""
+CARRIED = 0.81
+"""That share: a ternary flow of weight c moves a model as far as an exact one of weight 0.81 c."""
 
 _RANGES = (2.0 ** ((np.arange(256) - 180) / 4)).astype(np.float32)
 _FACTORS = np.frombuffer(shake_128(b"p2pfl near").digest(4 * BLOCK), "<u4") | np.uint32(1)

@@ -75,6 +75,7 @@ from p2pfl.core.wire.messages import (
 
 _BUSY_RETRY_S = 0.05
 _NO_HISTORY_RETRY_S = 0.5
+_WEIGHT_SEEN_MIN = 0.01
 _EXPIRIES_PER_HORIZON = 100
 """Expiry scans all entries, so it runs only this often per deduplication window."""
 
@@ -209,6 +210,7 @@ class GossipState(Replica):
     def build_request(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
         """Build the request of an open exchange."""
         exchange.part, exchange.nbytes = snapshot.encoded.part, snapshot.encoded.nbytes
+        exchange.carried = _carried(snapshot.encoded)
         return Exchange(
             seq=exchange.seq,
             age=snapshot.age,
@@ -248,7 +250,8 @@ class GossipState(Replica):
             self.catching_up.on_older_model(exchange.peer, reply.age)
         times = self.times.of(exchange.peer)
         passed = (self.own_steps - exchange.own_steps) / max(self.cycle_steps, 1)
-        times.lag_cycles = smoothed(times.lag_cycles, passed)
+        if not exchange.unresolved:  # or a peer's sleep would count as the usual lag
+            times.lag_cycles = smoothed(times.lag_cycles, passed)
         if (rejection := self.filter.check_reply(exchange, reply)) is not None:
             self.open_exchanges.close(exchange)
             return rejection, None
@@ -296,7 +299,7 @@ class GossipState(Replica):
             return None
         x, payload = self._values(exchange.part), flow.payload
         subtract = subtract_flow_step(x, payload, norm)
-        subtract = self._watched(subtract, exchange.peer, flow, (self.age, flow.age), peers_pace)
+        subtract = self._watched(subtract, exchange.peer, flow, peers_pace)
         if payload.codec == TERNARY:
             x = Part(self.x, exchange.part)
         exchange.is_settling = True
@@ -309,7 +312,7 @@ class GossipState(Replica):
             exchange.settled = at.stop if flows else x.size
             if exchange.settled == x.size:
                 self.open_exchanges.close(exchange)
-                self._budget.settled(flow.weight)
+                self._budget.settled(flow.weight * exchange.carried)
             return flows
 
         def finalize(_: bool) -> None:
@@ -464,7 +467,8 @@ class GossipState(Replica):
         weight = min(self._mixing_rule.weight(meeting), self._config.mixing_weight)
         if self.open_exchanges.is_asking(peer, request.payload.part):
             weight /= 2  # both flows take effect; at full weight they would swap the models
-        weight = min(weight, request.weight, self.max_reply_weight()) * admitted.scale
+        carried = _carried(request.payload)
+        weight = min(weight, request.weight, self.max_reply_weight() / carried) * admitted.scale
         if weight == 0:
             # cached, so that a later duplicate of the request cannot take effect
             self.reply_cache.keep(peer, incarnation, Cancelled(request.seq), now)
@@ -472,7 +476,7 @@ class GossipState(Replica):
         norm = FlowNorm(weight * admitted.max_distance)
         if self._may_over_relax(request):
             weight *= near.OVER_RELAXATION
-        self._budget.answered(weight)
+        self._budget.answered(weight * carried)
         self._absences.on_flow(peer, request.age - self.age, request)
         self._raise_age(request.age)
         self.mixes += 1
@@ -496,7 +500,7 @@ class GossipState(Replica):
             step = add_near_flow_step(x, received, payload, weight, self.ranges, norm)
         else:
             step = add_flow_step(self._values(received.part), received, weight, self._rng, norm)
-        step = self._watched(step, peer, flow, (self.age, request.age), peers_pace)
+        step = self._watched(step, peer, flow, peers_pace)
         mixing = Mixing(received, step, finalize, is_reply=payload is received)
         return flow, MixResult(Outcome.FLOW, weight, tau, norm), mixing
 
@@ -521,14 +525,19 @@ class GossipState(Replica):
             self._config,
         )
 
-    def _watched(
-        self, step: Step, peer: str, flow: Flow, ages: tuple[int, int], peers_pace: float
-    ) -> Step:
+    def _watched(self, step: Step, peer: str, flow: Flow, peers_pace: float) -> Step:
         """Return the step of a flow, from which the update rule and the estimate learn."""
         part = flow.payload.part
         step = self.rule.watch_flow(step, self.x, part, peers_pace)
-        share = self.surroundings.share_of_others(peer) if self.filter.trusts_one_peer else 0.0
-        return self.mean.watch(step, self.x, part, flow.weight, share, ages)
+        if self.robust is not None:
+            # The filter bounds a liar's flow, not the weight that it claims. So here the estimate
+            # is an average of the own model, which no peer can move farther than the model itself.
+            reach = 1.0
+        else:  # a tiny weight would blow up the flow's rounding
+            weight = max(flow.weight, _WEIGHT_SEEN_MIN) * _carried(flow.payload)
+            reach = self.surroundings.share_of_others(peer) / weight
+        nodes = 1 + self.surroundings.degrees(peer)[0]
+        return self.mean.watch(step, self.x, part, reach=reach, nodes=nodes, age=self.age)
 
     def _may_over_relax(self, request: Exchange) -> bool:
         """Whether this is a small part in the near codec, and neither end has other requests out.
@@ -564,6 +573,11 @@ class GossipState(Replica):
         self._next_expiry = now + self._config.dedup_window_s / _EXPIRIES_PER_HORIZON
         self.reply_cache.expire(now)
         return self.open_exchanges.expire(now)
+
+
+def _carried(payload: Encoded) -> float:
+    """Return the share of a mixing weight that takes effect in a request's or a flow's codec."""
+    return near.CARRIED if payload.codec in (NEAR, TERNARY) else 1.0
 
 
 def _as_rule(

@@ -28,6 +28,7 @@ from p2pfl.core.exchange.mixing import (
     Mixing,
 )
 from p2pfl.core.exchange.swarm_mean import SwarmMean
+from p2pfl.core.generations import NEGLIGIBLE_AGE, is_behind
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.parameters.parts import Part, Values, size_of
@@ -115,11 +116,14 @@ class Replica:
         return self.catching_up.is_downloading
 
     def swarm_model(self) -> Vector:
-        """Return the estimate of the swarm's mean, or the own weights if there is none.
+        """Return the estimate of the swarm's mean, (d,) float32; copy it to keep it.
 
-        The array, (d,) float32, goes on changing; copy it to keep it.
+        A node that has never mixed, or has learnt nearly all since it last did, gives its own.
         """
-        return self.x if self.mean.weights is None else self.mean.weights
+        mean = self.mean
+        if mean.weights is None or is_behind(mean.age, self.age, NEGLIGIBLE_AGE):
+            return self.x
+        return mean.weights
 
     def snapshot(self, codec: str, now: float) -> Snapshot:
         """Return the current weights, encoded with `codec`.
@@ -226,6 +230,7 @@ class Replica:
         """Add an aggregation rule's delta, (d,) float32, unless the weights have been replaced."""
         if lineage == self.lineage:
             self.mixes += 1
+            self.mean = SwarmMean()  # it follows only flows
             yield from self._add(moved)
 
     def _add(self, delta: Vector) -> Generator[None, None, tuple[float, float]]:

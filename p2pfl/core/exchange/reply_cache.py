@@ -38,6 +38,7 @@ class OpenExchange:
         unresolved: no valid reply arrived in time, so `QueryOutcome` is needed.
         settled: number of values subtracted before the reply was interrupted.
         is_settling: a flow is being subtracted, so a duplicate reply must be ignored.
+        carried: the share of its weight that takes effect in its codec.
     """
 
     peer: str
@@ -55,6 +56,7 @@ class OpenExchange:
     settled: int = 0
     is_settling: bool = False
     next_attempt: float = 0.0
+    carried: float = 1.0
 
 
 class OpenExchanges:
@@ -105,7 +107,7 @@ class OpenExchanges:
 
     def reserved(self, lineage: int) -> float:
         """Return Q, the total weight reserved by exchanges in flight."""
-        return sum([e.weight for e in self._in_flight.values() if e.lineage == lineage])
+        return sum([e.weight * e.carried for e in self._in_flight.values() if e.lineage == lineage])
 
     def open(
         self, peer: str, own_steps: int, lineage: int, weight: float, now: float

@@ -1,42 +1,90 @@
-"""A running estimate of the mean of the swarm's models, which needs no traffic."""
+"""A running estimate of the mean of the swarm's models, which needs no traffic.
+
+A node's own model x leans to its own data, the more the rarer it mixes; the mean of all does not. A
+flow f of weight c shows the distance to that peer, f / c, in any codec and at both ends. Among N
+nodes, x + (1 - 1 / N) f / c is therefore a sample of the mean, and the estimate averages those:
+
+    m += rate (sample - m)        in the values that the flow covers
+
+The rate falls as in polynomial-decay averaging (Shamir and Zhang, ICML 2013), so the estimate lags
+little while learning is fast. It moves only with flows, and changes neither x nor what is sent.
+"""
 
 from __future__ import annotations
 
-from p2pfl.core.parameters import Vector
+import math
+
+import numpy as np
+
+from p2pfl.core.generations import is_behind
+from p2pfl.core.limits import smoothed
+from p2pfl.core.parameters import Vector, squared
 from p2pfl.core.parameters.parts import Part, Step, Values
 
-YOUTH = 6.0
-RATE_MIN = 0.05
+_YOUTH = 6
+"""A young estimate spans about one in so many of the models that it has seen."""
+_HORIZON_PER_NODE, _HORIZON_MAX = 5, 25
+"""In models. Two nodes need few samples, and end over a point lower with the longest horizon."""
+_LAG_PER_LEAN = 4.0
+"""Where samples lie so much farther from the estimate than from x, in squares, the horizon shrinks.
+Otherwise nodes with like data, while they learn, would be a point better than their estimate."""
+_OUTDATED_AGE = 0.5
 
 
 class SwarmMean:
-    """The estimate of one node.
+    """The estimate of one node; the arguments continue one from a checkpoint.
 
     Attributes:
-        weights: (d,) float32; None until the node has mixed.
+        weights: m, (d,) float32, changed in place; None until the node has mixed.
+        age: that of the own model at the latest flow.
     """
 
-    def __init__(self) -> None:
-        self.weights: Vector | None = None
-        self._seen = 0.0
+    def __init__(self, weights: Vector | None = None, age: int = 0, models_seen: float = 0) -> None:
+        self.weights = weights
+        self.age = age
+        self._models_seen = models_seen
+        self._lag = self._lean = 0.0
+
+    def is_current(self, age: int) -> bool:
+        """Whether there is an estimate, and it has most of the training of a model of this age."""
+        return self.weights is not None and not is_behind(self.age, age, _OUTDATED_AGE)
 
     def watch(
-        self, step: Step, x: Vector, part: bytes, weight: float, share: float, ages: tuple[int, int]
+        self, step: Step, x: Vector, part: bytes, *, reach: float, nodes: int, age: int
     ) -> Step:
-        """Return the step of a flow of this weight into a part of x, and learn from it."""
-        if not weight > 0:
-            return step
-        if self.weights is None:
-            self.weights = x.copy()
+        """Return the step of a flow into a part of x, which now also updates the estimate.
+
+        Args:
+            reach: the multiple of the flow that leads from x to the sample.
+            nodes: this node and its neighbours.
+            age: of x.
+        """
+        if self.weights is None or not self.is_current(age):
+            self.weights, self._models_seen = x.copy(), 0
         own: Values = Part(x, part) if part else x
         mean: Values = Part(self.weights, part) if part else self.weights
-        rate = max(YOUTH / (YOUTH + self._seen), RATE_MIN)
-        self._seen += own.size / x.size
+        horizon = min(1 + self._models_seen / _YOUTH, _HORIZON_PER_NODE * nodes, _HORIZON_MAX)
+        self._models_seen += own.size / x.size
+        has_learnt, self.age = age > self.age, age
 
         def watching(at: slice) -> bool:
             before = own[at].copy()
-            flows = step(at)
-            mean[at] += rate * (before + share / weight * (own[at] - before) - mean[at])
-            return flows
+            if not step(at):
+                return False
+            with np.errstate(over="ignore", invalid="ignore"):
+                move = own[at] - before
+                move *= reach
+                lean = squared(move)
+                move += before
+                move -= mean[at]
+                lag = squared(move)
+            if not math.isfinite(lag + lean):  # x has overflowed, and will be rolled back
+                return True
+            if has_learnt:  # without new steps the models soon agree, however much they lean
+                self._lag, self._lean = smoothed(self._lag, lag), smoothed(self._lean, lean)
+            haste = max(self._lag / (_LAG_PER_LEAN * self._lean), 1) if self._lean else 1
+            move *= min(haste / horizon, 1)
+            mean[at] += move
+            return True
 
         return watching

@@ -15,6 +15,7 @@ from p2pfl.core.links import links
 from p2pfl.core.links.cpu_load import IDLE, LoadMeter
 from p2pfl.core.links.links import Basis, Choice, PeerTimes
 from p2pfl.core.links.repeats import Repeats
+from p2pfl.core.parameters import LARGE_VALUES
 
 LARGE_BYTES = 1 << 15
 
@@ -32,6 +33,11 @@ _REMEASURE_EVERY = 16
 """So often a part goes uncompressed, in case the codec's own time makes a link seem slow."""
 _CPU_MARGIN = 2.0
 """A transfer measures its link only if it takes so many times what the processors explain."""
+_TRIAL_BYTES, _TRIAL_S = 1 << 14, 0.05
+"""The first exchange is this small, and shows a slow line if it takes so long. A swarm that began
+with `links.FIRST_BYTES` would jam such lines for seconds."""
+_NEAR_S = 0.5
+"""The time that an exchange may take if it then carries the whole model, and not a part."""
 _HEADROOM = 2
 """So many transfers in a row must show that a link is the limit, where it was not before."""
 
@@ -69,6 +75,9 @@ class LinkPolicy:
         self._latest_budget: float = links.FIRST_BYTES
         self._partial_exchanges = 0
         self._initiated_at = -math.inf
+        # a tiny model jams no line, and a large one has too few exchanges to spare one
+        is_worth_a_trial = round_trip_nbytes("float32", size) > LARGE_BYTES and size <= LARGE_VALUES
+        self._is_untried = config.codec == AUTO and not is_robust and is_worth_a_trial
 
     # --- what to send ---------------------------------------------------------------------------
 
@@ -77,6 +86,11 @@ class LinkPolicy:
         if self.meter.load.is_busy and self._config.is_auto("exchanges_per_cycle"):
             return 1
         return self._config.exchanges_per_cycle
+
+    @property
+    def takes_turns(self) -> bool:
+        """Whether the node's line is slow, or may be, so that its exchanges follow one another."""
+        return self._is_untried or self._times.is_slow
 
     def needs_whole(self, peer: str) -> bool:
         """Whether either end is in robust mode."""
@@ -108,6 +122,8 @@ class LinkPolicy:
             basis = self._basis_of_rate(peer)
             if basis is Basis.LINK_RATE and (link := self._times.known(peer)) and link.headroom:
                 rate = math.inf
+            if self._is_untried and rate == math.inf:
+                rate, budget = 0.0, _TRIAL_BYTES
             if plan_bytes_per_s is not None:
                 rate = 0.0
                 budget = min(budget, _PLAN_EVERY_S * plan_bytes_per_s)
@@ -150,6 +166,9 @@ class LinkPolicy:
         if rate >= links.FAST_BYTES_PER_S:
             seconds = max(seconds, links.FAST_S)
         budget = rate * min(seconds, links.LONGEST_S)
+        whole = round_trip_nbytes(NEAR, self._size)
+        if whole <= rate * _NEAR_S and rate < min(links.MEDIUM_BYTES_PER_S, link.rate_limit):
+            budget = max(budget, whole)
         if not link.rates:
             return min(budget, self._latest_budget, links.NEW_PEER_BYTES)
         return budget
@@ -195,9 +214,13 @@ class LinkPolicy:
             self._on_transfer(peer, sent, sent.nbytes, seconds)
 
     def _on_transfer(self, peer: str, sent: Encoded, nbytes: int, seconds: float) -> None:
-        is_cpu_bound = seconds < _CPU_MARGIN * self._cpu_s(peer, sent.codec, sent.size)
-        self._times.on_transfer(peer, nbytes, seconds, is_cpu_bound=is_cpu_bound)
         link = self._times.of(peer)
+        cpu_s = _CPU_MARGIN * self._cpu_s(peer, sent.codec, sent.size)
+        is_trial, self._is_untried = self._is_untried and sent.codec != "float32", False
+        if is_trial and nbytes <= LARGE_BYTES and seconds < link.latency_s + cpu_s + _TRIAL_S:
+            return  # it was too small to measure a line that is not slow
+        is_cpu_bound = seconds < cpu_s
+        self._times.on_transfer(peer, nbytes, seconds, is_cpu_bound=is_cpu_bound)
         if is_cpu_bound and sent.codec == "float32":
             link.headroom = _HEADROOM
         elif link.headroom:
@@ -239,12 +262,7 @@ class LinkPolicy:
         """Four round trips at the lowest recent rate, and more if giving up would waste much."""
         times = self._times
         rate = max(min((times.rate(peer), *times.of(peer).rates)), _LEAST_RATE_BYTES_PER_S)
-        if nbytes <= LARGE_BYTES:
+        if nbytes <= LARGE_BYTES and not self._is_untried:
             return 8 * nbytes / rate
         rate = rate if rate < math.inf else _FIRST_RATE_BYTES_PER_S
         return _FIRST_TIMEOUT_S + 8 * nbytes / rate
-
-
-def is_lossy(choice: Choice) -> bool:
-    """Whether an exchange carries less than the whole model, which leaves models farther apart."""
-    return choice.codec == NEAR or choice.share < 1

@@ -161,6 +161,10 @@ class PeerTable:
         member = self._members.member(peer)
         return member.incarnation if member else -1
 
+    def heard_at(self, peer: str, now: float) -> float:
+        """When a peer last spoke; one that is vouched for is spoken of all the time."""
+        return now if peer in self.reachability.indirect else self._members.last_heard(peer)
+
     def has_left(self, peer: str) -> bool:
         """Whether a peer has said that it shuts down, as opposed to having failed."""
         member = self._members.member(peer)

@@ -12,6 +12,7 @@ from p2pfl.core.generations import generation_of
 from p2pfl.core.results.provenance import (
     BEST,
     LATEST,
+    MEAN,
     SEALED,
     SHARED,
     Provenance,
@@ -114,12 +115,15 @@ class Listing:
     def named(self) -> dict[str, Listed]:
         """The models that have a name."""
         found = {LATEST: self.latest, SEALED: self.sealed, SHARED: self.shared, BEST: self.best}
+        if self.latest is not None and self.latest.provenance.has_mean:
+            found[MEAN] = self.latest
         named = {name: model for name, model in found.items() if model is not None}
         return named | self.results()
 
     def find(self, choice: str) -> Listed | None:
-        """The model of this name or id."""
-        return (self.named() | {model.id: model for model in self.models}).get(choice.lower())
+        """The model of this name or id; the mean of a node that is alone is its own model."""
+        found = {MEAN: self.latest, **self.named(), **{model.id: model for model in self.models}}
+        return found.get(choice.lower())
 
     def fitting(self) -> list[Listed]:
         """The models with the latest's layout; a table's can change as members agree on it."""

@@ -2,22 +2,24 @@
 
 A model that trains on after other members have stopped forgets what only they knew. So the result
 is the *sealed* model, which every site has signed. Without a current one, as beside training loops,
-it is the last *shared* model, unless a later one has plainly outgrown it.
+it is the node's estimate of the swarm's *mean*. While members are missing, it is the mean that all
+last *shared*, unless a later one has plainly outgrown that. The node's own model is the *latest*.
 """
 
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
-from p2pfl.core.generations import generation_of, is_behind, steps_of
+from p2pfl.core.generations import NEGLIGIBLE_AGE, generation_of, is_behind, steps_of
 from p2pfl.core.results.seal import Seal, pack, unpack_seal
 from p2pfl.errors import WireError
 from p2pfl.support.units import list_text
 
 LATEST = "latest"
+MEAN = "mean"
 SHARED = "shared"
 BEST = "best"
 HISTORY = "history"
@@ -27,8 +29,6 @@ DAY_S = 86_400.0
 """After so long without the missing members, those who are left are the swarm."""
 TOLERANCE = 0.02
 """A difference in accuracy that is not worth the risk of having forgotten something."""
-_NEGLIGIBLE_AGE = 0.05
-"""A model with this share of a later one's training had hardly begun to learn."""
 _OUTGROWN_AGE = 0.5
 """A seal with less of a shared model's training is from a swarm that was stopped between two."""
 _LARGE_GAIN = 0.1
@@ -143,6 +143,9 @@ class Provenance:
         steps_apart: how much of `age` was added since, without some or all of them.
         run: the number of the swarm's run.
         trained_by: names by id of all who have trained it in that run; known to a node that seals.
+        has_mean: it describes a checkpoint whose estimate of the mean stands for the swarm. `score`
+            is then that of the estimate, and `own_score` that of the node's own model.
+        is_churning: members were coming and going, so the missing ones are not waited for.
     """
 
     at: float
@@ -153,6 +156,19 @@ class Provenance:
     sealed: Sealed | None = None
     run: int = 1
     trained_by: Mapping[str, str] = field(default_factory=dict)
+    has_mean: bool = False
+    own_score: Score | None = None
+    is_churning: bool = False
+
+    @property
+    def present(self) -> str:
+        """The name of the better one of a checkpoint's models."""
+        return MEAN if self.has_mean else LATEST
+
+    def of_model(self, name: str) -> Provenance:
+        """Describe one of a checkpoint's models: the own for `LATEST`, else the `present` one."""
+        score = self.own_score if self.has_mean and name == LATEST else self.score
+        return replace(self, score=score, has_mean=False, own_score=None, is_churning=False)
 
     @property
     def is_shared(self) -> bool:
@@ -189,17 +205,17 @@ def default_choice(
     best: Provenance | None,
     sealed: Provenance | None = None,
 ) -> str:
-    """Say which model is the swarm's result: `SEALED`, `LATEST`, `SHARED` or `BEST`."""
+    """Say which model is the swarm's result: `SEALED`, `MEAN`, `LATEST`, `SHARED` or `BEST`."""
     if sealed is not None and _is_current(sealed, latest, shared):
         return SEALED
-    if shared is None or supersedes(latest, shared):
-        return LATEST
+    if shared is None or latest.is_churning or supersedes(latest, shared):
+        return latest.present
     if best is not None and best.at > shared.at and _is_proven_better(best, shared):
         has_fallen = (gain(best, latest) or 0.0) > TOLERANCE
         if has_fallen or not _is_proven_better(latest, shared):
             return BEST
     if _is_proven_better(latest, shared) or is_negligible(shared, latest):
-        return LATEST
+        return latest.present
     return SHARED
 
 
@@ -209,6 +225,7 @@ def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | Non
         return False  # its user has restored another model
     if sealed.sealed is not None and sealed.sealed.is_agreed:
         return True
+    shared = latest if latest.is_churning else shared
     later = shared if shared is not None and shared.at > sealed.at else None
     if sealed.run < latest.run or (later is not None and later.at > sealed.at + DAY_S):
         return False
@@ -226,7 +243,7 @@ def supersedes(model: Provenance, shared: Provenance) -> bool:
 
 def is_negligible(shared: Provenance, later: Provenance) -> bool:
     """Whether the swarm parted before it had learnt much, as when a member only looked in."""
-    if not is_behind(shared.age, later.age, _NEGLIGIBLE_AGE):
+    if not is_behind(shared.age, later.age, NEGLIGIBLE_AGE):
         return False
     gained = gain(later, shared)
     return gained is None or gained > _LARGE_GAIN

@@ -2,8 +2,8 @@
 
     8 bytes   length of the header
     header    JSON, padded to 8 bytes: `__metadata__` (who, when, ages, checksum), then the tensors
-    data      the weights in the layout's order, then `p2pfl:momentum`, `p2pfl:previous` and
-              `p2pfl:correction` if used,
+    data      the weights in the layout's order, then `p2pfl:momentum`, `p2pfl:previous`,
+              `p2pfl:correction` and `p2pfl:mean` if used,
               then the learner's state as `p2pfl:learner:...`
 
 The two most recent checkpoints are kept, and one of them is valid at every instant. A checksum
@@ -69,6 +69,7 @@ _NO_FACTS = {*_REQUIRED, "node", "incarnation", "p2pfl", "is_last", "saved_at", 
 _OF_ONE_MODEL = (provenance_text.KEY, provenance_text.MODEL_ID, provenance_text.SEAL)
 _NO_FACTS |= {*_OF_ONE_MODEL, KEPT_AS, CHOSEN_AS}
 _LEARNER = f"{RESERVED}learner:"
+_MEAN = f"{RESERVED}mean"
 _DTYPES = {
     **{
         f"{kind.upper()}{8 * size}": np.dtype(f"<{kind}{size}")
@@ -235,6 +236,7 @@ def _content(
 ) -> tuple[State, dict[str, str]]:
     """Return the tensors and the metadata of a file."""
     own = {"momentum": saved.momentum, "previous": saved.previous, "correction": saved.correction}
+    own["mean"] = saved.mean
     more = {RESERVED + name: vector for name, vector in own.items() if vector is not None}
     for vector in (saved.weights, *more.values()):
         if vector.shape != (layout.size,):
@@ -394,7 +396,8 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
     weights = _read_array(file, "F32", (layout.size,), digest)
     for name in [name for name in shapes if name.startswith(RESERVED)]:
         is_state = name.startswith(_LEARNER)
-        if not training and (not is_state or name.startswith(_LEARNER + OPTIMIZER)):
+        is_of_model = (is_state and not name.startswith(_LEARNER + OPTIMIZER)) or name == _MEAN
+        if not (training or is_of_model):
             for at in chunks(_nbytes(*kinds[name])):
                 digest.update(file.read(at.stop - at.start))
         elif is_state:
@@ -424,6 +427,7 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
         is_last != "0",
         state,
         correction=more.get("correction"),
+        mean=more.get("mean"),
     )
     if provenance_text.KEY in about:
         saved = replace(saved, provenance=provenance_text.decode(about))

@@ -17,6 +17,7 @@ from p2pfl.core.results.listing import Listed, Listing, model_id
 from p2pfl.core.results.provenance import (
     BEST,
     LATEST,
+    MEAN,
     SEALED,
     SHARED,
     Provenance,
@@ -50,7 +51,7 @@ def list_models(state_dir: Path) -> Listing:
 
 
 def choose_model(state_dir: Path, choice: str | None = None) -> CheckpointFile:
-    """Load a model of a state directory: `latest`, `shared`, `best`, an id, or the swarm's result.
+    """Load a model of a state directory by its name or id; by default the swarm's result.
 
     Returns:
         The model with its provenance; `about[CHOSEN_AS]` is its name or id.
@@ -92,7 +93,7 @@ def _choose(state_dir: Path, choice: str | None) -> CheckpointFile:
             SHARED: "its node has kept none from training with others",
             SEALED: "its node has sealed none; that takes two sites, or --members 1",
             BEST: "its node has kept none that was evaluated (a loop calls swarm.report)",
-        }.get(name, "give sealed, latest, shared, best, run-N or an id")
+        }.get(name, "give sealed, mean, latest, shared, best, run-N or an id")
         raise ConfigError(
             f"{state_dir} has no model '{choice}': {why}; `p2pfl models {state_dir}` lists all"
         )
@@ -103,7 +104,7 @@ def _choose(state_dir: Path, choice: str | None) -> CheckpointFile:
 
 
 def _chosen(found: CheckpointFile, name: str) -> CheckpointFile:
-    saved = replace(found.saved, provenance=provenance_text.decode(found.about))
+    saved = replace(found.saved, provenance=provenance_text.decode(found.about)).as_model(name)
     return replace(found, saved=saved, about={**found.about, CHOSEN_AS: name})
 
 
@@ -173,7 +174,7 @@ class ModelDirectory:
         """See `newest`; an unsaved one is given once, so that its memory is freed."""
         unsaved, self._unsaved = self._unsaved, None
         found = unsaved or newest(self._directory, training=False)
-        return None if found is None else _chosen(found, LATEST)
+        return None if found is None else _chosen(found, MEAN)
 
     def load(self, choice: str) -> StoredModel:
         """See `choose_model`."""

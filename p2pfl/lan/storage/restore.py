@@ -14,7 +14,7 @@ from pathlib import Path
 
 from p2pfl.core.generations import age_of, generation_of, steps_of
 from p2pfl.core.results.listing import Listing, model_id
-from p2pfl.core.results.provenance import HISTORY, decode_seal
+from p2pfl.core.results.provenance import HISTORY, MEAN, decode_seal
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.lan.storage.checkpoint_file import (
@@ -82,7 +82,7 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> str | None:
     kept_id = None
     with suppress(StateError):  # a damaged checkpoint is a reason to restore
         if newest(state_dir, training=False) is not None:
-            latest = choose_model(state_dir, "latest")
+            latest = choose_model(state_dir, MEAN)
             kept_id = model_id(latest.saved.provenance)
             keep_copy(state_dir, latest, latest.saved, HISTORY)
             own = latest.saved

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -74,7 +75,8 @@ class Download:
         """Go on with a model of about this age, until it is whole or nobody answers."""
         state, configured, size = self._state, self._rpc.config.gossip.codec, self._state.x.size
         weights = self._weights = np.empty_like(state.x) if self._weights is None else self._weights
-        values, failures, is_fast = FIRST_VALUES, 0, True
+        values, failures = FIRST_VALUES, 0
+        is_fast = not state.times.is_slow and state.times.of(peer).claimed_bandwidth == math.inf
         is_slow, least_age = False, max(age - (steps_of(age) + 1) // 2, state.age)
         tries = _FAILURES_MAX if state.is_downloading else _SMALL_TRIES
         while failures < tries and self._is_wanted(age) and (sources := self._sources()):

@@ -29,7 +29,6 @@ from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.mixing import Mixing, MixResult
 from p2pfl.core.exchange.reply_cache import OpenExchange
-from p2pfl.core.links.link_policy import is_lossy
 from p2pfl.core.links.links import Choice
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
@@ -56,6 +55,7 @@ from p2pfl.core.wire.messages import (
 )
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.neighbourhood import pack_degree
+from p2pfl.node.exchange.slow_line import SlowLine
 from p2pfl.node.peers.one_way import METERED_SILENCE_S
 from p2pfl.node.peers.rpc import Rpc, RpcResult
 from p2pfl.node.peers.trust import Trust
@@ -76,7 +76,7 @@ its exchanges release their slot and weight. Otherwise a few deliberately slow p
 slots, as they try in the scenario `adversary-slow-drip`."""
 _BLOCKED, _BLOCKED_BACKOFF_S = (Reason.SUSPENDED, Reason.DENIED, Reason.PROOF), 30.0
 _SLOW_MIN_S = 0.2
-_WHOLE_MIXES, _WHOLE_TRIES, _PART_TRIES, _RETRY_S = 4, 30, 4, 0.05
+_PART_TRIES, _RETRY_S = 4, 0.05
 _PROMPT_ACK_BYTES = 1 << 20
 """Larger replies are acknowledged immediately, to free the responder's cache."""
 
@@ -116,6 +116,10 @@ class Initiator:
     _neighbours: tuple[str, ...] = ()
     _free_version: int = -1
     _free: tuple[str, ...] = ()
+    _line: SlowLine = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._line = SlowLine(self.rpc)
 
     @property
     def can_mix_midway(self) -> bool:
@@ -139,54 +143,25 @@ class Initiator:
         if self.rule.draws is not None:
             wanted = min(wanted, self.rule.draws)
         tries, misses = 2 * wanted, _MISSES_PER_CYCLE
-        while wanted and tries and misses and self.state.can_initiate():
-            if self.throttle.defers_exchange() or self.trust.revocation_wait_s:
-                return
-            if self.state.times.is_slow and self.state.open_exchanges.in_flight:
-                return  # concurrent exchanges would only divide a slow line's rate and their weight
-            peer = self.pick()
-            if peer is None:
-                return
+        while wanted and tries and misses and (peer := await self._next_partner()):
             outcome = await self.exchange(peer)
             misses -= outcome is Attempt.UNREACHABLE
             tries -= outcome is not Attempt.UNREACHABLE
             wanted -= outcome is Attempt.MIXED
 
-    @property
-    def is_compressing(self) -> bool:
-        """Whether some link carries less than whole models, which leaves them farther apart."""
-        known = self.state.times.known
-        used = [peer for peer in self.neighbours() if (link := known(peer)) and link.choice]
-        # chosen anew: a first exchange is only a part, however fast the link proves to be
-        return any(is_lossy(self._choose(peer)) for peer in used)
+    async def _next_partner(self) -> str | None:
+        """Return a peer with which an exchange can begin now, if there is one."""
+        state = self.state
+        if self._is_held_back():
+            return None
+        if not state.link_policy.takes_turns:
+            return self.pick() if state.can_initiate() else None
+        peer = await self._line.next_partner(self.pick)
+        is_still_fit = peer in self._unsuspected() and not self._is_held_back()
+        return peer if is_still_fit and state.can_initiate() else None
 
-    async def mix_whole(self) -> None:
-        """Mix the whole model with some neighbours before it is taken away, if `is_compressing`.
-
-        It ends after `gossip.last_mix_s`; what was mixed until then stays.
-        """
-        limit_s = self.config.gossip.last_mix_s
-        if not (limit_s and self.is_compressing) or self.throttle.is_paused:
-            return
-        try:
-            async with asyncio.timeout(limit_s):
-                for peer in self.sample_neighbours(_WHOLE_MIXES):
-                    if peer not in self.peers.metered and not self.state.link_policy.needs_whole(
-                        peer
-                    ):
-                        await self._mix_all_parts(peer)
-        except TimeoutError:
-            log.warning("the last mixing was cut short after %g s (gossip.last_mix_s)", limit_s)
-
-    async def _mix_all_parts(self, peer: str) -> None:
-        size, first = self.state.x.size, 0
-        codec = "float32" if self._choose(peer).codec == "float32" else "int8"
-        while True:
-            budget = self.state.link_policy.budget_bytes(peer, self.state.cycle_s)
-            share = 10 * budget / round_trip_nbytes(codec, size)
-            part, first = span(size, first, min(share * size, PART_VALUES))
-            if not await self._insist(peer, codec, part, _WHOLE_TRIES) or not first:
-                return
+    def _is_held_back(self) -> bool:
+        return self.throttle.defers_exchange() or bool(self.trust.revocation_wait_s)
 
     async def _insist(self, peer: str, codec: str, part: bytes, tries: int) -> Attempt:
         """Exchange a part; try again while either end is busy with other exchanges."""
@@ -251,6 +226,7 @@ class Initiator:
             del self._backoff_until[peer]
         free = self._unsuspected()
         avoided = self._backoff_until.keys() | self.state.open_exchanges.busy_peers()
+        avoided |= self._line.probed
         if self.throttle.plan is None:
             avoided |= self.peers.metered.keys() - self.peers.reachability.hosts.keys()
         avoided |= self.peers.reachability.cannot_be_called()
@@ -333,9 +309,6 @@ class Initiator:
                 return outcome
             best = outcome
 
-    def _choose(self, peer: str) -> Choice:
-        return self.state.link_policy.choose(peer, self.state.cycle_s, self._plan_bytes_per_s())
-
     def _plan_bytes_per_s(self) -> float | None:
         plan = self.throttle.plan
         return None if plan is None else plan.rate_bytes_per_s
@@ -350,6 +323,8 @@ class Initiator:
         except BaseException:
             self._on_interrupted(exchange)
             raise
+        finally:
+            self._line.on_freed()
 
     def _on_interrupted(self, exchange: OpenExchange) -> None:
         """After an exception, query the outcome later and back off in case the peer caused it."""
@@ -466,6 +441,7 @@ class Initiator:
             since = self.clock() - max(_SLOW * median_s, _SLOW_MIN_S)
             for exchange in [one for one in opened.in_flight if one.started < since]:
                 opened.detach(exchange)
+                self._line.on_freed()
 
     # --- resolution ------------------------------------------------------------------------------
 

@@ -75,7 +75,7 @@ class Checkpointer:
             self.pace.record_write(began, self.clock(), state_bytes)
 
     async def save(self, *, is_last: bool = False) -> int:
-        """Write a checkpoint; return the bytes of the learner's state in it."""
+        """Write a checkpoint; return the bytes of the estimate and the learner's state in it."""
         if self.store is None:
             return 0
         provenance = await self.provenance()
@@ -83,9 +83,11 @@ class Checkpointer:
         state = self.state
         peers = self.peers()
         # a large model is written as it changes: each of its values is valid by itself
-        x = state.x if state.x.size > PART_VALUES else state.x.copy()
+        x, mean = state.x, state.mean.weights if state.mean.is_current(state.age) else None
+        if x.size <= PART_VALUES:
+            x, mean = x.copy(), None if mean is None else mean.copy()
         saved = Checkpoint(x, None, None, state.age, state.own_steps, self.cycles(), peers, is_last)
-        saved = replace(saved, provenance=provenance, **terms)
+        saved = replace(saved, provenance=provenance, mean=mean, **terms)
         try:
             return await self.executor(self._write, self.store, saved)
         except OSError as error:
@@ -100,4 +102,4 @@ class Checkpointer:
         if self._has_large_moments and not saved.is_last:
             state = self.learner.state_without_moments()
         store.save(replace(saved, learner=state))
-        return sum(array.nbytes for array in state.values())
+        return sum(array.nbytes for array in (saved.mean, *state.values()) if array is not None)

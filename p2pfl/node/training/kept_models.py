@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from p2pfl.core.results.listing import Listing, model_id, surplus
-from p2pfl.core.results.provenance import LATEST, SEALED, SHARED, Provenance, supersedes
+from p2pfl.core.results.provenance import LATEST, MEAN, SEALED, SHARED, Provenance, supersedes
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.ports import OPTIMIZER, Checkpoint, ModelFiles
 from p2pfl.support.units import size_text
@@ -66,7 +66,8 @@ class KeptModels:
         if kept is None or supersedes(saved.provenance, kept.provenance):
             if not saved.provenance.is_shared:
                 return None, best
-            return without_training(replace(saved, weights=saved.weights.copy())), best
+            shared = without_training(saved)
+            return replace(shared, weights=shared.weights.copy()), best
         try:
             return self.load(kept.id), best
         except (OSError, ConfigError) as error:
@@ -122,5 +123,6 @@ class KeptModels:
 
 def without_training(saved: Checkpoint) -> Checkpoint:
     """A checkpoint as a kept model has it: without momentum, moments and peers."""
+    saved = saved.as_model(MEAN)
     own = {name: array for name, array in saved.learner.items() if not name.startswith(OPTIMIZER)}
     return replace(saved, momentum=None, previous=None, correction=None, peers={}, learner=own)

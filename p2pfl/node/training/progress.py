@@ -26,6 +26,7 @@ class Progress:
         loss: the mean loss of the newest cycle.
         evaluation: the newest evaluation that may be published.
         own_evaluation: the newest evaluation of all, which only this device's terminal shows.
+        own_accuracy: of the node's own model, while evaluations are of the one that users get.
         data_change: describes the latest change of the training data.
     """
 
@@ -40,6 +41,7 @@ class Progress:
     loss: float | None = None
     evaluation: events.Evaluated | None = None
     own_evaluation: Evaluation | None = None
+    own_accuracy: float | None = None
     data_change: str = ""
 
     @property
@@ -54,6 +56,11 @@ class Progress:
         self.loss = loss if math.isfinite(loss) else None
         age, own_steps = steps_of(self.state.age), self.state.own_steps
         self.recorder.record(events.Cycle(now, self.cycles, steps, age, own_steps, loss, seconds))
+
+    def record_own(self, found: Evaluation) -> None:
+        """Publish the accuracy of the node's own model, unless its test data are private."""
+        if not self.config.hides_test_results:
+            self.own_accuracy = found.accuracy
 
     def record_evaluation(self, found: Evaluation, age: int) -> None:
         """Publish an evaluation of the model at this age, unless its data are private."""

@@ -19,7 +19,6 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -42,7 +41,7 @@ from p2pfl.node.training.aggregator import Aggregator
 from p2pfl.node.training.privacy import Spending
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.stop import Finished, stop_reason
-from p2pfl.node.work import drive
+from p2pfl.node.work import copy_of, drive
 from p2pfl.ports import Clock, Evaluation, Executor, Learner, Update
 
 log = logging.getLogger(__name__)
@@ -55,6 +54,8 @@ _TRIES_BEFORE_ROLL_BACK = 3
 _LATE_S = 30.0
 _BRIEF_S = 0.5
 """A first evaluation that is expected to be shorter follows the first cycle."""
+_OWN_EVERY = 5
+"""Nothing is decided by the own model's score, so only one evaluation in so many includes it."""
 GUEST_SHARE = 0.1
 
 
@@ -108,7 +109,6 @@ class Trainer:
         queued_s: returns how long the calling thread has waited for a processor so far.
         before_update: called once a cycle, before its first update is added.
         is_halted: returns whether the node is to mix without training, as at the end of a run.
-        before_end: awaited before a stop condition ends the run.
         before_pause: awaited before training pauses, to write a checkpoint.
         progress: where cycles and evaluations are recorded.
         keeper: is shown the model before each update, and every evaluation.
@@ -119,7 +119,6 @@ class Trainer:
     learner: Learner
     peers: PeerTable
     rest: Rest
-    before_end: Callable[[], Awaitable[None]]
     rng: np.random.Generator
     executor: Executor
     state: GossipState
@@ -142,6 +141,7 @@ class Trainer:
     _failures: int = 0
     _has_announced: bool = False
     _step_s: float = 0.0
+    _evaluations: int = 0
     _faults: dict[str, str] = field(default_factory=dict)
     _aggregator: Aggregator = field(init=False)
 
@@ -215,8 +215,6 @@ class Trainer:
                 await self._cycle()
             is_spent = self.spending is not None and self.spending.is_over
             over = stop_reason(stop, cycles=self.progress.cycles_of_run, is_spent=is_spent)
-            if over:
-                await self.before_end()
             if self.learner.evaluation_steps is not None and not self.is_halted():
                 expected_s, now = self.learner.evaluation_steps * self._step_s, clock()
                 is_affordable = expected_s <= max(_BRIEF_S, GUEST_SHARE * (now - began))
@@ -225,14 +223,12 @@ class Trainer:
                     or now >= evaluations.due
                     or (evaluations.due == math.inf and is_affordable)
                 ):
-                    await self._evaluate()
+                    await self._evaluate(is_last=bool(over))
                     evaluations.record(now, clock())
                 elif evaluations.due == math.inf and now - began > _LATE_S:
                     self._announce_evaluation(expected_s, now - began)
             await self._reload(reloads)
-            if reached := stop_reason(stop, accuracy=self.progress.accuracy):
-                await self.before_end()
-            if reason := reached or over:
+            if reason := stop_reason(stop, accuracy=self.progress.accuracy) or over:
                 raise Finished(reason)
             if self.spending is None:
                 await asyncio.sleep(self._pace.pause(clock() - started))
@@ -392,8 +388,8 @@ class Trainer:
         await drive(rule.scale(update.delta, layout, self.peers, self.neighbours(), state.mixes))
         if not is_second_half:
             self.before_update()
-        if self.keeper is not None:
-            await self.keeper.before_update(is_second_half=is_second_half)
+            if self.keeper is not None:
+                await self.keeper.before_update()
         began = self.clock()
         learning_rate = rule.factors.rate * update.learning_rate
         scale = rule.factors.gain * rule.factors.share
@@ -428,21 +424,37 @@ class Trainer:
         most_s = self.config.train.backoff_max_s
         await asyncio.sleep(min(0.1 * 2 ** min(self._failures, 10), most_s))
 
-    async def _evaluate(self) -> None:
-        with self.state.snapshot("float32", self.clock()) as snapshot:
-            await drive(snapshot.work)
-            weights, age = read_only(snapshot.encoded.values()), snapshot.age
-            try:
-                found = await self.executor(self.learner.evaluate, weights)
-            except (LearnerError, TaskError) as error:
-                self._fault_once("evaluation", str(error))
-                return
-            if self.keeper is not None:
-                self.keeper.on_evaluation(found, age, weights.copy)
+    async def _evaluate(self, *, is_last: bool) -> None:
+        """Score the model that users get, and now and then the node's own."""
+        state, keeper, age = self.state, self.keeper, self.state.age
+        present = keeper.present() if keeper else state.swarm_model()
+        is_own = present is state.x
+        weights = await copy_of(present)
+        if (found := await self._measure(weights)) is None:
+            return
+        of_kept = None
+        if keeper is not None:
+            keeper.on_evaluation(found, age, weights.view)
+            of_kept = await keeper.score_kept(self._measure)
+        self.progress.record_evaluation(of_kept or found, age)
+        if not is_own:
+            is_due = is_last or self._evaluations % _OWN_EVERY == 0
+            self._evaluations += 1
+            del weights
+            found = await self._measure(await copy_of(state.x)) if is_due else None
+        if found is not None:
+            self.progress.record_own(found)
+            if keeper is not None:
+                keeper.on_own_evaluation(found)
+
+    async def _measure(self, weights: Vector) -> Evaluation | None:
+        try:
+            found = await self.executor(self.learner.evaluate, read_only(weights))
+        except (LearnerError, TaskError) as error:
+            self._fault_once("evaluation", str(error))
+            return None
         self._fault_once("evaluation", found.fault)
-        self.progress.record_evaluation(found, age)
-        if self.keeper is not None:
-            await self.keeper.score_kept(partial(self.executor, self.learner.evaluate))
+        return found
 
     async def _reload(self, reloads: Periodic) -> None:
         if (began := self.clock()) < reloads.due:

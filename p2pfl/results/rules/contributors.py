@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from p2pfl.core.membership.peer_table import Peer
 
-_QUORUM = 0.9
+QUORUM = 0.9
 """More than this share must take part: in a swarm of up to ten, everybody."""
 _FAR_BEHIND = 2
 """A member is far behind if another has taken more than so many times its steps."""
@@ -96,7 +96,7 @@ class Contributors:
     def have_trained(self) -> bool:
         """Whether the swarm has trained together since `advance` was called."""
         expected = self._advanced.keys() | (self.last.keys() & self._live)
-        return self._count_parts_done() > max(_QUORUM * max(self._size, len(expected)), 1)
+        return self._count_parts_done() > max(QUORUM * max(self._size, len(expected)), 1)
 
     def _count_parts_done(self) -> int:
         if not self.last:  # any model of all is better than none
@@ -106,11 +106,6 @@ class Contributors:
             _FAR_BEHIND * self._new_steps[node] >= most or self._updates[node] >= _UPDATES_OF_SLOW
             for node in self._advanced
         )
-
-    @property
-    def are_present(self) -> bool:
-        """Whether enough of those who last trained together are still members."""
-        return len(self.last.keys() & self._live) > _QUORUM * len(self.last)
 
     def advance(self) -> None:
         """Begin to count anew; requires `have_trained`."""

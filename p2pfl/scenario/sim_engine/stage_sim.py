@@ -397,7 +397,7 @@ class SimulatedStage(Stage):
             if host.node is not None:
                 found[host.place] = host.node.state.swarm_model()
             elif saved := host.disk.newest or host.disk.previous:
-                found[host.place] = saved.weights
+                found[host.place] = saved.weights if saved.mean is None else saved.mean
         return {at: model for at, model in found.items() if at not in self._byzantine}
 
     def _honest_up(self) -> dict[int, Node]:

@@ -45,7 +45,8 @@ class Link:
 def test_a_busy_processor_at_either_end_is_not_taken_for_a_slow_link(size, loads):
     link = Link(size, *loads)
     choices = link.exchanges(40, LOOPBACK)
-    assert {choice.codec for choice in choices} == {"float32"}
+    assert round_trip_nbytes(choices[0].codec, int(choices[0].share * size)) <= 1 << 18
+    assert {choice.codec for choice in choices[1:]} == {"float32"}  # after the first, small trial
     assert {choice.share for choice in choices[8:]} == {1}
     assert not link.times.is_slow
 

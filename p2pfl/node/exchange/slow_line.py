@@ -1,0 +1,70 @@
+"""Takes turns on a slow line, so that it is neither shared nor idle.
+
+Concurrent exchanges would only divide the line's rate and their mixing weight. So one runs, and the
+next waits to start the moment it ends. Meanwhile its partner is probed: a model that is sent to a
+sleeping device would hold the line until the timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+
+from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
+from p2pfl.core.wire.messages import Ack, Probe
+from p2pfl.node.peers.rpc import Rpc
+
+
+class SlowLine:
+    """The queue of a node's own exchanges, which has room for one.
+
+    Attributes:
+        probed: the peers whose answer is awaited.
+    """
+
+    def __init__(self, rpc: Rpc) -> None:
+        self.probed: set[str] = set()
+        self._rpc = rpc
+        self._state = rpc.state
+        self._freed = asyncio.Event()
+        self._is_taken = False
+        self._answer_due = -math.inf
+
+    async def next_partner(self, pick: Callable[[], str | None]) -> str | None:
+        """Return a peer once the line is free; None if it is silent, or another is waiting."""
+        if self._is_taken or self._rpc.clock() < self._answer_due or (peer := pick()) is None:
+            return None
+        if not await self._is_ready(peer) or self._is_taken:
+            return None
+        self._is_taken = True
+        try:
+            while self._state.open_exchanges.in_flight:
+                self._freed.clear()
+                await self._freed.wait()
+        finally:
+            self._is_taken = False
+        return peer
+
+    def on_freed(self) -> None:
+        """Call when an exchange has ended, or has lost its slot."""
+        self._freed.set()
+
+    async def _is_ready(self, peer: str) -> bool:
+        """Return whether a peer is awake, and not so far ahead that its model replaces ours."""
+        rpc, state = self._rpc, self._state
+        if rpc.throttle.is_bounded or peer in rpc.peers.metered:
+            return True  # bytes are dearer than time there
+        self.probed.add(peer)
+        self._answer_due = rpc.clock() + 2 * state.times.of(peer).latency_s
+        try:
+            reply = (await rpc.call(peer, Probe())).body
+        finally:
+            self.probed.discard(peer)
+        if not isinstance(reply, Ack):
+            return False
+        self._answer_due = -math.inf
+        if reply.age >= DOWNLOAD_FROM_AGE and state.should_catch_up(reply.age):
+            state.catching_up.on_older_model(peer, reply.age)
+            return False
+        return True

@@ -1,0 +1,95 @@
+"""Which members train at present, and whether the swarm is one whose members come and go.
+
+A member has stopped only if the failure detector misses it, or if it has itself told the same count
+of steps for long. Not having heard from it says nothing, in a large swarm or on a slow line.
+
+Where members come and go, some are always missing, and waiting for all would hand out old models.
+That shows when several return while others are away. A goodbye is taken for good.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from p2pfl.core.membership.peer_table import Peer, PeerTable
+from p2pfl.results.rules.contributors import QUORUM
+
+_PATIENCE = 3
+"""What a member has done once, to pause or to stay away, may next take so many times as long."""
+_PAUSE_MIN_S = 0.3
+_PAUSE_KEPT = 0.8
+_RETURNS = 2
+"""One site that restarts while another is away makes no fleet."""
+_REMAINING = 1 / 3
+
+
+@dataclass(slots=True)
+class _Record:
+    """One member; `pause_s` is the longest recent time between two of its counts."""
+
+    steps: int
+    advanced_at: float
+    pause_s: float = _PAUSE_MIN_S
+    was_away: bool = True
+    returned_until: float = -math.inf
+
+
+class Activity:
+    """Follows the members of one node, and that node itself."""
+
+    def __init__(self, me: str, peers: PeerTable, now: float) -> None:
+        self._me = me
+        self._peers = peers
+        self._began_at = now
+        self._records: dict[str, _Record] = {}
+        self._training: set[str] = set()
+
+    def observe(self, members: Sequence[Peer], now: float) -> None:
+        """Take the present counts of all known members."""
+        peers, known = self._peers, self._records
+        away = {node for node in known.keys() - self._training if not self._is_here(node)}
+        self._records = {}
+        for node, _, steps, _ in members:
+            if not steps:
+                continue
+            record = self._records[node] = known.get(node) or _Record(0, self._began_at)
+            if steps != record.steps:
+                pause_s = now - record.advanced_at
+                if record.was_away and away - {node}:
+                    record.returned_until = now + _PATIENCE * pause_s
+                if not record.was_away:
+                    record.pause_s = max(pause_s, _PAUSE_KEPT * record.pause_s, _PAUSE_MIN_S)
+                record.steps, record.advanced_at, record.was_away = steps, now, False
+            told_at = now if node == self._me else peers.heard_at(node, now)
+            is_here = self._is_here(node)
+            record.was_away |= not is_here
+            if is_here and told_at - record.advanced_at <= _PATIENCE * record.pause_s:
+                self._training.add(node)
+            else:
+                self._training.discard(node)
+        self._training &= self._records.keys()
+
+    def _is_here(self, node: str) -> bool:
+        peers = self._peers
+        return node == self._me or peers.is_alive(node) or node in peers.reachability.indirect
+
+    @property
+    def has_company(self) -> bool:
+        """Whether another member is here that has ever trained."""
+        return any(node != self._me and self._peers.is_member(node) for node in self._records)
+
+    def are_training(self, nodes: Collection[str]) -> bool:
+        """Whether nearly all of these members train."""
+        return len(self._training.intersection(nodes)) > QUORUM * len(nodes)
+
+    def come_and_go(self, nodes: Collection[str], now: float) -> bool:
+        """Whether those of these members that are missing can be expected back."""
+        returns = sum(now < record.returned_until for record in self._records.values())
+        staying = sum(not self._peers.has_left(node) for node in nodes)
+        return (
+            returns >= _RETURNS
+            and staying > QUORUM * len(nodes)
+            and len(self._training) > _REMAINING * len(nodes)
+        )
