@@ -51,14 +51,15 @@ class Field:
     def awake(self) -> list[int]:
         return [place for place in self.places if not self.sleep_left_s(place)]
 
-    def steps_within(self, seconds: float) -> list[int]:
-        return [max(round(seconds / device.step_s), 1) for device in self.devices]
+    def steps_within(self, place: int, seconds: float) -> int:
+        return max(round(seconds / self.devices[place].step_s), 1)
+
+    def transfer_s(self, place: int) -> float:
+        return self._nbytes / self.devices[place].bytes_per_s + self._latency_s
 
     def visit_s(self, place: int, steps: int) -> float:
         """Return how long `visit` may take on a device that stays awake."""
-        device = self.devices[place]
-        transfer_s = self._nbytes / device.bytes_per_s + self._latency_s
-        return 1.25 * steps * device.step_s + 2.1 * transfer_s
+        return 1.25 * steps * self.devices[place].step_s + 2.1 * self.transfer_s(place)
 
     async def train(self, place: int, start: Vector, steps: int) -> Vector:
         """Return a device's update; one that has fallen asleep gives it when it wakes."""
@@ -103,9 +104,11 @@ async def fedavg(field: Field, steps: int) -> None:
 
 
 async def fedavg_with_momentum(field: Field, window_s: float, beta: float = 0.7) -> None:
-    """Hsu et al. 2019; all train equally long, and updates are normalised as in FedNova."""
+    """Hsu et al. 2019; all train until the round ends, and updates are normalised as in FedNova."""
+    round_s = window_s + 2 * max(map(field.transfer_s, field.places))
+    steps = [field.steps_within(at, round_s - 2 * field.transfer_s(at)) for at in field.places]
     while True:
-        await _round(field, field.steps_within(window_s), 1.0, beta)
+        await _round(field, steps, 1.0, beta)
 
 
 async def _round(field: Field, steps: list[int], quorum: float, beta: float) -> None:
@@ -171,8 +174,8 @@ async def ad_psgd(field: Field, window_s: float) -> None:
                 averaging = group.create_task(average(place, int(field.rng.choice(peers))))
 
     async with asyncio.TaskGroup() as group:
-        for place, steps in enumerate(field.steps_within(window_s)):
-            group.create_task(work(place, steps))
+        for place in field.places:
+            group.create_task(work(place, field.steps_within(place, window_s)))
 
 
 METHODS: dict[str, Callable[..., Coroutine[Any, Any, None]]] = {

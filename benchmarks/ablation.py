@@ -162,7 +162,7 @@ def correction() -> list[dict[str, Any]]:
 
 def staleness() -> list[dict[str, Any]]:
     """The rules of exchanges for late and old models."""
-    full_weight = {"p2pfl.core.exchange.exchange.mixing_weight": lambda tau, weight, **_: weight}
+    full_weight = {"p2pfl.core.exchange.weighting.mixing_weight": lambda tau, weight, **_: weight}
     return rows(
         {
             "discount": Switch("jitter", names=full_weight),

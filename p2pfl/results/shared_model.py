@@ -106,6 +106,7 @@ class SharedModel:
         self._activity = Activity(me, peers, clock())
         self._mixes_at_copy = state.mixes
         self._observed_age = state.age
+        self._age_with_all = -1
         self._updated_at = clock()
         self._scan_due = -math.inf
 
@@ -197,7 +198,10 @@ class SharedModel:
         gap = abs(self._state.age - self.model.age)
         state = self._state
         is_mixing = state.mean.is_current(state.age) or state.robust is not None
-        is_usual = is_mixing and self._activity.are_training(self.model.provenance.contributors)
+        # members that stop after they have mixed the last update have missed nothing
+        has_missed_nobody = state.age == state.mean.age == self._age_with_all
+        are_training = self._activity.are_training(self.model.provenance.contributors)
+        is_usual = has_missed_nobody or (is_mixing and are_training)
         return 0 if self._is_together and (gap == 0 or is_usual) else max(gap, 1)
 
     def observe(self) -> None:
@@ -207,6 +211,8 @@ class SharedModel:
         own = Peer(self._me, self._config.name, self._state.own_steps, is_member=True)
         members = [own, *self._peers.peers()]
         self._activity.observe(members, now)
+        if self.model and self._activity.are_training(self.model.provenance.contributors):
+            self._age_with_all = age
         has_joined = self.contributors.observe(members, now)
         shared = self.model
         if shared is not None and has_joined and self._is_unwritten():

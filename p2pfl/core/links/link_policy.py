@@ -75,8 +75,8 @@ class LinkPolicy:
         self._latest_budget: float = links.FIRST_BYTES
         self._partial_exchanges = 0
         self._initiated_at = -math.inf
-        # a tiny model jams no line, and a large one has too few exchanges to spare one
-        is_worth_a_trial = round_trip_nbytes("float32", size) > LARGE_BYTES and size <= LARGE_VALUES
+        # a large model has too few exchanges to spare one
+        is_worth_a_trial = links.slow_bytes_per_s(size) > 0 and size <= LARGE_VALUES
         self._is_untried = config.codec == AUTO and not is_robust and is_worth_a_trial
 
     # --- what to send ---------------------------------------------------------------------------
@@ -90,7 +90,14 @@ class LinkPolicy:
     @property
     def takes_turns(self) -> bool:
         """Whether the node's line is slow, or may be, so that its exchanges follow one another."""
-        return self._is_untried or self._times.is_slow
+        if self._is_untried and (self._may_jam() or not self._times.least_latency_s()):
+            return True
+        return self._times.is_slow
+
+    def _may_jam(self) -> bool:
+        """A tiny model jams only a line so slow that even probes take long."""
+        is_tiny = round_trip_nbytes("float32", self._size) <= LARGE_BYTES
+        return not is_tiny or self._times.least_latency_s() > _TRIAL_S / 2
 
     def needs_whole(self, peer: str) -> bool:
         """Whether either end is in robust mode."""
@@ -122,8 +129,8 @@ class LinkPolicy:
             basis = self._basis_of_rate(peer)
             if basis is Basis.LINK_RATE and (link := self._times.known(peer)) and link.headroom:
                 rate = math.inf
-            if self._is_untried and rate == math.inf:
-                rate, budget = 0.0, _TRIAL_BYTES
+            if self._is_untried and rate == math.inf and self._may_jam():
+                rate, budget = 0.0, min(_TRIAL_BYTES, round_trip_nbytes(NEAR, self._size))
             if plan_bytes_per_s is not None:
                 rate = 0.0
                 budget = min(budget, _PLAN_EVERY_S * plan_bytes_per_s)
@@ -217,7 +224,8 @@ class LinkPolicy:
         link = self._times.of(peer)
         cpu_s = _CPU_MARGIN * self._cpu_s(peer, sent.codec, sent.size)
         is_trial, self._is_untried = self._is_untried and sent.codec != "float32", False
-        if is_trial and nbytes <= LARGE_BYTES and seconds < link.latency_s + cpu_s + _TRIAL_S:
+        is_quick = seconds - link.latency_s - cpu_s < max(_TRIAL_S, link.latency_s)
+        if is_trial and nbytes <= LARGE_BYTES and is_quick:
             return  # it was too small to measure a line that is not slow
         is_cpu_bound = seconds < cpu_s
         self._times.on_transfer(peer, nbytes, seconds, is_cpu_bound=is_cpu_bound)
@@ -262,7 +270,7 @@ class LinkPolicy:
         """Four round trips at the lowest recent rate, and more if giving up would waste much."""
         times = self._times
         rate = max(min((times.rate(peer), *times.of(peer).rates)), _LEAST_RATE_BYTES_PER_S)
-        if nbytes <= LARGE_BYTES and not self._is_untried:
+        if nbytes <= LARGE_BYTES and not (self._is_untried and self._may_jam()):
             return 8 * nbytes / rate
         rate = rate if rate < math.inf else _FIRST_RATE_BYTES_PER_S
         return _FIRST_TIMEOUT_S + 8 * nbytes / rate

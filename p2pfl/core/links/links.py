@@ -223,6 +223,10 @@ class PeerTimes:
         link = self.known(peer) or PeerRtt()
         return min(link.rate, self.bandwidth, math.inf if link.rates else link.claimed_bandwidth)
 
+    def least_latency_s(self) -> float:
+        """Return the shortest round trip to any peer; 0 without measurements."""
+        return min(filter(None, (link.latency_s for link in self._peers.values())), default=0.0)
+
     def median_s(self) -> float:
         """Return the median exchange time over all peers; 0 without measurements."""
         if self._calls == 0 or self._median_s == 0:

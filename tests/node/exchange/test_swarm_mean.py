@@ -80,7 +80,7 @@ def test_on_slow_lines_with_sleepers_users_get_far_more_than_the_own_models():
         churn={"mode": "on-off", "offline": 0.3, "session_s": 5, "state": "kept"},
     )
     nodes.run(12)
-    print("GAIN", nodes.accuracy, nodes.trace.latest_accuracy)
+    assert nodes.accuracy > max(0.8, nodes.trace.latest_accuracy + 0.03)
 
 
 @pytest.fixture
