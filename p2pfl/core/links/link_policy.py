@@ -33,9 +33,9 @@ _REMEASURE_EVERY = 16
 """So often a part goes uncompressed, in case the codec's own time makes a link seem slow."""
 _CPU_MARGIN = 2.0
 """A transfer measures its link only if it takes so many times what the processors explain."""
-_TRIAL_BYTES, _TRIAL_S = 1 << 14, 0.05
-"""The first exchange is this small, and shows a slow line if it takes so long. A swarm that began
-with `links.FIRST_BYTES` would jam such lines for seconds."""
+_TRIAL_BYTES, _TRIAL_GROWTH, _TRIAL_S = 1 << 14, 3, 0.05
+"""As in TCP's slow start, exchanges begin small and grow, until one measures the line or takes less
+than so long. A swarm that began with `links.FIRST_BYTES` would jam slow lines for seconds."""
 _NEAR_S = 0.5
 """The time that an exchange may take if it then carries the whole model, and not a part."""
 _HEADROOM = 2
@@ -78,6 +78,7 @@ class LinkPolicy:
         # a large model has too few exchanges to spare one
         is_worth_a_trial = links.slow_bytes_per_s(size) > 0 and size <= LARGE_VALUES
         self._is_untried = config.codec == AUTO and not is_robust and is_worth_a_trial
+        self._trial_bytes = min(_TRIAL_BYTES, round_trip_nbytes(NEAR, size))
 
     # --- what to send ---------------------------------------------------------------------------
 
@@ -130,7 +131,7 @@ class LinkPolicy:
             if basis is Basis.LINK_RATE and (link := self._times.known(peer)) and link.headroom:
                 rate = math.inf
             if self._is_untried and rate == math.inf and self._may_jam():
-                rate, budget = 0.0, min(_TRIAL_BYTES, round_trip_nbytes(NEAR, self._size))
+                rate, budget = 0.0, self._trial_bytes
             if plan_bytes_per_s is not None:
                 rate = 0.0
                 budget = min(budget, _PLAN_EVERY_S * plan_bytes_per_s)
@@ -223,10 +224,14 @@ class LinkPolicy:
     def _on_transfer(self, peer: str, sent: Encoded, nbytes: int, seconds: float) -> None:
         link = self._times.of(peer)
         cpu_s = _CPU_MARGIN * self._cpu_s(peer, sent.codec, sent.size)
-        is_trial, self._is_untried = self._is_untried and sent.codec != "float32", False
-        is_quick = seconds - link.latency_s - cpu_s < max(_TRIAL_S, link.latency_s)
-        if is_trial and nbytes <= LARGE_BYTES and is_quick:
-            return  # it was too small to measure a line that is not slow
+        is_trial = self._is_untried and sent.codec != "float32"
+        self._is_untried = False
+        if is_trial and seconds - cpu_s < _TRIAL_S:
+            return  # it was too small to measure so fast a line
+        if is_trial and seconds - cpu_s < 2 * link.latency_s:  # the latency hides the rate
+            self._trial_bytes *= _TRIAL_GROWTH
+            self._is_untried = self._trial_bytes < links.FIRST_BYTES
+            return
         is_cpu_bound = seconds < cpu_s
         self._times.on_transfer(peer, nbytes, seconds, is_cpu_bound=is_cpu_bound)
         if is_cpu_bound and sent.codec == "float32":
