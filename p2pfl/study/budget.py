@@ -55,7 +55,7 @@ class Budgets:
                 f"spent epsilon {own.epsilon:.3g} of it ({_uses(own)}). New rows do not renew it."
             )
         else:
-            yield f"The study begins the budget '{own.label}'."
+            yield f"The study begins a budget, which is named '{own.label}'."
         for one in self.others:
             yield (
                 f"Earlier runs on this computer have spent epsilon {one.epsilon:.3g} of the budget "

@@ -365,7 +365,7 @@ async def test_a_renamed_export_continues_its_budget_and_other_spending_is_liste
     await started_once(grown)
     assert [path.name for path in tmp_path.rglob("*.ledger")] == ["may.csv.ledger"]
     told = said(site("july", rows, columns=RANGES[:1]), "Budget")
-    assert "begins the budget 'july.csv'" in told
+    assert "begins a budget, which is named 'july.csv'" in told
     assert "of the budget 'may.csv' (june, may, since 20" in told
 
 

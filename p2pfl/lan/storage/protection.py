@@ -404,6 +404,7 @@ def _privacy_losses(before: Protection, now: Protection, config: DeviceConfig) -
         if (old.data, old.directory) == (new.data, new.directory):
             loss = Loss(f"{text} there", remedy="put back the budget's files")
         else:
+            text += ": the epsilons of a person who is in both add up"
             loss = Loss(text, _as_options({"data": old.data, "directory": old.directory}))
         losses.append(replace(loss, subject=f"budget {before.ledger}"))
     return losses
