@@ -201,6 +201,7 @@ def _screen_lines(screen: Screen, width: int) -> Iterator[str]:
 
 def _write_report(checked: Checked, out: Path | None, *, quiet: bool) -> int:
     """Write the report if the run has ended; return the exit status that its result calls for."""
+    from p2pfl.build.next_run import finished_run
     from p2pfl.cli.report import report
     from p2pfl.core.results.provenance import decode_seal
     from p2pfl.lan.storage.model_file import read_model
@@ -215,6 +216,10 @@ def _write_report(checked: Checked, out: Path | None, *, quiet: bool) -> int:
     if SEAL not in about or not (seal := decode_seal(about[SEAL])).candidate.ending:
         if not quiet:
             echo("The study has not ended, so there is no report yet; the same command goes on.")
+        return 0
+    if seal.is_complete and finished_run(state_dir, None) is None:
+        if not quiet:
+            echo("This run has not ended, so there is no new report; the same command goes on.")
         return 0
     if out is None:
         out = Path("report.html")

@@ -10,6 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from p2pfl.build.next_run import finished_run
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.errors import ConfigError, P2pflError
 from p2pfl.join_page.commands import errors_in, remarks_in, run_command
@@ -62,10 +63,13 @@ def result_of_training(state_dir: Path, study: Study) -> Result | None:
     except P2pflError:
         return None
     seal = decode_seal(saved.about[SEAL])
-    if not seal.is_final:
+    run = finished_run(state_dir, None)
+    if not seal.is_final or (seal.is_complete and run is None):  # or the next run has begun
         return None
     trainers = names(sorted(seal.trainers.values()))
     words = f"The result is a model that predicts {report.subject.label}, trained by {trainers}."
+    if run is not None:
+        words += f" It is that of run {run.number}, which ended on {run.day}."
     if absent := [site for site in study.sites if site not in seal.trainers.values()]:
         words += f" It has learnt nothing from {names(absent)}."
     return Result(

@@ -45,7 +45,7 @@ class Checked:
         losses: the keys of the losses of protection that the screen names.
         budgets: None without epsilon.
         is_new: this text was not approved here before.
-        is_next_run_due: a run by gossip has ended, and the site could train on its new data.
+        is_next_run_due: a run by gossip has ended, and the site may have new data to train on.
     """
 
     study: Study
@@ -198,7 +198,7 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
         tuple(loss.key for loss in losses),
         budgets,
         is_new=is_new,
-        is_next_run_due=bool(run and run.has_new_data and not is_spent),
+        is_next_run_due=bool(run and run.has_new_data is not False and not is_spent),
     )
 
 

@@ -15,6 +15,7 @@ import p2pfl
 from p2pfl.build import run_node
 from p2pfl.cli.join import _write_report, join
 from p2pfl.cli.options import PARTIAL
+from p2pfl.join_page.results import result_of_training
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.storage.model_file import read_model
 from p2pfl.lan.storage.state_files import FINISH_REQUEST
@@ -126,6 +127,34 @@ async def test_a_site_without_statistics_sends_only_names_and_its_number_of_rows
     with click.Context(join):
         assert _write_report(site, tmp_path / "report.html", quiet=True) == 0
     assert leaked(*sent.values()) == []
+
+
+async def test_a_paused_next_run_is_not_shown_as_ended_with_the_last_result(tmp_path):
+    invitation = invitation_to()
+    async with swarm(tmp_path, invitation) as (site, *nodes):
+        await report_of(tmp_path, "south", *nodes)
+    assert "run 1, which ended on 20" in result_of_training(site.state_dir, site.study).words
+    assert not checked(tmp_path, invitation, rows=rows_of(0)).is_next_run_due
+    assert checked(tmp_path, invitation, rows=rows_of(0) + rows_of(2)).is_next_run_due
+    async with swarm(tmp_path, invitation, stop={"next_run": True}) as (_, north, _):
+        await until(lambda: north.status()["progress"]["state"] == "training")
+        await until(lambda: len(north.node.sealer.trained_by()) == 2)
+    assert result_of_training(site.state_dir, site.study) is None
+    with click.Context(join):
+        _write_report(site, tmp_path / "report.html", quiet=True)
+    assert not (tmp_path / "report.html").exists()
+
+
+async def test_sites_are_warned_if_none_of_them_shares_statistics(tmp_path, caplog):
+    invitation, peers = invitation_to(), []
+    async with AsyncExitStack() as stack:
+        for name in ("north", "south"):
+            site = checked(
+                tmp_path, invitation, name, table={"share_stats": False}, peers=peers, **SLOWLY
+            )
+            site.approve()
+            peers = [(await stack.enter_async_context(run_node(site.prepare()))).address]
+        await until(lambda: "the columns are not scaled" in caplog.text)
 
 
 async def test_a_private_site_sends_noised_histograms_and_no_score_or_count(tmp_path):
