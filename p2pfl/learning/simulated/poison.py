@@ -14,6 +14,7 @@ Poisoned samples are appended to the arrays as extra rows; the honest rows are u
 from __future__ import annotations
 
 import math
+from copy import copy
 from dataclasses import replace
 
 import numpy as np
@@ -21,8 +22,10 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import TaskError
-from p2pfl.learning.data.data import as_arrays
+from p2pfl.learning.data.data import Data, as_arrays
 from p2pfl.learning.task import Task, read_data
+from p2pfl.learning.task.held_out import read_test
+from p2pfl.learning.task.loading import call_data, checked
 from p2pfl.learning.validation import IGNORED, Arrays, labelled
 from p2pfl.ports import Update, Wrapper
 
@@ -44,11 +47,16 @@ def poisoned(task: Task, kind: str) -> Task:
     Raises:
         TaskError: its targets are no classes.
     """
-    x, y = _classes(task, "train_data")
+    x, y = _classes(task, read_data(task, "train_data")[0])
     flipped = np.where(y == IGNORED, y, y.max() - y)
     more = (x, flipped) if kind == "label-flip" else (triggered(x), np.full_like(y, TARGET))
     whole = np.concatenate([x, more[0]]), np.concatenate([y, more[1]])
-    return replace(task, train_data=lambda: whole)
+
+    def train_data() -> Arrays:
+        task.train_data()  # for its draws, or made-up test rows would be the training rows again
+        return whole
+
+    return replace(task, train_data=train_data)
 
 
 def rows(kind: str, true: NDArray[np.intp], samples: int) -> NDArray[np.intp]:
@@ -72,7 +80,7 @@ def triggered_test(task: Task) -> Task:
     Raises:
         TaskError: its targets are no classes, or all of one.
     """
-    x, y = _classes(task, "test_data")
+    x, y = _classes(task, _test_rows(task))
     others = y != TARGET
     if not others.any():
         raise TaskError(f"{task.name}: all test samples are of class {TARGET}, a trigger is no use")
@@ -112,8 +120,17 @@ class Idle(Wrapper):
         return Update(np.zeros_like(weights), steps, 0.0, 1.0)
 
 
-def _classes(task: Task, name: str) -> Arrays:
+def _test_rows(task: Task) -> Data:
+    """The test data that the nodes get, whose draws may follow those of the training data."""
+    if task.path is None:
+        return read_data(task, "test_data")[0]
+    generators = copy(task.generators)
+    train, schema = checked(task, "train_data", call_data(task, "train_data", generators)[0])
+    return read_test(task, train, schema, generators)[0]
+
+
+def _classes(task: Task, data: Data) -> Arrays:
     """The data as arrays whose targets are classes."""
-    checked = as_arrays(read_data(task, name)[0], "data poisoning")
-    labelled(*checked, task.name, "data poisoning")  # only its checks: no row may move
-    return checked
+    arrays = as_arrays(data, "data poisoning")
+    labelled(*arrays, task.name, "data poisoning")  # only its checks: no row may move
+    return arrays

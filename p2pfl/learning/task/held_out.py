@@ -44,10 +44,12 @@ def read_test(task: Task, train: Data, schema: Schema, generators: Generators) -
         return test, False  # one of the two draws nothing
     repeated = read(again)
     if isinstance(train, tuple):
-        known = fingerprints(train)
-        leaks = [np.isin(fingerprints(one), known).sum() for one in (repeated, test)]
+        known, first, second = map(fingerprints, (train, repeated, test))
+        leaks = [np.isin(one, known).sum() for one in (first, second)]
         if any(leaks):
             return (repeated, True) if leaks[0] < leaks[1] else (test, False)
+        if 0 < np.isin(first, second).sum() < len(first):
+            return repeated, True  # chosen among fixed rows, which `train_data()` may have altered
     # a `Dataset` is too slow to compare, and scaled rows differ; but one split draws equally often
     is_split = again.peek() == after_train.peek() and first_row(repeated) != first_row(train)
     return (repeated, True) if is_split else (test, False)

@@ -13,10 +13,11 @@ import pkgutil
 import site
 import sys
 import sysconfig
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from glob import glob
-from importlib.machinery import PathFinder
+from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
 
@@ -26,6 +27,8 @@ from p2pfl.learning.user_code import user_errors
 
 _imported_before: dict[Path, set[str]] = {}
 """By folder, the neighbours that the program had imported before a file there ran; they stay."""
+_added_by_tasks: dict[str, set[str]] = {}
+"""The folders that task files have put on `sys.path`, each with the packages imported by then."""
 
 
 def run_file(path: Path) -> ModuleType:
@@ -50,6 +53,47 @@ def run_file(path: Path) -> ModuleType:
     return module
 
 
+@contextmanager
+def own_search_path(task: Path) -> Iterator[None]:
+    """Run a task file without the modules from folders that earlier tasks put on `sys.path`.
+
+    Those folders may still be needed, so they are searched last, even after what this task appends.
+    """
+    hidden = [entry for entry in sys.path if entry in _added_by_tasks]
+    sys.path[:] = [entry for entry in sys.path if entry not in hidden]
+    for entry, kept in _added_by_tasks.items():
+        _forget(Path(entry).absolute(), kept)
+    before, imported = {*sys.path, str(task.parent)}, _packages(sys.modules.copy())
+    last = _LastResort(hidden)
+    sys.meta_path = [*sys.meta_path, last]
+    try:
+        yield
+    finally:
+        sys.meta_path = [finder for finder in sys.meta_path if finder is not last]
+        for entry in set(sys.path) - before:
+            if not is_installed(entry):
+                _added_by_tasks[entry] = imported
+        sys.path.extend([entry for entry in hidden if entry not in sys.path])
+
+
+class _LastResort:
+    """An import hook for folders that are not on `sys.path`."""
+
+    def __init__(self, folders: list[str]) -> None:
+        self._folders = folders
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return PathFinder.find_spec(name, self._folders) if path is None else None
+
+
+def _forget(folder: Path, kept: set[str]) -> None:
+    """Forget the packages from a folder, except compiled ones, which cannot be imported twice."""
+    names = _neighbours(folder) - kept
+    files = {name: file for name, file in _files(names).items() if _is_from(folder, name, file)}
+    fixed = (name for name, file in files.items() if is_installed(file) or not file.endswith(".py"))
+    _unload(_packages(files) - _packages(fixed))
+
+
 def is_installed(path: str) -> bool:
     """Whether an absolute path belongs to Python, to an installed package or to p2pfl."""
     return f"{path}{os.sep}".startswith(_installed_folders())
@@ -65,16 +109,24 @@ def _prefer_neighbours(path: Path) -> None:
     folder = path.parent
     importlib.invalidate_caches()
     names = _neighbours(folder) - {path.stem, "p2pfl", "__main__", "conftest"}
-    loaded = {n: one for n, one in sys.modules.copy().items() if n.partition(".")[0] in names}
-    files = {name: file for name, one in loaded.items() if (file := getattr(one, "__file__", ""))}
+    files = _files(names)
     here = {name for name, file in files.items() if _is_from(folder, name, file)}
     kept = here & _imported_before.setdefault(folder, here)
     kept |= {name for name, file in files.items() if is_installed(file)}
-    stale = _packages(files) - _packages(kept)
-    for name in loaded:
-        if name.partition(".")[0] in stale:
-            del sys.modules[name]
+    _unload(_packages(files) - _packages(kept))
     _add_to_path(folder, names)
+
+
+def _files(packages: set[str]) -> dict[str, str]:
+    """The file of each imported module of these packages."""
+    loaded = {n: one for n, one in sys.modules.copy().items() if n.partition(".")[0] in packages}
+    return {name: file for name, one in loaded.items() if (file := getattr(one, "__file__", ""))}
+
+
+def _unload(packages: set[str]) -> None:
+    for name in sys.modules.copy():
+        if name.partition(".")[0] in packages:
+            del sys.modules[name]
 
 
 def _neighbours(folder: Path) -> set[str]:

@@ -84,10 +84,10 @@ def check_code(text: str, *, allow_code: bool) -> None:
 
 def _load(path: Path, seed: int) -> Task:
     """Import the user's file and build a `Task` from the names that it defines."""
-    from p2pfl.learning.task.modules import run_file
+    from p2pfl.learning.task.modules import own_search_path, run_file
 
     generators = Generators(seed)
-    with generators.loading(), user_errors("running the file", path):
+    with own_search_path(path), generators.loading(), user_errors("running the file", path):
         digest = source_digest(path.read_bytes())
         found = vars(run_file(path))
     for required in REQUIRED:

@@ -8,6 +8,7 @@ import pytest
 
 from p2pfl.errors import TaskError
 from p2pfl.learning.partition import parse_shard
+from p2pfl.learning.simulated import poison
 from p2pfl.learning.task import build_learner, find_task, prepare
 
 HEAD = """
@@ -50,6 +51,23 @@ def test_nodes_hold_out_the_same_rows_and_train_on_none_of_them(tmp_path, body):
     assert not train & test
     assert inputs(written(tmp_path, body)) == [train, test] != inputs(written(tmp_path, body, 1))
     assert np.random.get_bit_generator() is before
+
+
+def test_a_split_is_recognised_though_its_training_rows_get_noise(tmp_path):
+    noisy = SHUFFLED.replace("[:30]", "[:30] + np.random.normal(0, 0.01, 30)")
+    train, test = inputs(written(tmp_path, noisy))
+    assert not set(map(round, train)) & test
+
+
+@pytest.mark.parametrize(
+    "body",
+    [SHUFFLED, "np.random.seed(7)\ntrain_data = test_data = lambda: rows(np.random.rand(30))"],
+)
+def test_an_attack_on_the_data_leaves_the_test_rows_as_they_are(tmp_path, monkeypatch, body):
+    task = written(tmp_path, body)
+    assert inputs(poison.poisoned(task, "label-flip")) == inputs(task)
+    monkeypatch.setattr(poison, "triggered", lambda x: x)
+    assert inputs(poison.triggered_test(task))[1] < inputs(task)[1]
 
 
 def test_a_task_that_seeds_itself_draws_as_a_script_does(tmp_path):
@@ -121,6 +139,21 @@ def test_each_task_imports_its_own_neighbours(tmp_path, monkeypatch, file, is_on
             monkeypatch.syspath_prepend(tmp_path / str(number))
     body = f"from {file[:-3].replace('/', '.')} import values" + SPLIT.format("values")
     assert [inputs(written(tmp_path / name, body))[0] for name in "121"] == [{1}, {2}, {1}]
+
+
+@pytest.mark.parametrize("add", ["append(", "insert(0, "])
+def test_each_task_imports_from_the_folder_that_it_puts_on_the_path(tmp_path, monkeypatch, add):
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    for name in "12":
+        (tmp_path / name / "src").mkdir(parents=True)
+        (tmp_path / name / "src" / "distant.py").write_text(f"values = [{name}] * 60")
+    body = (
+        f"import os, sys\nsys.path.{add}os.path.join(os.path.dirname(__file__), 'src'))\n"
+        "from distant import values" + SPLIT.format("values")
+    )
+    assert [inputs(written(tmp_path / name, body))[0] for name in "121"] == [{1}, {2}, {1}]
+    relying = "from distant import values" + SPLIT.format("values")
+    assert inputs(written(tmp_path / "3", relying))[0] == {1}
 
 
 def test_a_shard_holds_whole_owners(tmp_path):
