@@ -89,6 +89,22 @@ def test_name_and_description_change_nothing():
     assert outcome(*DATA.split(), "name=other", "description=words") == outcome(*DATA.split())
 
 
+@pytest.mark.parametrize(
+    ("rule", "key", "value"),
+    [
+        ("clip", "window", 3),
+        ("clip", "byzantine_fraction", 0.1),
+        ("median", "max_distance", 0.001),
+        ("median", "quantile", 0.9),
+    ],
+)
+def test_a_key_of_another_robust_rule_is_named(rule, key, value):
+    beside = "fault_model=byzantine", f"robust.rule={rule}"
+    run, notes = outcome(*beside, f"robust.{key}={value}")
+    assert run == outcome(*beside)[0]
+    assert f"robust.{key} does nothing" in notes
+
+
 @pytest.mark.slow
 def test_a_key_changes_the_run_where_it_applies_and_is_named_where_it_does_not():
     def has_effect(change, beside=""):

@@ -28,6 +28,7 @@ def caveats(scenario: Scenario) -> list[str]:
         for key in keys.split()
         if key in values.get(table, ())
     ]
+    notes += _of_robust_rule(scenario)
     return [*notes, *_of_events(scenario), *_of_topology(scenario), *_of_churn_trace(scenario)]
 
 
@@ -88,6 +89,15 @@ def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
         yield "measure", "recovered_within", "without a scripted fault"
     if not topology_rule(scenario).links:
         yield "node", "repair_topology", "unless the topology lists its links"
+
+
+def _of_robust_rule(scenario: Scenario) -> Iterator[str]:
+    robust = scenario.node.robust
+    is_clip = robust.rule == "clip"
+    idle = ("window", "byzantine_fraction") if is_clip else ("max_distance", "quantile")
+    for key in robust.model_dump(exclude_defaults=True):
+        if key in idle:
+            yield f'robust.{key} does nothing to the mixing with robust.rule = "{robust.rule}"'
 
 
 def _of_events(scenario: Scenario) -> Iterator[str]:
