@@ -117,7 +117,7 @@ def topology_rule(scenario: Scenario) -> Rule:
     listed = sorted({vertex for link in rule.links for vertex in link}, key=_vertex_order)
     known = {unpadded(name): name for name in scenario.names}
     ours = {vertex: known[unpadded(vertex)] for vertex in listed if unpadded(vertex) in known}
-    is_from_zero = {*listed} == {f"n{index}" for index in range(scenario.nodes)}
+    is_from_zero = {*map(unpadded, listed)} == {f"n{index}" for index in range(scenario.nodes)}
     if len(listed) == scenario.nodes and (is_from_zero or not ours):
         ours = dict(zip(listed, scenario.names, strict=True))
     others = [vertex for vertex in listed if vertex not in ours]

@@ -28,9 +28,9 @@ import os
 import numpy as np
 from p2pfl.learning.numpy_learner import MLP
 x = np.linspace(-1, 1, 40)[:, None] * np.loadtxt("scale.txt") + len(os.getenv("OFFSET", ""))
-def model(): return MLP(1, 2)
+def model(): return MLP(1, int(os.getenv("OUTPUTS", 2)))
 def train_data(): return x, np.arange(40) // 20
-def owners(): return np.arange(40) // 20
+def owners(): return np.arange(40) // int(os.environ.get("EACH", 20))
 def metrics(outputs, targets): return {"rows": len(targets)}
 test_data = train_data
 """
@@ -74,6 +74,8 @@ def test_rules_follow_the_names():
 def test_graphs_are_taken_as_networkx_and_people_write_them(caplog):
     line = "edges:" + ",".join(f"n{at}--n{at + 1}" for at in range(1, 12))
     assert ("n09", "n10") in topology_rule(small(nodes=12, topology=line)).links
+    from_zero = topology_rule(small(topology="edges:n00--n01,n00--n02"))
+    assert set(from_zero.links) == {("n1", "n2"), ("n1", "n3")}
     assert len(topology_rule(small(nodes=10, topology="petersen.graphml")).links) == 15
     grid = nx.grid_2d_graph(2, 11)
     grid.add_node("lone")
@@ -152,8 +154,14 @@ def test_a_sweep_gets_the_rule_keeps_its_curves_and_notices_other_inputs(monkeyp
 
     Path("unrelated.txt").touch()
     assert reasons() == []
-    monkeypatch.setenv("OFFSET", "1")
-    assert reasons() == ["what line.py gives has changed"] * 4
+    records = [json.loads(path.read_text()) for path in Path("out/inputs").iterdir()]
+    assert {name for one in records for name in one["env"]} == {"OFFSET", "OUTPUTS", "EACH"}
+    monkeypatch.setenv("OUTPUTS", "3")
+    assert reasons() == ["the environment variable OUTPUTS has changed"] * 4
+    for name in ("OFFSET", "EACH"):
+        monkeypatch.setenv(name, "1")
+        assert reasons() == ["what line.py gives has changed"] * 4
+        monkeypatch.delenv(name)
     Path("scale.txt").write_text("2")
     assert reasons() == ["scale.txt has changed"] * 4
     del done[runs[0].id]["inputs"]  # as release 0.5 stored it

@@ -1,8 +1,9 @@
 """What the runs of a sweep read, so that a stored run is reused only while all of it is unchanged.
 
     files   the content of each file that Python opened, and the names in each folder that it listed
-    task    the data that a task file gives, which covers readers that Python does not see (HDF5,
-            Parquet, a database) and environment variables
+    task    the data and owners that a task file gives, which covers readers that Python does not
+            see (HDF5, Parquet, a database)
+    env     the environment variables that the user's code asked for by name
 
 Installed packages and the system's files are left out. Paths in the working directory are relative,
 so that a copy of a project checks its own files.
@@ -13,7 +14,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from importlib.util import source_from_cache
@@ -24,12 +25,18 @@ from blake3 import blake3
 
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data.data import count
+from p2pfl.learning.partition import OWNERS, Partition
 from p2pfl.learning.task import find_task, read_data, task_file
 from p2pfl.learning.task.held_out import first_row
+from p2pfl.learning.task.loading import owners_of
 from p2pfl.learning.task.modules import is_installed
 from p2pfl.scenario.spec import Scenario
 
 _SYSTEM = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/share/zoneinfo/")
+_LOOK_UPS = [
+    function.__code__
+    for function in (os.getenv, os.environ.get, os.environ.setdefault, os.environ.__contains__)
+]
 
 
 class Stamps:
@@ -49,8 +56,12 @@ class Stamps:
         for path, stamp in inputs["files"].items():
             if self.of_file(path) != stamp:
                 return f"{path} has changed"
-        is_same = inputs["task"] == self.of_task(scenario)
-        return "" if is_same else f"what {scenario.task.name} gives has changed"
+        if inputs["task"] != self.of_task(scenario):  # first, since the task may set variables
+            return f"what {scenario.task.name} gives has changed"
+        for name, stamp in inputs["env"].items():
+            if _variable_stamp(name) != stamp:
+                return f"the environment variable {name} has changed"
+        return ""
 
 
 class Watcher:
@@ -65,11 +76,17 @@ class Watcher:
         self._temporary: tuple[str, ...] = ()
         self._folder = f"{Path.cwd()}{os.sep}"
         self._here = threading.local()
+        self._variables: set[str] = set()
         sys.addaudithook(self._on_event)
+        _watch_environment(self._variables)
 
     def inputs(self, scenario: Scenario) -> dict[str, Any]:
         """The inputs of a run that is about to begin; its files are added while it reads them."""
         return {"task": self._stamps.of_task(scenario), "files": self._files}
+
+    def variables(self, without: Iterable[str]) -> dict[str, str]:
+        """Digests of the environment variables that were read so far."""
+        return {name: _variable_stamp(name) for name in self._variables.difference(without)}
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event in ("tempfile.mkdtemp", "tempfile.mkstemp"):
@@ -109,6 +126,28 @@ def watcher() -> Watcher:
     return Watcher()
 
 
+def _watch_environment(names: set[str]) -> None:
+    """Add the variables that the user's code reads to `names`; no audit event tells of them."""
+    kind: Any = type(os.environ)
+    read = kind.__getitem__
+
+    def noting(environment: Any, name: Any) -> Any:
+        frame: Any = sys._getframe(1)
+        while frame.f_code in _LOOK_UPS:
+            frame = frame.f_back
+        file = frame.f_globals.get("__file__")
+        if file and not is_installed(file):
+            names.add(os.fsdecode(name))
+        return read(environment, name)
+
+    kind.__getitem__ = noting
+
+
+def _variable_stamp(name: str) -> str:
+    """A digest of its value; a short one, since that may be a password."""
+    return blake3(ascii(os.getenv(name)).encode()).hexdigest(3)
+
+
 def _is_looking_for_modules() -> bool:
     """Whether the caller of the audited function lists a folder only to import from it."""
     frame: Any = sys._getframe(2)
@@ -143,6 +182,9 @@ def _task_stamp(name: str) -> str:
         return ""  # the run reports it
     constants = task.learning_rate, task.batch_size, task.weight_decay, task.clip_norm
     hashed = blake3(repr((constants, count(train), count(test))).encode())
+    with suppress(ConfigError):  # only runs with that partition fail
+        if (owners := owners_of(task, Partition(OWNERS))) is not None and owners.ndim == 1:
+            hashed.update(ascii(owners.tolist()).encode())
     for data in (train, test):
         if isinstance(data, tuple):
             hashed.update(data[0].tobytes()).update(data[1].tobytes())

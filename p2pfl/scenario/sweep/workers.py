@@ -100,6 +100,7 @@ def run_scenario(values: Mapping[str, Any], command: str, log: Path | None = Non
     scenario = validated(values, "the run", allow_code=True)  # `plan_sweep` has checked that
     inputs = watching.inputs(scenario)
     trace = play(scenario)
+    inputs["env"] = watching.variables(without=_ENVIRONMENT)
     curves = {name: list(map(json_number, curve)) for name, curve in series(trace).items()}
     return {**summary(trace, command), "inputs": deepcopy(inputs), "curves": curves}
 
