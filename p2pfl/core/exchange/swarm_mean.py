@@ -16,10 +16,10 @@ import math
 
 import numpy as np
 
-from p2pfl.core.generations import is_behind
+from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, squared
-from p2pfl.core.parameters.parts import Part, Step, Values
+from p2pfl.core.parameters.parts import Part, Step, Values, unit_of, units_in, units_of
 
 _YOUTH = 6
 """A young estimate spans about one in so many of the models that it has seen."""
@@ -29,6 +29,9 @@ _LAG_PER_LEAN = 4.0
 """Where samples lie so much farther from the estimate than from x, in squares, the horizon shrinks.
 Otherwise nodes with like data, while they learn, would be a point better than their estimate."""
 _OUTDATED_AGE = 0.5
+_OUTDATED_AGE_AT_FIRST = 0.9
+"""For a unit, until flows have covered one model. With parts of 1.5 %, the usual share leaves a
+perceptron ten points behind x at first, while this one for good would lose most of the gain."""
 
 
 class SwarmMean:
@@ -44,6 +47,7 @@ class SwarmMean:
         self.age = age
         self._models_seen = models_seen
         self._lag = self._lean = 0.0
+        self._unit_steps = _alike(weights, age)
 
     def is_current(self, age: int) -> bool:
         """Whether there is an estimate, and it has most of the training of a model of this age."""
@@ -61,11 +65,13 @@ class SwarmMean:
         """
         if self.weights is None or not self.is_current(age):
             self.weights, self._models_seen = x.copy(), 0
+            self._unit_steps = _alike(x, age)
         own: Values = Part(x, part) if part else x
         mean: Values = Part(self.weights, part) if part else self.weights
         horizon = min(1 + self._models_seen / _YOUTH, _HORIZON_PER_NODE * nodes, _HORIZON_MAX)
         self._models_seen += own.size / x.size
         has_learnt, self.age = age > self.age, age
+        self._renew_outdated(self.weights, x, part, horizon)
 
         def watching(at: slice) -> bool:
             before = own[at].copy()
@@ -88,3 +94,26 @@ class SwarmMean:
             return True
 
         return watching
+
+    def _renew_outdated(self, mean: Vector, x: Vector, part: bytes, horizon: float) -> None:
+        """Follow how much training each unit has, and set those that lack too much to x.
+
+        Where flows cover small parts, most units would otherwise stay nearly untrained for long.
+        """
+        steps, of_units = steps_of(self.age), self._unit_steps
+        covered = units_of(x.size, part) if part else slice(None)
+        of_units[covered] += (steps - of_units[covered]) / horizon
+        if not part:
+            return
+        share = _OUTDATED_AGE_AT_FIRST if self._models_seen < 1 else _OUTDATED_AGE
+        is_outdated = of_units < share * steps
+        is_outdated[covered] = False
+        of_units[is_outdated] = steps
+        unit = unit_of(x.size)
+        for start in np.flatnonzero(is_outdated) * unit:
+            mean[start : start + unit] = x[start : start + unit]
+
+
+def _alike(weights: Vector | None, age: int) -> Vector:
+    """Return the steps of this age, once for each unit of a model."""
+    return np.full(0 if weights is None else units_in(weights.size), steps_of(age), np.float32)

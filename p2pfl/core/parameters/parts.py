@@ -53,6 +53,13 @@ def size_of(size: int, bitmap: bytes) -> int:
     return int(bits.sum()) * unit_of(size) - int(bits[units - 1]) * (-size % unit_of(size))
 
 
+def units_of(size: int, bitmap: bytes) -> NDArray[np.intp]:
+    """The units that a valid part has."""
+    if not bitmap:
+        return np.arange(units_in(size))
+    return np.flatnonzero(np.unpackbits(np.frombuffer(bitmap, np.uint8)))
+
+
 def covers_most(bitmap: bytes, other: bytes) -> bool:
     """Whether a part has more than half of the units of another."""
     if not bitmap:
@@ -66,9 +73,7 @@ class Part:
 
     def __init__(self, x: Vector, bitmap: bytes) -> None:
         self._x, self.size = x, size_of(x.size, bitmap)
-        self._units = np.arange(units_in(x.size))
-        if bitmap:
-            self._units = np.flatnonzero(np.unpackbits(np.frombuffer(bitmap, np.uint8)))
+        self._units = units_of(x.size, bitmap)
         first, last = int(self._units[0]), int(self._units[-1])
         self._start = first * unit_of(x.size) if last - first < len(self._units) else None
 

@@ -48,6 +48,16 @@ async def test_it_is_the_own_model_before_any_flow_and_stands_still_after_the_la
     assert state.swarm_model() is own
 
 
+@pytest.mark.parametrize("codec", ["near", "int8"])
+@virtual
+async def test_values_that_flows_seldom_cover_do_not_stay_untrained(swarm, codec):
+    points = np.ones((2, 1 << 15), np.float32)
+    state = start_leaning(swarm, points, gossip={"codec": codec, "part": 0.01})[0].state
+    await asyncio.sleep(3)
+    assert state.swarm_model() is not state.x
+    assert np.abs(state.swarm_model() - 1).mean() < 0.02
+
+
 @virtual
 async def test_in_robust_mode_a_lie_about_the_weight_does_not_move_it(swarm):
     models = 1 + targets(2, 100) / 100
