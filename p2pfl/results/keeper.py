@@ -29,6 +29,7 @@ from p2pfl.core.results.provenance import (
 )
 from p2pfl.core.results.seal import model_digest
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.work import copy_of
 from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelStore
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore
@@ -162,7 +163,9 @@ class Keeper:
         choice = choice or self.default()
         latest = self.latest()
         if choice == MEAN or (choice == SHARED and latest.is_shared):
-            return self.results.model(self.present().copy(), latest) if latest.has_mean else None
+            if not latest.has_mean:
+                return None
+            return self.results.model(await copy_of(self.present()), latest)
         if choice == LATEST:
             return None
         if choice == SHARED and self.has(SHARED):
