@@ -43,6 +43,17 @@ def with_draws(config: NodeConfig) -> NodeConfig:
     return config.model_copy(update={"gossip": gossip})
 
 
+def capped_exchanges(config: NodeConfig) -> str:
+    """Return a warning if `random-S` allows fewer exchanges than were asked for; else nothing."""
+    wanted, draws = config.gossip.exchanges_per_cycle, parse_rule(config.topology).draws
+    if draws is None or wanted <= draws or config.gossip.is_auto("exchanges_per_cycle"):
+        return ""
+    return (
+        f"gossip.exchanges_per_cycle is {wanted}, but the topology {config.topology} allows only "
+        f"{draws}; set topology to random-{wanted}"
+    )
+
+
 def check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None) -> None:
     """Check that the node can keep to its throttle.
 
