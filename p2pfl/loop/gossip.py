@@ -57,6 +57,7 @@ class GossipLoop:
         self._state = thread.state
         self._keeper = thread.keeper
         self._shown: Checkpoint | None = None  # a kept model, while it stands in for the latest
+        self._last_shown: Checkpoint | None = None  # a report after `mixed` is still of that one
         self._synced: Vector | None = None
         self._told_of_age = -1
         self._may_wait = False
@@ -91,6 +92,7 @@ class GossipLoop:
 
     def step(self, loss: Any) -> None:
         """See `Loop`."""
+        self._last_shown = None
         if self._thread.is_running:
             self.put_back()
             self._advance(1, loss)
@@ -102,7 +104,7 @@ class GossipLoop:
             Whether they count as training. After a restart, the first give way to the checkpoint.
         """
         assert isinstance(self._weights, ArrayWeights)
-        self._shown = self._synced = None
+        self._shown = self._last_shown = self._synced = None
         is_unseen, self._has_unseen_weights = self._has_unseen_weights, False
         if self._is_closed or not self._thread.is_running:
             self._weights.take(arrays)
@@ -114,7 +116,7 @@ class GossipLoop:
 
     def sync(self) -> Any:
         """See `Loop`."""
-        thread = self._thread
+        thread, self._last_shown = self._thread, None
         if thread.is_running:
             self.put_back()
         if thread.is_running and self._learner.flush(self._state, SYNC_TIMEOUT_S):
@@ -149,7 +151,7 @@ class GossipLoop:
             return latest
         if choice is None and not kept.provenance.has_mean:
             self._tell_of(kept)
-        self._shown = kept
+        self._shown = self._last_shown = kept
         if isinstance(self._weights, ArrayWeights) and not self._is_closed:
             return self._weights.tree(kept.weights)
         self._weights.write(kept.weights)
@@ -170,10 +172,10 @@ class GossipLoop:
 
     def report(self, found: Evaluation) -> None:
         """See `Loop`."""
-        weights = self._synced if self._shown is None else self._shown.weights
+        weights = self._synced if self._last_shown is None else self._last_shown.weights
         if weights is None and self._keeper.is_best(found):
             weights = self._weights.read()
-        self._thread.report(found, weights, self._shown)
+        self._thread.report(found, weights, self._last_shown)
 
     def close(self, cause: CloseCause, *, sync: bool) -> None:
         """See `Loop`."""

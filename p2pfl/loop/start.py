@@ -63,6 +63,8 @@ class LoopStart:
         if saved is not None and self._resume is not False:
             if self._resume or is_untrained or digest in known or np.allclose(own, saved.weights):
                 return saved
+            if saved.mean is not None and np.allclose(own, saved.mean):  # as `close` left it
+                return replace(saved, weights=saved.mean.copy())
             ours, theirs = (np.linalg.norm(_sample(x) - first) for x in (own, saved.weights))
             is_loaded = ours > _WARM_UP * theirs and are_related(layout, own, saved.weights)
             # under privacy, nothing is known of how loaded weights were trained

@@ -32,6 +32,12 @@ def test_a_table_of_options_keeps_the_defaults_of_its_other_keys(join):
     assert config_from_options({"gossip": {"part": 0.5}}, values, where="").gossip.codec == "int8"
 
 
+@pytest.mark.parametrize("topology", ["random-2", "random-3", "full"])
+def test_a_topology_that_caps_the_exchanges_is_named(join, caplog, topology):
+    join("a", np.ones(2), topology=topology, gossip={"exchanges_per_cycle": 3})
+    assert ("set topology to random-3" in caplog.text) == (topology == "random-2")
+
+
 # --- the start ----------------------------------------------------------------------------------
 
 
@@ -233,6 +239,42 @@ def test_a_loop_that_goes_on_alone_ends_with_the_shared_model(loops, caplog):
     assert model.w.tolist() == shared == disk.choose().saved.weights.tolist()
     assert disk.listing().shared.provenance.score.accuracy == 0.75
     assert disk.choose("latest").saved.weights[0] == pytest.approx(24, abs=1)
+
+
+def train_beside_a_peer(loops):
+    peer, model = Peer(loops), Counter()
+    swarm = loops.join("a", model, **PLAIN)
+    for _ in range(6):
+        model.w.data[0] += 1
+        swarm.step()
+        peer.step(swarm)
+    return swarm, model
+
+
+@virtually
+def test_a_report_just_after_mixed_is_of_the_model_that_it_showed(loops):
+    swarm, model = train_beside_a_peer(loops)
+    with swarm.mixed():
+        scored = model.w.tolist()
+    assert model.w.tolist() != scored
+    swarm.report(accuracy=0.75)
+    assert swarm.status()["own_accuracy"] is None
+    swarm.step()
+    swarm.report(accuracy=0.5)
+    assert swarm.status()["own_accuracy"] == 0.5
+    swarm.close()
+    assert loops.host("a").disk.choose("best").saved.weights.tolist() == scored
+
+
+@virtually
+def test_a_loop_that_joins_again_with_its_final_model_resumes(loops, caplog):
+    swarm, model = train_beside_a_peer(loops)
+    swarm.close()
+    final = model.w.tolist()
+    assert not np.allclose(final, loops.host("a").disk.choose("latest").saved.weights)
+    loops.join("a", model, **PLAIN)
+    assert model.w.tolist() == final
+    assert "node's checkpoint" not in caplog.text
 
 
 def test_the_final_model_has_what_was_mixed_in_while_the_node_stopped(join, tmp_path, monkeypatch):
