@@ -221,6 +221,12 @@ def _write_report(checked: Checked, out: Path | None, *, quiet: bool) -> int:
         if not quiet:
             echo("This run has not ended, so there is no new report; the same command goes on.")
         return 0
+    if (earlier := checked.finished) and earlier.number == seal.candidate.run:
+        if checked.config.stop.next_run:  # it was stopped while it waited for the others
+            echo("The next run has not ended, so there is no new report.", err=True)
+            return 0
+        if not quiet:
+            echo(f"The report is that of run {earlier.number}, which ended on {earlier.day}.")
     if out is None:
         out = Path("report.html")
         if out.exists():  # it may be another study's

@@ -14,8 +14,10 @@ from p2pfl.build.next_run import finished_run
 from p2pfl.cli.output import echo
 from p2pfl.cli.typed_lines import has_terminal
 
+_HOW = "Unless another site has begun the next run, add --next-run to begin it."
 
-def offer_next_run(ready: Prepared) -> Prepared:
+
+def offer_next_run(ready: Prepared, *, quiet: bool = False) -> Prepared:
     """Say whether the data are new, ask if somebody can answer, and return the node to start."""
     config, budget = ready.config, ready.learner.budget
     if not (config.seal and ready.learner.has_data and ready.role.keeps_models):
@@ -23,17 +25,23 @@ def offer_next_run(ready: Prepared) -> Prepared:
     finished = finished_run(state_path(config), ready.role.data_mark(ready.learner))
     if finished is None:
         return ready
-    echo(finished.text)
     is_decided = config.stop.next_run is not None or config.stop.run_number > finished.number
+    if quiet:
+        if finished.has_new_data and not is_decided:  # or the old model would pass for a new one
+            echo(f"warning: {finished.text} {_HOW}", err=True)
+        return ready
+    echo(finished.text)
     is_spent = budget is not None and not budget.steps_left  # the node's last line says so
     if is_decided or is_spent or finished.has_new_data is False:
         return ready
     if not _can_ask():
-        echo("Unless another site has begun the next run, add --next-run to begin it.")
+        echo(_HOW)
         return ready
+    # in robust mode, no site follows another into a run
+    flag = ", with --next-run" if config.fault_model == "byzantine" else ""
     echo(
         f"Run {finished.number + 1} would train on from that model, which is kept. The other sites "
-        "join it by giving their command again."
+        f"join it by giving their command again{flag}."
     )
     if budget is not None:
         echo(

@@ -211,8 +211,7 @@ def run_here(
         kept = "the embeddings so far are kept" if cache.is_dir() else "nothing was written"
         echo(f"stopped while the task was being loaded; {kept}", err=True)
         sys.exit(INTERRUPTED)
-    if not quiet:
-        ready = offer_next_run(ready)
+    ready = offer_next_run(ready, quiet=quiet)
     reason, code = system.run(_run(ready, network, attend, quiet=quiet, verbose=verbose))
     if not quiet:
         say(f"stopped: {reason}")

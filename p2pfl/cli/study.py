@@ -136,6 +136,8 @@ def invite_to_study(
     echo("It holds the key, so send it only to the sites, by a confidential channel.")
     if earlier is None and not key_file:
         echo("The key is new: an invitation that is made on another computer will not go with it.")
+    elif earlier == key:
+        echo("Earlier invitations have the same key. To shut their holders out, amend the study.")
     guard = " --fault-model byzantine" if found.fault_model == "byzantine" else ""
     for host in hosts:
         name, port = parse(host)

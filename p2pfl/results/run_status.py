@@ -100,7 +100,8 @@ def _state(sealer: Sealer) -> tuple[str, str]:
     if len(roster.sites) < sealing.members:  # as when a site has been restarted with --no-seal
         return "waiting", _gathering(sealer)
     if sealing.members:
-        return "training", f"training at {count_text(len(roster.sites), 'site')} until no gain"
+        until = "no gain" if sealer.learner.budget is None else "half have spent their budgets"
+        return "training", f"training at {count_text(len(roster.sites), 'site')} until {until}"
     text = "training until stopped; --members or `p2pfl finish` gives the run an end"
     return "training", text + _other_run(sealer)
 

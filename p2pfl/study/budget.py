@@ -31,12 +31,28 @@ class Budgets:
         own: the one that pays for the study.
         is_renamed: it was begun under another name than the data have now.
         is_spent: nothing of the study's epsilon is left in it.
+        is_of_task: the study has a task file, after which a budget is named.
+        is_named: the site has given `privacy.data`.
     """
 
     own: Spending
     others: tuple[Spending, ...]
     is_renamed: bool
     is_spent: bool
+    is_of_task: bool
+    is_named: bool
+
+    @property
+    def renewal(self) -> str:
+        """What gets a new budget. A new file name does so only where the budget goes by that."""
+        if self.is_of_task or self.is_named:
+            return "only new people's rows, with --set privacy.data=NEW_NAME"
+        if self.is_renamed:
+            return (
+                f"a file without the rows of '{self.own.label}' (if other people only have equal "
+                "values, add --set privacy.data=NEW_NAME)"
+            )
+        return "a file of only new people under a new name"
 
     def named_in(self, config: DeviceConfig) -> DeviceConfig:
         """Return the configuration with which the node opens this very budget."""
@@ -48,11 +64,15 @@ class Budgets:
     def sentences(self) -> Iterator[str]:
         """Say what was spent, and promise nothing about rows that cannot be recognised."""
         own = self.own
+        namesake = "study's program" if self.is_of_task else "data"
+        name = "the name in privacy.data" if self.is_named else f"the name of the {namesake}"
         if own.epsilon:
-            why = "has some of these rows" if self.is_renamed else "goes by the name of the data"
+            why = "has some of these rows" if self.is_renamed else f"goes by {name}"
+            unless = ", unless the program has record_ids()" if self.is_of_task else ""
             yield (
                 f"The study continues the budget '{own.label}', which {why}. Earlier runs have "
-                f"spent epsilon {own.epsilon:.3g} of it ({_uses(own)}). New rows do not renew it."
+                f"spent epsilon {own.epsilon:.3g} of it ({_uses(own)}). New rows do not renew "
+                f"it{unless}."
             )
         else:
             yield f"The study begins a budget, which is named '{own.label}'."
@@ -62,9 +82,9 @@ class Budgets:
                 f"'{one.label}' ({_uses(one)})."
             )
         yield (
-            "Studies share a budget only on this computer and account, and only if the data have "
-            "the same name, or equal rows in the same columns. Otherwise the epsilons of a "
-            "person who is in both add up."
+            f"Studies share a budget only on this computer and account, and only by {name}, or by "
+            "equal rows in the same columns. Otherwise the epsilons of a person who is in both "
+            "add up."
         )
 
 
@@ -89,9 +109,11 @@ def find_budgets(study: Study, config: DeviceConfig, fit: Fit | None) -> Budgets
         own = max([own, *known], key=lambda one: int(np.isin(prints, one.prints).sum()))
     others = [one for one in known if one.id != own.id]
     is_renamed = own.label != label
-    check_overlaps(prints, own.prints, others, is_named=privacy.data is not None)
+    is_named = privacy.data is not None
+    check_overlaps(prints, own.prints, others, is_named=is_named)
     is_spent = own.epsilon >= _SPENT_SHARE * privacy.epsilon
-    return Budgets(own, tuple(one for one in others if one.epsilon), is_renamed, is_spent)
+    used = tuple(one for one in others if one.epsilon)
+    return Budgets(own, used, is_renamed, is_spent, is_of_task=fit is None, is_named=is_named)
 
 
 def _fingerprints(study: Study, config: DeviceConfig) -> Hashes:

@@ -46,6 +46,7 @@ class Checked:
         budgets: None without epsilon.
         is_new: this text was not approved here before.
         is_next_run_due: a run by gossip has ended, and the site may have new data to train on.
+        finished: the run that had ended at the time of the check.
     """
 
     study: Study
@@ -57,6 +58,7 @@ class Checked:
     budgets: Budgets | None = None
     is_new: bool = True
     is_next_run_due: bool = False
+    finished: FinishedRun | None = None
 
     @property
     def code(self) -> str:
@@ -187,7 +189,7 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
         losses=[f"This site's node {loss.text}." for loss in losses],
         budget=budgets.sentences() if budgets else (),
         sums=earlier_sums(config) if roster else (),
-        run=_of_run(run, is_spent=is_spent) if run else (),
+        run=_of_run(run, budgets) if run else (),
     )
     return Checked(
         study,
@@ -199,6 +201,7 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
         budgets,
         is_new=is_new,
         is_next_run_due=bool(run and run.has_new_data is not False and not is_spent),
+        finished=run,
     )
 
 
@@ -207,12 +210,12 @@ def _finished_run(study: Study, state_dir: Path, fit: Fit | None) -> FinishedRun
     return finished_run(state_dir, DataMark.of_table(fit.table) if fit and is_read_whole else None)
 
 
-def _of_run(run: FinishedRun, *, is_spent: bool) -> Iterator[str]:
+def _of_run(run: FinishedRun, budgets: Budgets | None) -> Iterator[str]:
     yield run.text
-    if is_spent:
+    if budgets is not None and budgets.is_spent:
         yield (
-            "Nothing more is trained, since the budget is spent. A next run needs a file of only "
-            "the new rows under a new name, or an amended study with a larger epsilon."
+            "The budget is spent. A next run needs an amended study with a larger epsilon, or "
+            f"{budgets.renewal}."
         )
 
 
@@ -255,5 +258,5 @@ def _check_left(config: DeviceConfig, budgets: Budgets) -> None:
         raise ConfigError(
             f"'{budgets.own.label}' has spent epsilon {budgets.own.epsilon:.3g} already, so "
             f"nothing of {config.privacy.epsilon:g} is left to train with; the study needs a "
-            "larger epsilon, or a file of other rows under another name"
+            f"larger epsilon, or {budgets.renewal}"
         )

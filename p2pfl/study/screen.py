@@ -355,7 +355,7 @@ def _presence(config: DeviceConfig) -> str:
 def _end(study: Study, config: DeviceConfig) -> Iterator[str]:
     when = "more training brings no gain"
     if config.privacy.is_on:
-        when = "the privacy budget is spent"
+        when = "the privacy budget is spent at half of them"
     text = f"When all {len(study.sites)} sites have met and {when}"
     if (minutes := config.stop.minutes) is not None:
         unit = "minute" if minutes == 1 else "minutes"

@@ -53,6 +53,15 @@ def test_without_a_terminal_a_change_is_told_and_nothing_is_begun(folder, capsys
     assert told in capsys.readouterr().out
 
 
+def test_a_quiet_site_is_warned_only_of_new_data(folder, capsys):
+    offer_next_run(prepared(folder, ROWS), quiet=True)
+    assert capsys.readouterr() == ("", "")
+    offer_next_run(prepared(folder, CORRECTED), quiet=True)
+    out, err = capsys.readouterr()
+    assert not out
+    assert "data have changed" in err
+
+
 def test_a_site_without_a_record_of_its_data_claims_nothing(folder, capsys):
     (folder / "east" / FILE).unlink()
     offer_next_run(prepared(folder, ROWS))

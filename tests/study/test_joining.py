@@ -347,6 +347,21 @@ async def test_the_digest_in_a_script_accepts_no_loss_that_comes_up_later(tmp_pa
     assert not site.is_approved
 
 
+async def test_new_people_who_only_look_like_spent_rows_are_told_the_way_on(tmp_path):
+    rows = patients(400)
+    await started_once(checked(tmp_path, invitation_to(**PRIVATE), rows=rows[:200]))
+    again = tmp_path, invitation_to(**PRIVATE | {"epsilon": 1}), "south", rows[195:]
+    with pytest.raises(ConfigError, match=r"equal values, add --set privacy\.data=NEW_NAME"):
+        checked(*again)
+    assert "begins a budget" in said(checked(*again, privacy={"data": "june"}), "Budget")
+
+
+def test_the_budget_of_a_task_is_said_to_go_by_its_program(tmp_path):
+    site = checked(tmp_path, invitation_to(**task_keys(TASK, epsilon=3)))
+    assert "by the name of the study's program" in said(site, "Budget")
+    assert "privacy.data" in site.budgets.renewal
+
+
 async def test_a_renamed_export_continues_its_budget_and_other_spending_is_listed(tmp_path):
     def site(name, rows, **changes):
         invitation = invitation_to(name=name, **PRIVATE | changes)

@@ -136,6 +136,12 @@ async def test_a_paused_next_run_is_not_shown_as_ended_with_the_last_result(tmp_
     assert "run 1, which ended on 20" in result_of_training(site.state_dir, site.study).words
     assert not checked(tmp_path, invitation, rows=rows_of(0)).is_next_run_due
     assert checked(tmp_path, invitation, rows=rows_of(0) + rows_of(2)).is_next_run_due
+    early = checked(tmp_path, invitation, rows=rows_of(0), stop={"next_run": True})
+    async with run_node(early.prepare()):
+        pass
+    with click.Context(join):
+        _write_report(early, tmp_path / "report.html", quiet=True)
+    assert not (tmp_path / "report.html").exists()
     async with swarm(tmp_path, invitation, stop={"next_run": True}) as (_, north, _):
         await until(lambda: north.status()["progress"]["state"] == "training")
         await until(lambda: len(north.node.sealer.trained_by()) == 2)

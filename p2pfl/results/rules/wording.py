@@ -7,7 +7,7 @@ from p2pfl.support.units import list_text
 
 SPENT = (
     "these data have spent their privacy budget; a next run needs a larger epsilon, or only new "
-    "records in a file with another name"
+    "records under another name (that of their table, or privacy.data)"
 )
 
 
