@@ -28,7 +28,6 @@ from p2pfl.lan.storage.checkpoint_file import newest
 from p2pfl.lan.storage.documents_file import load_documents
 from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
-from p2pfl.learning.slow_device import SlowDevice
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import check_config
 from p2pfl.node.config_checks import capped_exchanges
@@ -264,7 +263,11 @@ def _from_task(config: DeviceConfig, seed: int, *, allow_code: bool) -> Role:
 
 
 def _slowed(learner: Learner, config: DeviceConfig) -> Learner:
-    return learner if config.step_s is None else cast(Learner, SlowDevice(learner, config.step_s))
+    if config.step_s is None:
+        return learner
+    from p2pfl.learning.slow_device import SlowDevice
+
+    return cast(Learner, SlowDevice(learner, config.step_s))
 
 
 def _likely_state_path(config: DeviceConfig) -> Path:

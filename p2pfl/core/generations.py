@@ -30,6 +30,5 @@ def age_of(generation: int, steps: int) -> int:
 
 def is_behind(age: int, others_age: int, ratio: float) -> bool:
     """Whether a model is of an earlier generation, or has under this share of another's steps."""
-    if generation_of(age) != generation_of(others_age):
-        return age < others_age
-    return steps_of(age) < ratio * steps_of(others_age)
+    generation, steps = divmod(others_age, 1 << _STEP_BITS)
+    return divmod(age, 1 << _STEP_BITS) < (generation, ratio * steps)

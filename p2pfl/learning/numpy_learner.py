@@ -37,12 +37,12 @@ from p2pfl.learning.outputs import (
     warn_of_other_outputs,
     with_generic_sizes,
 )
-from p2pfl.learning.private.private import Mechanism, Sum, clip_factors
 from p2pfl.learning.validation import Arrays, checked_update, labelled
 from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
 
 if TYPE_CHECKING:
     from p2pfl.learning.loaded_task import LoadedTask
+    from p2pfl.learning.private.private import Mechanism, Sum
     from p2pfl.learning.task_type import Task
 
 Floats: TypeAlias = NDArray[np.float32]
@@ -146,6 +146,8 @@ class MLP:
         product of theirs (Goodfellow, arXiv:1510.01799). Each sample is multiplied by itself:
         hostile weights could amplify rounding that depends on its neighbours in a batch.
         """
+        from p2pfl.learning.private.private import clip_factors
+
         *values, error = self.activations(weights, x[:, None])
         cross_entropy(error, y[:, None])
         layers: list[tuple[Sum, Sum]] = []

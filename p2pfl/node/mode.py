@@ -6,11 +6,13 @@ A node chooses its mode once, when it is built. Nothing else in the node asks wh
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.node.training.privacy import Spending
+
+if TYPE_CHECKING:
+    from p2pfl.node.training.privacy import Spending
 
 Routine: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 

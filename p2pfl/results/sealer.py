@@ -10,6 +10,7 @@ import logging
 import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from p2pfl.config import NodeConfig, StopConfig
 from p2pfl.core.exchange import GossipState
@@ -30,7 +31,6 @@ from p2pfl.results.answers import Answers
 from p2pfl.results.copies import Copies
 from p2pfl.results.credit import Credit
 from p2pfl.results.departure import Departure
-from p2pfl.results.hosting import Hosting
 from p2pfl.results.result_store import ResultStore
 from p2pfl.results.rules import wording
 from p2pfl.results.rules.ends import ENDS, Ends
@@ -40,6 +40,9 @@ from p2pfl.results.rules.proposer import Proposer, Step
 from p2pfl.results.rules.sealing import Sealing, Situation, Terms
 from p2pfl.results.rules.statement import STATEMENT, Proposal, Statement, shifted
 from p2pfl.support.text import printable
+
+if TYPE_CHECKING:
+    from p2pfl.results.hosting import Hosting
 
 log = logging.getLogger(__name__)
 
@@ -146,6 +149,8 @@ class Sealer:
             self.sealing, self.peers, config, self.clock(), is_spent=self._is_spent
         )
         if not learner.has_data:
+            from p2pfl.results.hosting import Hosting
+
             self.hosting = Hosting(
                 ledger=ledger,
                 peers=self.peers,

@@ -100,11 +100,6 @@ class MemoryTransport:
     reply_delay: Callable[[Packet], float] | None = None
 
     @property
-    def is_special(self) -> bool:
-        """Whether this host overrides latency or loss."""
-        return self.latency_s is not None or self.loss_probability is not None
-
-    @property
     def authenticates(self) -> bool:
         """Whether sender ids are authenticated."""
         return self.network.is_keyed
@@ -358,11 +353,12 @@ class Network:
             return
         conditions, rng = self.conditions, self.rng
         latency_s, loss = conditions.latency_s, conditions.loss_probability
-        if source.is_special or target.is_special:
+        if source.latency_s is not None or target.latency_s is not None:
             own = [end.latency_s for end in (source, target) if end.latency_s is not None]
-            latency_s = max(own, default=latency_s)
+            latency_s = max(own)
+        if source.loss_probability is not None or target.loss_probability is not None:
             own = [e.loss_probability for e in (source, target) if e.loss_probability is not None]
-            loss = max(own, default=loss)
+            loss = max(own)
         held: list[Callable[[], None]] | None = None
         for link in self.links.between(source.address, target.address):
             if link.is_cut:

@@ -529,14 +529,14 @@ class GossipState(Replica):
         """Return the step of a flow, from which the update rule and the estimate learn."""
         part = flow.payload.part
         step = self.rule.watch_flow(step, self.x, part, peers_pace)
+        nodes = 1 + self.surroundings.degrees(peer)[0]
         if self.robust is not None:
             # The filter bounds a liar's flow, not the weight that it claims. So here the estimate
             # is an average of the own model, which no peer can move farther than the model itself.
             reach = 1.0
         else:  # a tiny weight would blow up the flow's rounding
             weight = max(flow.weight, _WEIGHT_SEEN_MIN) * _carried(flow.payload)
-            reach = self.surroundings.share_of_others(peer) / weight
-        nodes = 1 + self.surroundings.degrees(peer)[0]
+            reach = self.surroundings.share_of_others(peer, nodes) / weight
         return self.mean.watch(step, self.x, part, reach=reach, nodes=nodes, age=self.age)
 
     def _may_over_relax(self, request: Exchange) -> bool:

@@ -50,8 +50,8 @@ class Surroundings(Protocol):
     def degrees(self, peer: str) -> tuple[int, int]:
         """Return how many neighbours this node and a peer have."""
 
-    def share_of_others(self, peer: str) -> float:
-        """Return the share of the swarm's mean for which a peer's model stands."""
+    def share_of_others(self, peer: str, nodes: int) -> float:
+        """Return the share of the mean of so many nodes for which a peer's model stands."""
 
 
 class Pair:
@@ -65,7 +65,7 @@ class Pair:
         """Each has the other."""
         return 1, 1
 
-    def share_of_others(self, peer: str) -> float:
+    def share_of_others(self, peer: str, nodes: int) -> float:
         """One of two."""
         return 0.5
 

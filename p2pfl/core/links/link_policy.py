@@ -126,9 +126,11 @@ class LinkPolicy:
         share = 1.0
         basis = Basis.CONFIGURED
         if codec == AUTO:
-            rate = self._times.rate(peer)
-            basis = self._basis_of_rate(peer)
-            if basis is Basis.LINK_RATE and (link := self._times.known(peer)) and link.headroom:
+            rate, link = self._times.rate(peer), self._times.known(peer)
+            basis = Basis.LINK_RATE
+            if link and math.inf > link.rate_limit == link.rate:
+                basis = Basis.RATE_LIMIT
+            elif link and link.headroom:
                 rate = math.inf
             if self._is_untried and rate == math.inf and self._may_jam():
                 rate, budget = 0.0, self._trial_bytes
@@ -136,7 +138,7 @@ class LinkPolicy:
                 rate = 0.0
                 budget = min(budget, _PLAN_EVERY_S * plan_bytes_per_s)
                 basis = Basis.DATA_PLAN
-            codec, share = links.choose(self._size, budget, rate * self._slowdown(peer))
+            codec, share = links.choose(self._size, budget, rate * self._slowdown(link))
         if self.needs_whole(peer):
             return Choice(standalone(codec), 1.0, basis)
         return Choice(codec, min(share, self._config.part), basis)
@@ -181,9 +183,8 @@ class LinkPolicy:
             return min(budget, self._latest_budget, links.NEW_PEER_BYTES)
         return budget
 
-    def _slowdown(self, peer: str) -> float:
+    def _slowdown(self, link: links.PeerRtt | None) -> float:
         """Compressing on slow processors pays only on links that are as much slower."""
-        link = self._times.known(peer)
         return max(self.meter.load.slowdown, link.load.slowdown if link else 0.0, 1.0)
 
     def _cpu_s(self, peer: str, codec: str, size: int) -> float:
@@ -191,12 +192,6 @@ class LinkPolicy:
         own, link = self.meter.load, self._times.known(peer)
         own_s = own.exchange_s(codec, size) if own != IDLE else 0.0
         return own_s + (link.load.exchange_s(codec, size) if link and link.load != IDLE else 0.0)
-
-    def _basis_of_rate(self, peer: str) -> Basis:
-        link = self._times.known(peer)
-        if link is not None and link.rate == link.rate_limit < math.inf:
-            return Basis.RATE_LIMIT
-        return Basis.LINK_RATE
 
     # --- what a transfer proves -----------------------------------------------------------------
 

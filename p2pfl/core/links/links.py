@@ -220,7 +220,7 @@ class PeerTimes:
 
     def rate(self, peer: str) -> float:
         """A link's rate, at most `bandwidth`; until it is measured, the peer's claim counts."""
-        link = self.known(peer) or PeerRtt()
+        link = self._peers.get(peer) or PeerRtt()
         return min(link.rate, self.bandwidth, math.inf if link.rates else link.claimed_bandwidth)
 
     def least_latency_s(self) -> float:

@@ -355,7 +355,7 @@ class Initiator:
                 settled.append(mixed)
                 return mixing
 
-            nbytes = request.payload.nbytes
+            nbytes = exchange.nbytes
             throttle.reserve(nbytes)
             timeout_s = self.rpc.timeout_s(peer, request) + throttle.transfer_s(nbytes)
             degree = pack_degree(len(self.neighbours()))
@@ -494,7 +494,7 @@ class Initiator:
             peer, "initiator", mixed, received=reply, sent=request, seconds=result.seconds
         )
         payload = payload_of(reply)
-        if payload is not None and payload.nbytes > _PROMPT_ACK_BYTES:
+        if payload is not None and payload.data.nbytes > _PROMPT_ACK_BYTES:
             self.spawn(self._acknowledge(peer), name=f"ack {peer[:8]}")
 
     async def _acknowledge(self, peer: str) -> None:

@@ -50,8 +50,8 @@ class Neighbourhood:
         own = len(self.neighbours()) or 1
         return own, self._degrees.get(peer) or own
 
-    def share_of_others(self, peer: str) -> float:
+    def share_of_others(self, peer: str, nodes: int) -> float:
         """Return 1 - 1 / N; but a member without data leans nowhere, and so holds a mean itself."""
         if not (self.learner.has_data and self.peers.has_data(peer)):
             return 1.0
-        return 1 - 1 / (1 + (len(self.neighbours()) or 1))
+        return 1 - 1 / nodes

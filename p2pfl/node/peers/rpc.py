@@ -533,5 +533,5 @@ class Rpc:
     def timeout_s(self, peer: str, body: Body, reply_bytes: int = 0) -> float:
         """Return a request's timeout, based on round-trip times and payload size."""
         payload = payload_of(body)
-        nbytes = payload.nbytes if payload is not None else reply_bytes
+        nbytes = payload.data.nbytes if payload is not None else reply_bytes
         return self.state.link_policy.timeout_s(peer, nbytes)

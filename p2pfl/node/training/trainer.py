@@ -19,7 +19,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -38,11 +38,13 @@ from p2pfl.node.hooks import Keeping
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.aggregator import Aggregator
-from p2pfl.node.training.privacy import Spending
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.stop import Finished, stop_reason
 from p2pfl.node.work import copy_of, drive
 from p2pfl.ports import Clock, Evaluation, Executor, Learner, Update
+
+if TYPE_CHECKING:
+    from p2pfl.node.training.privacy import Spending
 
 log = logging.getLogger(__name__)
 
@@ -151,6 +153,8 @@ class Trainer:
         )
         self._pace = StepController(self.config.train)
         if self.learner.budget is not None:
+            from p2pfl.node.training.privacy import Spending
+
             self.spending = Spending(self.learner.budget, self.config.train.cycle_min_s)
 
     # Released programs read these figures here.

@@ -62,10 +62,13 @@ class Activity:
                 if not record.was_away:
                     record.pause_s = max(pause_s, _PAUSE_KEPT * record.pause_s, _PAUSE_MIN_S)
                 record.steps, record.advanced_at, record.was_away = steps, now, False
-            told_at = now if node == self._me else peers.heard_at(node, now)
+            patient_until = record.advanced_at + _PATIENCE * record.pause_s
+            has_stopped = now > patient_until and (
+                node == self._me or peers.heard_at(node, now) > patient_until
+            )
             is_here = self._is_here(node)
             record.was_away |= not is_here
-            if is_here and told_at - record.advanced_at <= _PATIENCE * record.pause_s:
+            if is_here and not has_stopped:
                 self._training.add(node)
             else:
                 self._training.discard(node)
@@ -87,9 +90,8 @@ class Activity:
     def come_and_go(self, nodes: Collection[str], now: float) -> bool:
         """Whether those of these members that are missing can be expected back."""
         returns = sum(now < record.returned_until for record in self._records.values())
-        staying = sum(not self._peers.has_left(node) for node in nodes)
         return (
             returns >= _RETURNS
-            and staying > QUORUM * len(nodes)
+            and sum(not self._peers.has_left(node) for node in nodes) > QUORUM * len(nodes)
             and len(self._training) > _REMAINING * len(nodes)
         )
