@@ -74,6 +74,7 @@ class LinkPolicy:
         self._wants_whole: dict[str, None] = {}
         self._latest_budget: float = links.FIRST_BYTES
         self._partial_exchanges = 0
+        self._trusted_for = 0
         self._initiated_at = -math.inf
         # a large model has too few exchanges to spare one
         is_worth_a_trial = links.slow_bytes_per_s(size) > 0 and size <= LARGE_VALUES
@@ -228,6 +229,11 @@ class LinkPolicy:
             self._is_untried = self._trial_bytes < links.FIRST_BYTES
             return
         is_cpu_bound = seconds < cpu_s
+        if is_cpu_bound and sent.codec == NEAR and self._trusted_for:
+            self._trusted_for -= 1
+            return
+        if not is_cpu_bound and sent.codec != NEAR and self._times.is_slow:
+            self._trusted_for = _REMEASURE_EVERY  # each try of a higher rate jams a slow line
         self._times.on_transfer(peer, nbytes, seconds, is_cpu_bound=is_cpu_bound)
         if is_cpu_bound and sent.codec == "float32":
             link.headroom = _HEADROOM

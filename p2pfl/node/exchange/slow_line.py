@@ -15,6 +15,8 @@ from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.wire.messages import Ack, Probe
 from p2pfl.node.peers.rpc import Rpc
 
+_PROBES = 2
+
 
 class SlowLine:
     """The queue of a node's own exchanges, which has room for one.
@@ -32,10 +34,18 @@ class SlowLine:
         self._answer_due = -math.inf
 
     async def next_partner(self, pick: Callable[[], str | None]) -> str | None:
-        """Return a peer once the line is free; None if it is silent, or another is waiting."""
-        if self._is_taken or self._rpc.clock() < self._answer_due or (peer := pick()) is None:
+        """Return a peer once the line is free; None if none answers, or another is waiting."""
+        for _ in range(_PROBES):
+            if self._is_taken or self._rpc.clock() < self._answer_due or (peer := pick()) is None:
+                return None
+            if (age := await self._age_of(peer)) is not None:
+                break
+        else:
             return None
-        if not await self._is_ready(peer) or self._is_taken:
+        if age >= DOWNLOAD_FROM_AGE and self._state.should_catch_up(age):
+            self._state.catching_up.on_older_model(peer, age)
+            return None
+        if self._is_taken:
             return None
         self._is_taken = True
         try:
@@ -50,11 +60,11 @@ class SlowLine:
         """Call when an exchange has ended, or has lost its slot."""
         self._freed.set()
 
-    async def _is_ready(self, peer: str) -> bool:
-        """Return whether a peer is awake, and not so far ahead that its model replaces ours."""
+    async def _age_of(self, peer: str) -> int | None:
+        """Return the age of a peer's model; None if it is silent, and 0 if it is not asked."""
         rpc, state = self._rpc, self._state
         if rpc.throttle.is_bounded or peer in rpc.peers.metered:
-            return True  # bytes are dearer than time there
+            return 0  # bytes are dearer than time there
         self.probed.add(peer)
         self._answer_due = rpc.clock() + 2 * state.times.of(peer).latency_s
         try:
@@ -62,9 +72,6 @@ class SlowLine:
         finally:
             self.probed.discard(peer)
         if not isinstance(reply, Ack):
-            return False
+            return None
         self._answer_due = -math.inf
-        if reply.age >= DOWNLOAD_FROM_AGE and state.should_catch_up(reply.age):
-            state.catching_up.on_older_model(peer, reply.age)
-            return False
-        return True
+        return reply.age

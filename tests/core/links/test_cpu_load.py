@@ -101,3 +101,9 @@ def test_a_busy_node_starts_one_exchange_a_cycle_unless_their_number_is_set():
     policy = LinkPolicy(1000, PeerTimes(8), config, LimitsConfig(), is_robust=False)
     policy.meter.load = BUSY
     assert policy.exchanges_per_cycle() == 2
+
+
+def test_a_busy_processor_does_not_keep_jamming_a_slow_line():
+    link = Link(10_000, BUSY, BUSY)
+    codecs = [choice.codec for choice in link.exchanges(200, 50e3)]
+    assert codecs[10:].count("near") > 0.85 * 190
