@@ -455,6 +455,8 @@ class Node:
                 saved=saved,
                 serial=serial,
                 finished=gossip.trainer.finished,
+                differs=self.rpc.settings.differs,
+                callers=self.puller.uploads.introduced.keys,
                 spawn=self._spawn,
             )
             gossip.attach("sealer", run)
