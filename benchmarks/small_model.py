@@ -9,7 +9,9 @@ auto, ...   nodes with this codec
 
 The model is an MLP 784-128-10, trained by SGD at 0.1 in batches of 32. The images, 10,000 of
 MNIST or the 4,000 of MNIST-5k, are split by Dirichlet 0.5. The accuracy is the mean of the ten
-models'. `cpu` is the CPU time of all, with the nodes' start but without imports, in plain steps of
+models that users get.
+
+`cpu` is the CPU time of all, with the nodes' start but without imports, in plain steps of
 a loop that runs on the same core at the same time (`_own_core.py`). `MB` is what all have sent, or
 would have as float32. Figures are means over seeds, with which the runs take turns.
 
@@ -234,7 +236,7 @@ async def watch_node(folder: Path, at: int, clock: ParentsClock, **options: Any)
             cpu_s = time.process_time() - uncounted_s - clock.polling_s
             # apart from the heap, where it would make the node's own arrays fault in new pages
             copy = np.frombuffer(mmap.mmap(-1, node.state.x.nbytes), np.float32)
-            copy[:] = node.state.x
+            copy[:] = node.state.swarm_model()
             weights = list(node.layout.views(copy).values())
             samples.append(Sample(time.monotonic(), cpu_s, steps, sent, weights))
             uncounted_s += time.thread_time() - began
