@@ -23,8 +23,7 @@ PARSED: Mapping[str, str] = {
     r"p2pfl join ": "needs a host and three sites; tests/integration/test_study.py",
     r"p2pfl node readings\.csv": "needs the reader's own table; the tutorial runs the like",
     r"p2pfl stats --swarm heart": "needs four hospitals; tests/tables/analytics/test_nodes.py",
-    r"p2pfl (backbones|node (digits/|scans/|tickets\.csv)|predict north-state)": "needs a model "
-    "hub; tests/extended/test_backbones.py",
+    r"p2pfl (backbones|node scans/)": "needs a model hub; tests/extended/test_backbones.py",
     r"p2pfl samples .* --images": "needs the extra `media`; tests/cli/test_samples.py",
     r"p2pfl (regress|train|questions|stats north --out) ": "needs a roster; tests/cli/test_sums.py",
     r"p2pfl (study .* odds\.toml|invite odds\.toml|join odds\.study)": "needs three sites; "
@@ -35,7 +34,6 @@ PARSED: Mapping[str, str] = {
     r"p2pfl score .* march\.csv": "needs finished runs; tests/cli/test_score.py",
     r"p2pfl join$": "opens a browser; tests/page/test_join.py",
     r"p2pfl serve ": "takes a fixed port; tests/cli/test_serve.py runs it",
-    r"p2pfl run churn-30": "tests/scenario/test_shipped.py runs it",
     r".* --engine processes": "takes a minute; tests/integration/test_processes.py",
     r"p2pfl record real": "of such a run; tests/integration/test_record.py",
     r"p2pfl run recordings/": "of such a recording; tests/integration/test_record.py",
@@ -44,7 +42,7 @@ PARSED: Mapping[str, str] = {
 """Only parsed, and their scenario loaded."""
 
 SHORT: Mapping[str, tuple[str, ...]] = {
-    r"p2pfl run (?!three\.toml|update\.py)": (
+    r"p2pfl run (?!churn\.toml|three\.toml|update\.py)": (
         "--set",
         "duration={seconds=1.5}",
         "--set",

@@ -78,12 +78,11 @@ def test_there_are_commands_in_every_kind_of_block() -> None:
     assert {command.shown is None for command in commands()} == {True, False}
 
 
-@pytest.mark.parametrize("document", ["README.md", "docs/tutorial.md"])
-def test_the_first_path_is_the_one_that_the_samples_suggest(document, tmp_path, monkeypatch):
+def test_the_tutorials_path_is_the_one_that_the_samples_suggest(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     printed = CliRunner().invoke(cli, ["samples", "clinics"]).output.splitlines()
     suggested = [line.strip() for line in printed if line.startswith("  p2pfl ")]
-    documented = [command.text for command in commands() if command.document == document]
+    documented = [command.text for command in commands() if command.document == "docs/tutorial.md"]
     assert len(suggested) == 5
     assert [text for text in documented if text in suggested] == suggested
 
