@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -53,6 +54,14 @@ _SLOW_FOLDERS = [Path(__file__).with_name(name) for name in ("integration", "pag
 _EXTENDED = Path(__file__).with_name("extended")
 _EXTENDED_TIMEOUT_S = 6 * 3600
 """Only a test that hangs should meet this; some take many minutes on an idle machine."""
+_ALL_SLOW = re.compile(rb"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare the quick tier the files of only slow tests, some of which take seconds to import."""
+    if config.option.markexpr == "not slow" and collection_path.suffix == ".py":
+        return bool(_ALL_SLOW.search(collection_path.read_bytes())) or None
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
