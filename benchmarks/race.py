@@ -1,6 +1,6 @@
 """Time to accuracy on unequal devices: p2pfl against a tuned server, and against plain gossip.
 
-    python benchmarks/race.py                       all fleets and seeds, half an hour of CPU
+    python benchmarks/race.py                       all fleets and seeds, about an hour of CPU
     python benchmarks/race.py wifi --seeds 101      one of each
     python benchmarks/race.py --plot race.png
 
