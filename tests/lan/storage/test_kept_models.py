@@ -110,7 +110,7 @@ def test_export_takes_the_chosen_model_with_its_provenance(state, choice, age):
 
 
 def test_mistakes_get_one_sentence_and_change_nothing(state):
-    assert "has no model '../x': give sealed, latest, shared" in refusal("restore", state, "../x")
+    assert "has no model '../x': give sealed, mean, latest" in refusal("restore", state, "../x")
     assert "there is no state directory" in refusal("models", state / "none")
     assert "own checkpoints" in refusal("export", state, state / "models" / "x.safetensors")
     with StateDir.open(state, swarm="s", layout=LAYOUT):
