@@ -100,7 +100,16 @@ FIELDS = (
 """Per-node fields in display order; those after `remarks` appear only in a node's details."""
 
 OPTIONAL = frozenset(
-    {"reach", "test", "epsilon_spent", "budget_left", "link", "plan_left", "downloaded"}
+    {
+        "reach",
+        "own_accuracy",
+        "test",
+        "epsilon_spent",
+        "budget_left",
+        "link",
+        "plan_left",
+        "downloaded",
+    }
 )
 """Fields that are shown only while some node has a value."""
 
