@@ -210,8 +210,11 @@ class SharedModel:
         age = self._state.age
         own = Peer(self._me, self._config.name, self._state.own_steps, is_member=True)
         members = [own, *self._peers.peers()]
+        names = self.model.provenance.contributors if self.model else {}
+        # the last update, its exchange and a peer's goodbye can all fall between two observations
+        were_training = self._activity.are_training(names)
         self._activity.observe(members, now)
-        if self.model and self._activity.are_training(self.model.provenance.contributors):
+        if were_training or self._activity.are_training(names):
             self._age_with_all = age
         has_joined = self.contributors.observe(members, now)
         shared = self.model
