@@ -112,7 +112,8 @@ def test_in_robust_mode_a_model_far_from_its_own_is_not_signed(tmp_path, spec):
     async def script():
         run.start()
         liar, honest = sorted(sites, key=lambda one: one.disk.node)
-        liar.node.sealer._average.frozen = lambda x, *_: -20 * x
+        add = liar.node.sealer.copies.add
+        liar.node.sealer.copies.add = lambda x: add(-20 * x)
         await asyncio.sleep(6)
         assert honest.node.sealer.sealing.open_proposal() is not None
         assert honest.node.sealer.sealing.ledger.own.answer is None
