@@ -45,8 +45,12 @@ class SlowLine:
         if age >= DOWNLOAD_FROM_AGE and self._state.should_catch_up(age):
             self._state.catching_up.on_older_model(peer, age)
             return None
+        return peer if await self._take_turn() else None
+
+    async def _take_turn(self) -> bool:
+        """Wait until the line is free; False if another has taken the place meanwhile."""
         if self._is_taken:
-            return None
+            return False
         self._is_taken = True
         try:
             while self._state.open_exchanges.in_flight:
@@ -54,7 +58,7 @@ class SlowLine:
                 await self._freed.wait()
         finally:
             self._is_taken = False
-        return peer
+        return True
 
     def on_freed(self) -> None:
         """Call when an exchange has ended, or has lost its slot."""
