@@ -68,7 +68,8 @@ def test_the_loop_that_ends_first_gets_the_last_update_of_the_other():
         with torch.no_grad():
             model.ballast += is_late
         swarm.step()
-        return swarm.result().ballast.mean().item()
+        assert swarm.result().ballast.min() > 0  # an average over the latest exchanges
+        return swarm._state.x.mean()
 
     early, late = Loops().together(a=lambda: program(False), b=lambda: program(True))
     assert early == pytest.approx(late, abs=0.01)

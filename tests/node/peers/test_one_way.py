@@ -135,7 +135,7 @@ async def test_a_firewall_that_opens_makes_the_link_two_way_again(swarm):
 async def test_loss_on_a_lan_makes_nobody_outbound_only_and_adds_no_byte(swarm):
     class NoExtensions(TransportProxy):
         async def request(self, address, packet, *args):
-            assert not packet.extensions
+            assert packet.extensions.keys() <= {"degree"}  # which every exchange tells
             return await self.inner.request(address, packet, *args)
 
     train = {"drift_correction": False}  # which has an extension of its own

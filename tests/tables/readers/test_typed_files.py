@@ -93,7 +93,7 @@ def test_a_key_of_very_many_parts_is_refused_before_it_is_parsed():
 def test_a_churn_trace_from_a_spreadsheet(saved):
     trace = saved("Outages\n\nUp;Node;At\nFALSE;n1-n3;1,5\n;;\n1;N2;1.002,5\n")
     changes = read_changes(str(trace), 4)
-    assert list(zip(*changes, strict=True)) == [
+    assert list(zip(changes.node, changes.at, changes.is_up, strict=True)) == [
         (0, 1.5, False),
         (1, 1.5, False),
         (1, 1002.5, True),
