@@ -91,6 +91,7 @@ def test_a_simulated_cycle_takes_few_calls():
     assert 0 < (long - short) / (after - before) <= 1600
 
 
+@pytest.mark.slow
 @virtual
 async def test_new_nodes_spread_their_first_documents_in_few_requests(swarm):
     nodes = [start(swarm, f"{at}{at}") for at in range(10)]

@@ -81,6 +81,7 @@ batch_size = 128
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "message"),
     [

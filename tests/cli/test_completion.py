@@ -145,6 +145,7 @@ REAL_LINES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash")
 @pytest.mark.parametrize(("line", "found"), REAL_LINES)
 @needs_posix
@@ -160,6 +161,7 @@ def test_a_real_bash_completes(line: str, found: list[str]) -> None:
     assert "_p2pfl_completion" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     shutil.which("fish") is None, reason="no fish is installed: Debian has it as `fish`"
 )

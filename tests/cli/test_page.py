@@ -137,6 +137,7 @@ async def test_open_starts_a_browser(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- a swarm with a key ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @needs_posix
 async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
     tmp_path: Path, key_file: str

@@ -106,6 +106,7 @@ def test_every_command_has_the_flags_that_scripts_need() -> None:
 # --- one JSON document, and nothing else beside it -----------------------------------------------
 
 
+@pytest.mark.slow
 def test_json_goes_to_stdout_and_progress_to_stderr(scenario: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     done = p2pfl("run", scenario, "--no-report", "--json", "--out", out)
@@ -153,6 +154,7 @@ def test_a_full_stdout_is_a_clear_error(arguments: tuple[str, ...], scenario: Pa
     assert done.stderr == "p2pfl: standard output cannot be written: No space left on device\n"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="has no device that is always full")
 def test_a_node_survives_a_full_stdout_and_warns_once(tmp_path: Path) -> None:
     alone = ("--no-mdns", "--bind", "127.0.0.1", "--state-dir", str(tmp_path), "--minutes", "0.01")

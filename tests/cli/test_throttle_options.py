@@ -72,6 +72,7 @@ def test_negative_niceness_without_root_names_the_allowed_range() -> None:
     assert "only root may go below 0, give 0 to 19" in done.stdout
 
 
+@pytest.mark.slow
 @needs_posix
 def test_a_nice_node_is_nice_with_all_its_threads(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "p2pfl", "node", "digits-numpy", "--nice", "7", "--no-mdns"]

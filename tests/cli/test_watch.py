@@ -227,6 +227,7 @@ async def start_piped(*arguments: str) -> asyncio.subprocess.Process:
     )
 
 
+@pytest.mark.slow
 @needs_posix
 async def test_piped_watch_prints_lines_until_interrupted() -> None:
     node = server()
@@ -259,6 +260,7 @@ async def test_a_search_in_vain_is_told_once(capsys: pytest.CaptureFixture[str])
     assert len(capsys.readouterr().out.splitlines()) == 2
 
 
+@pytest.mark.slow
 async def test_a_closed_pipe_ends_it_quietly() -> None:
     async with asyncio.timeout(TIMEOUT_S), server().running() as node:
         process = await asyncio.create_subprocess_shell(
@@ -274,6 +276,7 @@ async def test_a_closed_pipe_ends_it_quietly() -> None:
 # --- on a terminal --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="needs a pseudo-terminal")
 async def test_without_textual_the_error_says_what_to_install() -> None:
     script = (

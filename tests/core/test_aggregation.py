@@ -153,6 +153,7 @@ def twin_mixing(x, f):
     return np.array(mixed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("clip", [0.0, 2.5])
 @pytest.mark.parametrize("name", NAMES)
@@ -188,6 +189,7 @@ def test_a_coordinate_rule_never_leaves_the_hull_of_the_honest(name, data, f, mo
     assert (result <= honest.max(axis=0)).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", NAMES)
 @given(data=st.data(), f=st.integers(1, 3), more=st.integers(0, 3))
@@ -229,6 +231,7 @@ def test_the_geometric_median_stays_within_its_breakdown_bound(seed, f, more):
     assert away <= 2 * (count - f) / (count - 2 * f) * radius
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", CLIPPING)
 @given(data=st.data(), clip=st.floats(1e-3, 10), more=st.integers(0, 3))
@@ -268,6 +271,7 @@ def test_rules_are_invariant_to_the_order_of_the_other_models(name, seed, f):
     assert_same(name, *results, stack)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", NAMES)
 @given(data=st.data(), f=fs)
@@ -279,6 +283,7 @@ def test_identical_models_aggregate_to_themselves(name, nnm, data, f):
         np.testing.assert_array_equal(rule(name, stack, f, clip, nnm), model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", NAMES)
 @given(seed=seeds, f=fs)

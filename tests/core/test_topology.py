@@ -47,6 +47,7 @@ def links(near: dict[str, tuple[str, ...]]) -> set[tuple[str, str]]:
 # --- what holds for every rule -------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", TEXTS)
 def test_every_rule_is_symmetric_connected_and_loop_free_for_1_to_64_members(text):
     topology = parse_rule(text)

@@ -172,6 +172,7 @@ ATTEMPTS = {
 """For each row of the table: how to try it, and what the refusal has to say."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("row", "column"), list(ruled_out()))
 def test_what_does_not_combine_is_refused(row, column, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))

@@ -52,6 +52,7 @@ def quoted(part: str) -> list[str]:
     return re.findall(r"^\| `(.+?)` \| ", part, re.M)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", quoted(SYMPTOMS))
 def test_quoted_status_and_error_messages_are_in_the_source(text: str) -> None:
     text = re.sub(r"^(left out|faults of|suspended|denied) \.\.\. ?", "", text)

@@ -50,6 +50,7 @@ def test_whole_and_truncated_seeds_are_handled(name: str, place: Path) -> None:
             assert not fails(name, seed[:end], place)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, target in TARGETS.items() if target.is_tree])
 def test_seeds_with_mutated_values_are_handled(name: str, place: Path) -> None:
     rng, kind = np.random.default_rng(7), TARGETS[name].is_tree or ""
@@ -65,6 +66,7 @@ def test_findings_belong_to_targets_and_are_small() -> None:
         assert path.stat().st_size <= LONGEST
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 def test_a_reader_takes_at_least_one_of_its_seeds(name: str, place: Path) -> None:
     """Else nothing behind its first check would ever be reached."""

@@ -79,6 +79,7 @@ PAIRS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("one", "other", "data"), PAIRS.values(), ids=PAIRS)
 def test_models_of_one_layout_that_compute_differently_do_not_mix(one, other, data, caplog):
     ours, same, theirs = (learner(model, data) for model in (one, one, other))

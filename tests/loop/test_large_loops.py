@@ -38,6 +38,7 @@ def joined():
     return model, optimizer, swarm
 
 
+@pytest.mark.slow
 def test_loops_with_other_optima_meet_between_them_and_end_with_one_shared_model():
     def program(target):
         model, optimizer, swarm = joined()
@@ -76,6 +77,7 @@ def test_the_loop_that_ends_first_gets_the_last_update_of_the_other():
     assert early >= 0.49
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_only_a_loop_that_is_interrupted_waits_for_nobody(is_interrupted):
     loops = Loops()
@@ -102,6 +104,7 @@ def test_only_a_loop_that_is_interrupted_waits_for_nobody(is_interrupted):
     assert (took_s < limit_s) == is_interrupted
 
 
+@pytest.mark.slow
 def test_loops_learn_how_far_each_others_schedulers_have_decayed():
     def program(factor):
         model = Large()

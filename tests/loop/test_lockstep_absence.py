@@ -29,6 +29,7 @@ def test_a_run_in_which_nobody_is_missing_ends_with_its_last_model(loops, caplog
     assert "the result is the model of round" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [5, 25, 45])
 def test_after_an_absence_the_last_model_of_all_is_sealed_and_the_later_kept(loops, caplog, steps):
     outcomes = loops.together(**stopping_after(steps))
@@ -71,6 +72,7 @@ def test_private_values_go_back_with_the_shared_ones(loops):
     assert outcome.model.steps.item() == 15  # they are noted when a member offers its next update
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("returns_after", "round_of_result"), [(6, 20), (17, 2)])
 def test_a_member_that_comes_back_must_train_for_as_long_as_it_was_missing(
     loops, returns_after, round_of_result

@@ -61,6 +61,7 @@ def test_a_killed_member_is_waited_for_by_name_and_the_result_is_partial(loops, 
     assert loops.host("a").disk.listing().shared.provenance.age == 40
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_wiped", [False, True])
 def test_a_killed_member_that_starts_over_takes_its_seat_and_pulls_no_harder(loops, is_wiped):
     async def script():
@@ -248,6 +249,7 @@ def test_a_node_that_gossips_gets_the_model_but_cannot_change_it(loops):
     assert a.model.w.tolist() == pytest.approx(SUM)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host_trains", [False, True])
 def test_members_behind_nats_train_and_are_repaired_through_their_host(host_trains):
     loops = Loops(signs=True)

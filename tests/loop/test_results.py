@@ -41,6 +41,7 @@ def test_a_topology_that_caps_the_exchanges_is_named(join, caplog, topology):
 # --- the start ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resume", [None, False, True])
 def test_a_checkpoint_that_the_program_loads_wins_and_the_nodes_is_kept(join, tmp_path, resume):
     loop = Loop(0)
@@ -56,6 +57,7 @@ def test_a_checkpoint_that_the_program_loads_wins_and_the_nodes_is_kept(join, tm
     assert any(np.allclose(one.saved.weights, vector(loop.model), atol=1e-6) for one in held)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["pretrained", "new head", "warmed up"])
 def test_a_program_that_merely_runs_again_continues(join, how):
     def program(seed):
@@ -354,6 +356,7 @@ def test_the_checkpoint_that_a_trainer_resumes_from_wins(tmp_path, fit):
     assert (model.seen[0], model.w[0].item()) == (5, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fit", "options"),
     [

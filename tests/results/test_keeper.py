@@ -255,6 +255,7 @@ async def test_what_private_test_data_say_stays_on_the_device(swarm, tmp_path, c
             restore(tmp_path / "a1", choice)
 
 
+@pytest.mark.slow
 @virtual
 async def test_kept_models_respect_the_disks_wear_and_still_save_the_shared_one(swarm, tmp_path):
     rare = {"checkpoint_bytes_per_day": 1.0, "checkpoint_every_s": 0.5}
@@ -279,6 +280,7 @@ def loop_of(classes):
     return loop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", [0, 1])
 @pytest.mark.parametrize("lag_s", [0.5, 4, 6.5])
 @virtual
@@ -327,6 +329,7 @@ async def test_a_node_that_is_left_alone_shows_the_accuracy_of_what_it_exports(s
     assert describe(node)["own_accuracy"] < describe(node)["accuracy"] - 0.05
 
 
+@pytest.mark.slow
 @virtual
 async def test_where_members_come_and_go_only_a_goodbye_stops_the_mean(swarm, tmp_path):
     nodes = [

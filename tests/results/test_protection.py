@@ -53,6 +53,7 @@ def all_that_leaves(folder, rows, options):
         return run.play(script), sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", [0, 3])
 @pytest.mark.parametrize(
     ("options", "is_told"),

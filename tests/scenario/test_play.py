@@ -94,6 +94,7 @@ def test_a_run_is_extended_so_that_a_slow_start_stays_out_of_the_final_figures(
     assert any("waiting for n2" in note for note in trace.notes) == (seconds > SECONDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step_s", "is_extended"), [(0.01, False), (0.5, True)])
 def test_a_slow_run_goes_on_until_it_has_its_steps_after_the_last_event(step_s, is_extended):
     churn = {"events": [{"at": 3.5, "kill": ["n1"]}, {"at": 8.5, "start": ["n1"]}]}
@@ -184,6 +185,7 @@ def test_a_partition_is_islands_and_a_cut_has_one_direction() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_held_messages_pile_up_and_overlapping_faults_are_repaired_one_by_one() -> None:
     hold = [["n1"], ["n2"]]
     events = [

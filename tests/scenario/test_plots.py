@@ -85,6 +85,7 @@ def test_rules_are_laid_out_as_textbooks_draw_them() -> None:
     assert (np.diff(at, axis=0) @ (at[-1] - at[0]) > 0).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", RULES)
 def test_a_picture_is_drawn_of_any_rule(text: str, tmp_path: Path) -> None:
     picture(parse_rule(text), 1)

@@ -91,6 +91,7 @@ def test_a_class_that_its_site_corrects_goes_beside_a_host_too(sites):
     sites.play(script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loses", "rows", "name"),
     [("forget_identity", 110, "west"), ("wipe", 110, "west"), ("wipe", 100, "renamed")],
@@ -131,6 +132,7 @@ def test_a_site_that_is_still_there_overrules_a_twin_that_took_it_for_itself(sit
     sites.play(script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("behind_nat", [False, True])
 def test_a_copied_state_is_reported_and_the_spec_comes_to_rest(sites, behind_nat):
     third = sites.add("third", patients(100))

@@ -14,6 +14,7 @@ from tests.sim.seal_fuzz import failures_of
 SLOW = pytest.mark.slow
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, 9, *(pytest.param(n, marks=SLOW) for n in (2, 13, 130, 148, 1106))]
 )

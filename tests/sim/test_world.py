@@ -198,6 +198,7 @@ async def test_a_full_disk_is_survived_and_reported(world, recorder) -> None:
     assert host.disk.newest is not saved
 
 
+@pytest.mark.slow
 @running(hosts=3)
 async def test_a_stopped_host_shuts_down_gracefully(world, recorder) -> None:
     host = world.hosts[0]
@@ -399,6 +400,7 @@ def test_events_depend_on_the_seed_and_not_on_pythonhashseed() -> None:
     assert len(event_hash) == 32
 
 
+@pytest.mark.slow
 @running(3)
 async def test_the_shared_model_and_the_documents_survive_a_kill(world, recorder):
     first, second, third = world.hosts

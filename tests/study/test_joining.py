@@ -125,6 +125,7 @@ def test_kinds_and_the_order_of_classes_are_the_studys_whatever_a_site_would_gue
     assert (spec.classes, spec.kinds) == (("well", "ill"), {"age": "number", "ward": "category"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("study", [{}, PRIVATE, SUMS, task_keys(TASK)], ids=str)
 def test_before_approval_no_byte_is_sent_no_file_is_written_and_no_code_runs(tmp_path, study):
     with socket.create_server(("127.0.0.1", 0)) as listener:

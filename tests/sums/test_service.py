@@ -79,6 +79,7 @@ class Swarm:
         assert not self.world.deaths
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host_model", [NO_MODEL, "1" * 16])
 def test_sites_behind_nats_have_their_result_in_seconds_whatever_model_the_host_keeps(host_model):
     swarm = Swarm(4, host_model=host_model)
@@ -124,6 +125,7 @@ def test_32_sites_with_crashes_and_loss_get_the_result_in_memory_bit_for_bit():
     crashing(32, seed=0)
 
 
+@pytest.mark.slow
 def test_sites_that_are_never_on_together_get_there_although_all_documents_expire_once():
     swarm = Swarm(3)
 

@@ -336,6 +336,7 @@ def test_a_newcomer_learns_all_members_from_the_first_reply():
     assert swarm.nodes["ffff"].live() == tuple(sorted(swarm.nodes))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 10, 50])
 def test_an_idle_node_sends_less_than_1_kb_per_second(n):
     swarm = Swarm(n)
@@ -718,6 +719,7 @@ RUMOURS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(RUMOURS, st.randoms(use_true_random=False), st.sampled_from("bcx"))
 def test_later_versions_win_then_dead_over_suspect_over_alive_in_any_order(rumours, random, sender):
     def believed(*batches):

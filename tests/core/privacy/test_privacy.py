@@ -27,6 +27,7 @@ def test_epsilon_is_near_that_of_dp_accounting_and_never_below(q, sigma, steps, 
     )
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize(
     ("q", "sigma", "steps"), [(0.1, 2, 30), (0.004, 0.8, 5000), (0.9, 20, 300)]
@@ -102,6 +103,7 @@ def test_records_that_share_an_id_take_no_part():
     assert budget.take()[0].tolist() == [1, 3]
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

@@ -82,6 +82,7 @@ def test_a_step_is_the_sum_of_the_records_clipped_gradients(model):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("size", [1e-30, 1e6, 3e38])
 def test_no_record_moves_a_step_by_more_than_the_clip_or_makes_it_fail(model, size):

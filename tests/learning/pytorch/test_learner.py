@@ -98,6 +98,7 @@ def test_private_heads_may_have_other_classes_and_shared_ones_may_not():
     assert learner(classes=[*"abc"]).layout.digest != learner(classes=[*"bac"]).layout.digest
 
 
+@pytest.mark.slow
 def test_a_compiled_model_is_the_same_model():
     assert learner(lambda: torch.compile(perceptron(), backend="eager")).layout == learner().layout
 
@@ -145,6 +146,7 @@ RECIPES = [{"optimizer": one} for one in (None, "adamw", *OPTIMIZERS.values())] 
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_a_restart_continues_bit_for_bit(recipe, tmp_path):
     first, second = (learner(normalised, shared=body, seed=seed, **recipe) for seed in (1, 2))
@@ -229,6 +231,7 @@ SOURCES = SPLITTABLE | {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", SOURCES)
 def test_every_source_trains_and_evaluates_as_arrays_do(source):
     made, arrays = learner(data=SOURCES[source], batch_size=40), learner(batch_size=40)

@@ -90,6 +90,7 @@ def trainers():
         trainer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STACKED | ALONE)
 def test_batched_steps_and_accuracy_match_separate_learners(trainers, name):
     what = (STACKED | ALONE)[name]

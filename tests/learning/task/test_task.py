@@ -54,6 +54,7 @@ def failing(path):
 # --- built in -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "widths"),
     [

@@ -121,6 +121,7 @@ def test_default_momentum_multiplies_the_rate_by_the_members_at_most():
     assert NodeConfig(train={"momentum": 0.9}).momentum_among(2) == 0.9
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_node_of_release_0_2_gets_nothing_new_and_biases_nobody(swarm):
     points = targets(3)

@@ -24,6 +24,7 @@ def start_leaning(swarm, points, **options):
     return [swarm.start(name, Quadratic(x, 0.05), train=PLAIN, **options) for name, x in named]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gossip", [{}, {"codec": "near"}, {"codec": "int8", "part": 0.5}])
 @virtual
 async def test_it_lies_nearer_to_the_mean_of_all_than_the_own_model(swarm, gossip):

@@ -54,6 +54,7 @@ def alone_warnings(
     return [line.message for line in caplog.records if line.message.startswith("no other node")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seen", "expected"),
     [
@@ -192,6 +193,7 @@ async def test_a_handshake_failure_is_given_as_the_reason(
     assert expected in caplog.text
 
 
+@pytest.mark.slow
 @virtual
 async def test_models_that_never_get_through_are_reported(
     swarm: Swarm, caplog: pytest.LogCaptureFixture

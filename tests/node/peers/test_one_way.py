@@ -48,6 +48,7 @@ def mixes_since(swarm, name, since):
 # --- the picture ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_data", [False, True])
 @virtual(latency_s=0.04)
 async def test_sites_show_each_other_alive_via_the_host_with_current_figures(swarm, has_data):
@@ -69,6 +70,7 @@ async def test_sites_show_each_other_alive_via_the_host_with_current_figures(swa
     assert len(host.state.open_exchanges) == 0
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_site_that_leaves_or_dies_is_shown_so_and_comes_back(swarm):
     host = start_host(swarm)
@@ -110,6 +112,7 @@ async def test_a_node_without_a_way_out_is_seen_through_its_lan_mate(swarm):
     assert (row(carla, inner)["reach"], row(inner, carla)["reach"]) == (f"via {HOST}", "via a1")
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_laptop_that_is_taken_home_does_not_flap(swarm):
     start_host(swarm)
@@ -173,6 +176,7 @@ def start_private(swarm, name, **more):
     return start_site(swarm, name, Private(privacy), privacy=privacy)
 
 
+@pytest.mark.slow
 @virtual
 async def test_sites_count_for_privacy_and_members_without_data_do_not(swarm):
     start_host(swarm)
@@ -200,6 +204,7 @@ async def test_a_site_stops_when_half_the_sites_have_spent_their_budget(swarm):
 # --- robust mode ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @virtual(latency_s=0.04)
 async def test_robust_sites_learn_through_hosts_without_data(swarm):
     hosts = [start_host(swarm, name, **ROBUST) for name in (HOST, SECOND_HOST)]
@@ -235,6 +240,7 @@ async def test_robust_mode_rescues_whichever_end_is_far_from_the_rest(swarm, out
 # --- limits --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limited", [HOST, "a1"])
 @virtual
 async def test_a_rate_limit_holds_at_either_end_and_all_still_mix(swarm, limited):
@@ -250,6 +256,7 @@ async def test_a_rate_limit_holds_at_either_end_and_all_still_mix(swarm, limited
     assert false_alarms(swarm, HOST, since=0) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("metered", [HOST, "a1"])
 @virtual
 async def test_a_data_plan_is_kept_at_either_end_and_all_still_mix(swarm, metered):
@@ -276,6 +283,7 @@ async def test_a_site_on_battery_keeps_its_model_fresh(swarm):
     assert np.allclose(paused.state.x, GOAL, atol=0.01)
 
 
+@pytest.mark.slow
 @virtual
 async def test_sites_rest_and_a_new_site_wakes_them(swarm):
     start_host(swarm)

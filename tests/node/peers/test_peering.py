@@ -42,6 +42,7 @@ def move(swarm: Swarm, name: str, address: str) -> None:
     swarm.network.hosts[address], transport.address = transport, address
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signed", [False, True])
 @virtual
 async def test_nodes_reconnect_after_an_outage_in_which_they_forgot_each_other(

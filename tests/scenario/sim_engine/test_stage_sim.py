@@ -86,6 +86,7 @@ def test_reporting_progress_changes_nothing() -> None:
     assert simulate(spec).event_hash == watched.event_hash == simulate(seldom).event_hash
 
 
+@pytest.mark.slow
 def test_a_run_can_be_replayed_and_another_one_diverges(tmp_path: Path) -> None:
     path = tmp_path / LOG
     trace = simulate(scenario(), events=path)
@@ -98,6 +99,7 @@ def test_a_run_can_be_replayed_and_another_one_diverges(tmp_path: Path) -> None:
         simulate(spec, recorded=read(path))
 
 
+@pytest.mark.slow
 def test_a_simulation_inside_a_running_event_loop_gives_the_same_result() -> None:
     async def inside() -> str | None:
         return play(scenario()).event_hash
@@ -131,6 +133,7 @@ def test_the_first_sample_measures_the_initial_weights() -> None:
     assert not trace.cycles[0].any()
 
 
+@pytest.mark.slow
 def test_flows_under_way_and_lost_replies_are_accounted_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -144,6 +147,7 @@ def test_flows_under_way_and_lost_replies_are_accounted_for(
     assert simulate(lossy).drift.max() > 0.1
 
 
+@pytest.mark.slow
 def test_drift_counts_down_nodes_by_checkpoint_and_absent_ones_by_initial_weights() -> None:
     churn = {"absent": 1, "events": [{"at": 5.0, "stop": ["n1"]}]}
     trace = simulate(scenario(**AVERAGING, churn=churn))

@@ -115,6 +115,7 @@ def test_invalid_documents_are_skipped_and_odd_ones_stay_text():
     assert any(re.search("--missing ['\"]", line) for line in lines)
 
 
+@pytest.mark.slow
 def test_whatever_valid_figures_peers_publish_give_a_report():
     rng = np.random.default_rng(0)
 

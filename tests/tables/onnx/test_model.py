@@ -49,6 +49,7 @@ def run(predictor, rows, **further):
     return dict(zip(names, session.run(None, feed), strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden", [(), (8, 8)])
 @pytest.mark.parametrize("label", [TWO, THREE, COST])
 def test_it_predicts_as_predict_does(label, hidden):

@@ -53,6 +53,7 @@ def test_a_small_site_recognises_the_levels_and_numbers_that_another_has_publish
     assert small.adopted == {"room_id": "category", "unit_id": "number"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "prefix"), [("chart", "B"), ("patient", "K"), ("surname", "K")])
 @pytest.mark.parametrize("options", [{}, {"negative": "well"}])
 def test_identifiers_stay_out_of_the_model_though_another_site_learns_from_its_own(

@@ -57,6 +57,7 @@ def test_the_file_predicts_as_its_site_read_and_is_served_under_its_id(tmp_path)
     assert ModelSource(path).model.id == make_report(read_model(path), path, 0.0).model_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", [ILL, COST, GRADE], ids=lambda label: label["name"])
 @pytest.mark.parametrize("epsilon", [None, 3])
 def test_the_report_speaks_of_all_sites_together_and_of_nothing_that_gossip_does(label, epsilon):

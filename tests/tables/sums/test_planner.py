@@ -69,6 +69,7 @@ def test_a_site_without_usable_rows_answers_like_any_other(question):
     assert answer(question, sites(rows)).result.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", [ILL, COST], ids=["classes", "quantity"])
 @pytest.mark.parametrize("question", QUESTIONS, ids=repr)
 def test_a_false_total_gives_a_result_or_a_sentence(question, label):

@@ -46,6 +46,7 @@ def with_extra(rows, value):
     return [[row | {"extra": value(at, row)} for row in table] for at, table in enumerate(rows)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_site", [False, True])
 @pytest.mark.parametrize("label", [ILL, COST], ids=["logistic", "linear"])
 def test_a_fit_is_that_of_the_pooled_rows(label, by_site):
