@@ -95,7 +95,7 @@ def run_with_kill(victim, question, at, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("program", ["mean", pytest.param("noised", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("program", ["mean", "noised"])
 def test_a_kill_at_any_write_neither_reuses_a_mask_nor_miscounts(program, tmp_path, monkeypatch):
     for name in ("sync_file", "sync_directory"):  # a kill loses nothing that was written
         monkeypatch.setattr(atomic_write, name, lambda _: None)
