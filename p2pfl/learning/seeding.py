@@ -35,7 +35,7 @@ class Generators:
         # scrambled, so that it can be told from the small seeds that tasks choose
         self._derived = int(np.random.SeedSequence(seed).generate_state(1)[0])
         bits = np.random.MT19937(self._derived)
-        of_python = random.Random(self._derived).getstate()
+        of_python = random.Random(self._derived).getstate()  # nosec B311 # no secret
         self._states = _States(of_python, bits, bits.state, None)
 
     @contextmanager
@@ -72,7 +72,7 @@ class Generators:
             of_torch = 0.0
             if _torch_generator():
                 of_torch = float(sys.modules["torch"].rand(1, device="cpu"))
-            found = random.random(), _numpy.random(), of_torch
+            found = random.random(), _numpy.random(), of_torch  # nosec B311 # no secret
         self._states = states
         return found
 
