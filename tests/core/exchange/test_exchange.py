@@ -83,6 +83,7 @@ def test_ten_thousand_random_pairs_keep_their_sum_to_half_a_unit_of_each_result(
     i.distances.norm = j.distances.norm = np.inf  # no scale counts as corrupt here
     for pair in range(10_000 // len(CODECS) + 1):
         size, scale = int(rng.integers(1, 40)), 10.0 ** rng.integers(-6, 6)
+        i.mean.weights = j.mean.weights = None  # of another size
         i.x, j.x = (rng.normal(scale=scale, size=size).astype(np.float32) for _ in "ij")
         i._version += 1
         i.times.of("j").lag_cycles = float(rng.choice([0, 0.5, 4, 90]))
