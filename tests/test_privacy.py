@@ -100,6 +100,7 @@ def test_peek_shows_what_is_read_and_never_says_safe(task, message, tmp_path):
     assert (tmp_path / "a.png").exists() == (task == "digits-numpy")
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_budget_waits_for_members_lasts_its_hours_and_ends_for_all_together(swarm):
     plan = PrivacyConfig(epsilon=3, steps=30, hours=0.05)

@@ -25,6 +25,7 @@ async def test_a_learner_of_0_2_that_inherits_nothing_still_trains(swarm: Swarm)
     assert np.allclose(node.state.x, GOAL, atol=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_loop", [False, True])
 @virtual
 async def test_a_learner_that_never_evaluates_rests_unless_it_is_a_loop(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import numpy as np
+import pytest
 
 from p2pfl.node.status import describe
 from p2pfl.ports import Checkpoint
@@ -57,6 +58,7 @@ async def test_a_laptop_that_trained_long_alone_is_not_taken_for_corrupt(swarm):
     assert describe(host)["refusals"] == {}
 
 
+@pytest.mark.slow
 @virtual(latency_s=0.04)
 async def test_either_of_two_may_die(swarm):
     hosts = [start_host(swarm, name, like=targets(1)[0]) for name in (HOST, SECOND_HOST)]

@@ -210,6 +210,7 @@ async def test_every_status_reaches_every_node_with_its_age(swarm: Swarm) -> Non
                 assert recent["ago_s"] >= report["told_ago_s"]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_restart_replaces_a_status_and_a_crash_keeps_it(swarm: Swarm) -> None:
     for name in ("0a", "0b", "0c"):

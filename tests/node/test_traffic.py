@@ -36,6 +36,7 @@ def test_the_most_precise_codec_that_fits_is_chosen(budget, rate, codec, share):
     assert choose(10**6, budget, rate) == (codec, pytest.approx(share, abs=0.01))
 
 
+@pytest.mark.slow
 @virtual(latency_s=0.002)
 async def test_a_link_that_slows_tenfold_gets_a_tenth_within_ten_exchanges_and_recovers(swarm):
     node = swarm.start_averaging("a1", normal(800_000), train={"cycle_min_s": 0.2})
@@ -57,6 +58,7 @@ async def test_a_link_that_slows_tenfold_gets_a_tenth_within_ten_exchanges_and_r
     assert node.state.times.of(other.id).choice[:2] == ("float32", 1)
 
 
+@pytest.mark.slow
 @virtual(latency_s=0.002, loss_probability=0.01)
 async def test_lines_of_1_10_and_100_mbit_get_their_sizes_within_five_seconds(swarm):
     models = [normal(76_810, seed) for seed in range(3)]
@@ -88,6 +90,7 @@ async def test_many_fast_peers_do_not_congest_one_slow_line(swarm, slow_from_s):
     assert node.state.times.bandwidth == np.inf
 
 
+@pytest.mark.slow
 @virtual(latency_s=0.002)
 async def test_a_slow_node_that_starts_no_exchanges_is_picked_again(swarm):
     node, peer = swarm.start_all_averaging([normal(30_000)] * 2)
@@ -146,6 +149,7 @@ async def test_a_rate_limit_on_a_fast_link_is_spent_on_the_smallest_codec(swarm)
     assert re.fullmatch(r"near, .* %: limited to 1 MB/s", describe(node)["members"][0]["link"])
 
 
+@pytest.mark.slow
 @virtual(latency_s=0.002)
 async def test_peers_fit_their_requests_to_a_rate_limit_and_do_not_starve_the_node(swarm):
     swarm.start_averaging("a1", normal(100_000), throttle={"rate_bytes_per_s": 2e5})
@@ -231,6 +235,7 @@ async def test_a_small_model_is_pulled_again_after_a_failure(swarm):
     np.testing.assert_allclose(new.state.x, model, atol=0.05)
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_large_model_is_exchanged_in_parts_of_16_mib(swarm):
     still = {"train": {"cycle_min_s": 1000}, "gossip": {"codec": "float32"}}

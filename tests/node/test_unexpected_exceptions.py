@@ -136,6 +136,7 @@ async def test_a_bug_before_sending_releases_the_mixing_budget(swarm: Swarm) -> 
     await pair.assert_recovers()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "config",
     [{}, {"fault_model": "byzantine", "robust": {"max_distance": 10.0}}],

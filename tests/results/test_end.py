@@ -46,6 +46,7 @@ def test_sites_behind_nats_wait_for_the_last_and_end_at_a_plateau(tmp_path):
     assert f"model {seal.model_id}" in run.reason(west)
 
 
+@pytest.mark.slow
 def test_finish_ends_a_run_without_members_and_never_the_next(tmp_path):
     run = Run(tmp_path)
     east, north = run.add_sites(2)
@@ -91,6 +92,7 @@ def test_the_run_ends_with_a_model_that_an_absent_site_has_signed_and_it_gets_th
     run.play(script)
 
 
+@pytest.mark.slow
 def test_the_first_stop_condition_ends_the_run_for_all_even_one_that_forgot_members(tmp_path):
     run = Run(tmp_path)
     east = run.site("east", members=3, minutes=0.1)
@@ -139,6 +141,7 @@ def test_a_node_of_an_earlier_release_mixes_is_named_and_does_not_count(tmp_path
     run.play(script)
 
 
+@pytest.mark.slow
 def test_behind_a_host_of_an_earlier_release_sites_say_that_it_must_be_upgraded(tmp_path):
     run = Run(tmp_path, members=2)
     east, north = run.add_sites(2, behind_nat=True)
@@ -153,6 +156,7 @@ def test_behind_a_host_of_an_earlier_release_sites_say_that_it_must_be_upgraded(
     run.play(script)
 
 
+@pytest.mark.slow
 def test_a_site_with_a_full_disk_states_no_result_and_ends_once_it_has_room(tmp_path):
     run = Run(tmp_path)
     east, north = run.add_sites(2)
@@ -213,6 +217,7 @@ def test_a_result_stays_while_the_next_run_has_none(tmp_path):
     run.play(script)
 
 
+@pytest.mark.slow
 def test_a_site_that_asked_for_the_end_and_was_stopped_does_not_end_alone(tmp_path):
     run = Run(tmp_path)
     east, north = run.add_sites(2)

@@ -198,6 +198,7 @@ async def test_a_visitor_does_not_cost_the_training_after_it(swarm, tmp_path, ow
     assert accuracy(tmp_path / "a1") > accuracy(tmp_path / "a1", "shared") + 0.1
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_spoilt_swarm_warns_and_continues_from_a_kept_model(swarm, tmp_path, caplog):
     first = start(swarm, tmp_path, "a1", learner())

@@ -115,6 +115,7 @@ class MemoryRevocations:
         pass
 
 
+@pytest.mark.slow
 @virtual
 async def test_members_that_swap_models_aggregate_them_together(swarm: Swarm) -> None:
     swarm.start_all(6, LEARNER, **ROBUST, robust=MEDIAN)
@@ -125,6 +126,7 @@ async def test_members_that_swap_models_aggregate_them_together(swarm: Swarm) ->
     assert all(node.state.mixes > 10 for node in swarm.nodes.values())
 
 
+@pytest.mark.slow
 @virtual
 async def test_flows_beyond_the_agreed_clip_suspend_the_responder(swarm: Swarm) -> None:
     node, other = swarm.start_all(2, LEARNER, **ROBUST, train=FAST)
@@ -220,6 +222,7 @@ async def test_an_old_proof_spreads_to_all_unless_it_is_forged(swarm: Swarm, is_
     assert [node.trust.is_banned(offender.id) for node in others] == [not is_forged] * 3
 
 
+@pytest.mark.slow
 @virtual(loss_probability=0.2, duplicate_probability=0.2)
 async def test_honest_members_that_sign_are_never_banned(swarm: Swarm) -> None:
     swarm.start_all(4, LEARNER, signer=True)
@@ -309,6 +312,7 @@ async def test_an_unsigned_revocation_applies_only_locally(swarm: Swarm) -> None
     assert b2.responder.status()["denied"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @pytest.mark.parametrize("is_denied", [True, False], ids=["denied", "banned"])
 @virtual

@@ -137,6 +137,7 @@ def test_the_same_arrays_in_another_order_are_named_as_the_difference():
     assert layout_diff.difference(Layout(entries), theirs).endswith("in another order")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sites", "hosts", "beta"), [(4, 1, 0.75), (2, 2, 0.5)])
 @virtual
 async def test_momentum_counts_the_sites_behind_nats_and_no_member_without_data(
