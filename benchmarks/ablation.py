@@ -150,7 +150,9 @@ def correction() -> list[dict[str, Any]]:
     return rows(
         {
             "leak": without("crashes, departure", LEAK=0.0),
+            "clip": without("sleep, long split", JUMP=math.inf),
             "gap": without("parts", _GAP_SMOOTHING=0.0),
+            "rare blocks": without("parts", RARE_GAPS=math.inf),
             "fading": without("long split", OVERDUE_GAPS=math.inf),
             "pace": without("slow nodes", PACE_MIN=1.0),
             "settling": without("sleep", SETTLING_CYCLES=0),

@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import BLOCK, Part, Step, Values
 from p2pfl.core.update.stage import Stage
@@ -31,6 +32,10 @@ from p2pfl.core.wire.messages import Body, Exchange, Packet, QueryOutcome
 
 GAIN = 0.15
 LEAK = 0.015
+JUMP = 2.0
+"""Flows count up to this multiple of the mean norm of a training update, or of earlier flows."""
+RARE_GAPS = 3.0
+"""A block that has waited for more than so many usual gaps gets a longer G, or would overshoot."""
 OVERDUE_GAPS = 4.0
 FADE = 0.8
 """A block without a flow for `OVERDUE_GAPS` usual gaps keeps this share of c in each cycle."""
@@ -120,6 +125,7 @@ class DriftCorrection(Stage):
         self.term = None
         self._waited = np.zeros(blocks, np.float32)
         self._gap = np.ones(blocks, np.float32)
+        self._flow_norm = 0.0
         self._excluded: Vector | None = None
         self._has_counted = False
         self._has_excluded = False
@@ -210,26 +216,50 @@ class _Flow(NamedTuple):
 
 
 class CorrectionUpdate:
-    """One cycle's update of a `DriftCorrection`, which `learn` applies chunk by chunk."""
+    """One cycle's update of a `DriftCorrection`: `measure` all chunks, `clip`, `learn` all.
+
+    Both take x and the x at the end of the previous cycle, (d,) float32.
+    """
 
     def __init__(self, owner: DriftCorrection, term: Vector, delta: Vector, gain: float) -> None:
         self.term = term
         self._owner = owner
         self._delta = delta
+        self._gain = gain
         self._waited = owner._waited
         self._gap = owner._gap
         least = np.minimum.reduce(self._waited)
         gaps = self._gap[self._waited <= least + _FADED_CYCLES]  # unused embeddings never flow
         usual = max(np.add.reduce(gaps) / np.float32(gaps.size), least)
-        self._gain = np.float32(gain / usual)
+        self._span = np.maximum(usual, self._waited / RARE_GAPS)
+        self._flow_squared = 0.0
+        self._kept: _Flow | None = None
+
+    def measure(self, at: slice, x: Vector, previous: Vector, *, keep: bool = False) -> None:
+        """Add a chunk's flow per cycle to the norm that `clip` limits.
+
+        Args:
+            keep: `learn` of the same chunk comes next, and x does not change before it.
+        """
+        flow = self._flow(at, x, previous)
+        self._flow_squared += float(np.add.reduce(flow.squares / self._span[_blocks(at)] ** 2))
+        self._kept = flow if keep else None
+
+    def clip(self, update_norm: float) -> None:
+        """Limit the measured flow (`JUMP`); `update_norm` is a training update's mean l2 norm."""
+        norm = math.sqrt(self._flow_squared)
+        limit = JUMP * max(update_norm, self._owner._flow_norm)
+        if norm > limit:
+            self._gain *= limit / norm
+        self._owner._flow_norm = smoothed(self._owner._flow_norm, min(norm, limit))
 
     def learn(self, at: slice, x: Vector, previous: Vector) -> None:
-        """Update a chunk of c, from x and the x at the end of the previous cycle, (d,) float32."""
+        """Update a chunk of c."""
         blocks = _blocks(at)
         waited = self._waited[blocks]
         gap = self._gap[blocks]
         term = self.term[at]
-        flow, squares, excluded = self._flow(at, x, previous)
+        flow, squares, excluded = self._kept or self._flow(at, x, previous)
         least: Vector | float = 0.0
         if excluded is not None:
             least = _ROUNDING * _block_squares(excluded)
@@ -247,7 +277,7 @@ class CorrectionUpdate:
             gap += _GAP_SMOOTHING * np.where(has_flow, waited - gap, 0)
             waited[has_flow] = 0
             _scale_blocks(term, kept)
-        flow *= self._gain
+        _scale_blocks(flow, np.divide(self._gain, self._span[blocks], dtype=np.float32))
         term -= flow
 
     def _flow(self, at: slice, x: Vector, previous: Vector) -> _Flow:

@@ -94,11 +94,16 @@ class QuasiGlobalMomentum:
         # Nothing can change a model of one chunk between the passes, so they share their results.
         is_one_chunk = x.size <= CHUNK
         moved_squared = 0.0
-        for at in chunks(x.size) if mixed else ():
-            moved = previous[at] - x[at]
-            moved_squared += squared(moved)
+        for at in chunks(x.size) if mixed or correction is not None else ():
+            if mixed:
+                moved = previous[at] - x[at]
+                moved_squared += squared(moved)
+            if correction is not None:
+                correction.measure(at, x, previous, keep=is_one_chunk)
             if not is_one_chunk:
                 yield
+        if correction is not None:
+            correction.clip(self.update_norm)
         share = 0.0
         if mixed:
             scale = 1.0

@@ -94,6 +94,14 @@ def test_a_flow_that_lands_between_the_passes_of_an_update_is_counted_once():
     np.testing.assert_allclose(state.correction.term, expected(flowed), rtol=2 * correction.LEAK)
 
 
+def test_a_jump_counts_as_twice_an_update():
+    state = correcting()
+    state.x += 1000
+    train(state)
+    limit = correction.JUMP * np.linalg.norm(normal(SIZE, 5))
+    assert np.linalg.norm(state.correction.term) == pytest.approx(-expected(limit), rel=1e-4)
+
+
 def test_blocks_that_no_longer_mix_forget_their_correction():
     state = correcting()
     state.correction.term[:] = 1
