@@ -209,7 +209,7 @@ class GossipState(Replica):
 
     def build_request(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
         """Build the request of an open exchange."""
-        exchange.part, exchange.nbytes = snapshot.encoded.part, snapshot.encoded.nbytes
+        exchange.part, exchange.nbytes = snapshot.encoded.part, snapshot.encoded.data.nbytes
         exchange.carried = _carried(snapshot.encoded)
         return Exchange(
             seq=exchange.seq,
