@@ -10,6 +10,7 @@ import importlib
 import logging
 import shutil
 import sys
+import textwrap
 from contextlib import nullcontext, suppress
 from typing import NoReturn
 
@@ -109,6 +110,11 @@ class _LazyGroup(click.Group):
         else:
             shown = " ".join(MAIN_COMMANDS.values()).split()
             write_sections(formatter, MAIN_COMMANDS, {name: rows[name] for name in shown})
+            # by name, since scripts look here whether a release has a command
+            others = ", ".join(sorted(rows.keys() - shown))
+            with formatter.section("Further commands"):
+                for line in textwrap.wrap(others, formatter.width - 2, break_on_hyphens=False):
+                    formatter.write_text(line)
 
 
 def full_help(ctx: click.Context) -> str:
@@ -136,7 +142,7 @@ class _Formatter(logging.Formatter):
 @click.group(
     cls=_LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    epilog="Start with `p2pfl demo`. `p2pfl --help-all` lists all commands.",
+    epilog="Start with `p2pfl demo`. `p2pfl --help-all` describes all commands.",
 )
 @click.version_option(p2pfl.__version__, prog_name="p2pfl")
 @click.option("-v", "--verbose", count=True, help="Log more; -vv includes debug messages.")

@@ -27,3 +27,4 @@ def test_the_first_help_has_a_dozen_commands_and_leads_to_the_rest():
     shown = re.findall(r"^  ([a-z-]+)  ", text.partition("Train on")[2], re.M)
     assert (len(shown), shown[0]) == (12, "node")
     assert "`p2pfl --help-all`" in text
+    assert set(cli.commands) <= set(re.findall(r"[a-z-]+", text))
