@@ -89,6 +89,7 @@ class Node:
         self.refusal: tuple[int, str] | None = None
         self.is_silent = False
         self._port = 0
+        self._report = ""
         self._streams: set[asyncio.Queue[str | None]] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -117,6 +118,8 @@ class Node:
         self.view = self.view | changes
 
         async def put() -> None:
+            if kind == "report":  # a real node repeats it for a page that connects anew
+                self._report = _event(kind, event)
             for queue in self._streams:
                 queue.put_nowait(_event(kind, self.view if event is None else event))
 
@@ -159,7 +162,7 @@ class Node:
         await response.prepare(request)
         queue: asyncio.Queue[str | None] = asyncio.Queue()
         self._streams.add(queue)
-        text: str | None = "" if self.is_silent else _event("view", self.view)
+        text: str | None = "" if self.is_silent else self._report + _event("view", self.view)
         try:
             while text is not None:
                 await response.write(f": a comment\n\n{text}".encode())

@@ -14,6 +14,7 @@ import pytest
 import p2pfl
 from p2pfl.build import run_node
 from p2pfl.cli.join import _write_report, join
+from p2pfl.cli.node import _with_next_step
 from p2pfl.cli.options import PARTIAL
 from p2pfl.join_page.results import result_of_training
 from p2pfl.lan.credentials.certificates import Credentials
@@ -206,7 +207,7 @@ async def joined_by(folder, invitation, **options):
     return stack, north, await stack.enter_async_context(p2pfl.start_node(join=plain, **options))
 
 
-async def test_the_report_names_a_site_that_took_part_without_the_study(tmp_path, capsys):
+async def test_the_report_names_a_site_that_took_part_without_the_study(tmp_path):
     label = {"name": "state", "kind": "category", "classes": ["ill", "well"]}
     stack, north, old = await joined_by(tmp_path, invitation_to(label=label))
     async with stack:
@@ -215,9 +216,10 @@ async def test_the_report_names_a_site_that_took_part_without_the_study(tmp_path
     (alert,) = [alert for alert in alerts(report) if "study" in alert.title]
     assert alert.text.endswith("settings of its own: old.")
     site = checked(tmp_path, invitation_to(label=label))
+    assert _with_next_step("", north.status(), site.config)[1] == PARTIAL
     with click.Context(join):
-        assert _write_report(site, tmp_path / "report.html", quiet=True) == PARTIAL
-    assert "the result lacks south" in capsys.readouterr().err
+        _write_report(site, tmp_path / "report.html", quiet=True)
+    assert "south did not take part" in (tmp_path / "report.html").read_text("utf-8")
 
 
 async def test_one_members_own_negative_does_not_change_the_studys_label(tmp_path, caplog):
