@@ -118,8 +118,8 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 
 bench: install  ## the figures of docs/benchmarks.md that need no data of yours
-	@for script in staleness optimizer ablation beta weighting privacy traffic report_auc embedding \
-			exchange footprint straggler models table_files simulator small_model; do \
+	@for script in race optimizer ablation beta weighting privacy report_auc \
+			exchange footprint models simulator small_model; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 	$(BIN)/python benchmarks/sealing.py --from 8700
 	$(BIN)/python benchmarks/sums.py --from 200

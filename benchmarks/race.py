@@ -96,10 +96,10 @@ def plot(fleets: dict[str, Curves], path: Path) -> None:
     """Draw each fleet's means over the seeds, with bands from the lowest to the highest."""
     from matplotlib.figure import Figure
 
-    rows = math.ceil(len(fleets) / 3)
+    rows = math.ceil(len(fleets) / 4)
     figure = Figure((10, 0.5 + 2.6 * rows), layout="constrained")
     for place, (fleet, curves) in enumerate(fleets.items(), 1):
-        axes = figure.add_subplot(rows, min(len(fleets), 3), place)
+        axes = figure.add_subplot(rows, math.ceil(len(fleets) / rows), place)
         for label, name, colour in (
             ("AD-PSGD", "AD-PSGD", "#999999"),
             ("FedAvg", "FedAvg", "#009e73"),
@@ -113,7 +113,7 @@ def plot(fleets: dict[str, Curves], path: Path) -> None:
         axes.axhline(TARGET, color="black", linestyle=":", linewidth=0.8)
         axes.set(title=fleet, xlabel="seconds", xlim=0, ylim=(0.6, 0.88))
         axes.spines[["top", "right"]].set_visible(False)
-    figure.supylabel("accuracy of the model that users get", fontsize="medium")
+    figure.supylabel("accuracy", fontsize="medium")
     figure.legend(
         *axes.get_legend_handles_labels(),
         loc="outside upper center",
