@@ -3,7 +3,8 @@
 Transport, discovery, clock, executor and randomness are injected, so the same code runs on a LAN
 and in the simulator.
 
-    node.py          Node: components, background loops, shutdown
+    node.py          Node: builds and connects the components
+    lifetime.py      runs them: tasks, background loops, shutdown
     model_change.py  replaces the node when the swarm agrees on another model
     training/        the training cycle, checkpoints and kept models
     exchange/        both ends of an exchange, and fetching a peer's model

@@ -1,4 +1,4 @@
-"""The parts of a `Node`, for its status and its mode, which cannot import the node itself."""
+"""The parts of a `Node`, for its lifetime, status and mode, which cannot import the node."""
 
 from __future__ import annotations
 

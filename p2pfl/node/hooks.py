@@ -73,6 +73,9 @@ class Keeping(Protocol):
     async def run(self) -> None:
         """Write what is to be kept, until cancelled."""
 
+    async def flush(self) -> None:
+        """Write it now."""
+
     async def before_update(self) -> None:
         """Look at the model before the node adds an update of its own."""
 

@@ -1,27 +1,14 @@
-"""The `Node`: its components, background loops and shutdown.
-
-All tasks are named and run in one TaskGroup. An unexpected exception in a loop stops the node; one
-in a per-peer task does not (`Node._guarded`). A node is stopped by cancellation. However `run`
-ends, the node resolves open exchanges, saves evidence and a checkpoint, and announces its
-departure, with timeouts on all requests.
-"""
+"""The `Node`: builds its components and connects them. `lifetime.py` runs them."""
 
 from __future__ import annotations
 
-import asyncio
-from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import aclosing, suppress
-from typing import Any
+from collections.abc import Callable
 
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core import events
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.exchange.swarm_mean import SwarmMean
-from p2pfl.core.generations import steps_of
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.core.membership import Membership
@@ -42,6 +29,7 @@ from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.gossip_mode import GossipMode
 from p2pfl.node.hooks import Run
+from p2pfl.node.lifetime import Lifetime, PeerTasks
 from p2pfl.node.mode import Mode
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
@@ -49,13 +37,12 @@ from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.peering import Peering
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.shared_status import SharedStatus
-from p2pfl.node.peers.trust import Trust
+from p2pfl.node.peers.trust import ProofQueue, Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.status import describe, read_fields
-from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
+from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.node.training.progress import Progress
-from p2pfl.node.training.stop import Finished, limit_s, stop_reason
 from p2pfl.node.training.trainer import Trainer
 from p2pfl.node.work import Serial
 from p2pfl.ports import (
@@ -73,10 +60,6 @@ from p2pfl.ports import (
     Transport,
     with_defaults,
 )
-
-_UPKEEP_S = 0.2
-_SETTLING_S = 1.0
-_GOODBYES = 3
 
 
 class Node:
@@ -192,25 +175,34 @@ class Node:
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
         self.transport, self.learner = transport, learner
         self._rng = rng
-        self._discovery = discovery
         self._executor = executor
-        self._monitor, self._revocations, self._evidence = monitor, revocations, evidence
-        self._tasks: asyncio.TaskGroup | None = None
-        self._unstarted: set[Coroutine[Any, Any, None]] = set()
-        self._proofs: deque[EquivocationProof] = deque()
-        self._is_saving_proofs = False
-        self._resumed = saved is not None
+        is_resumed = saved is not None
         if saved is None:
             saved = Checkpoint(learner.initial(), None, None, 0, 0, 0)
         elif saved.learner:
             learner.restore(saved.learner)
         pace = CheckpointPace(config, self.layout.size, self.started_at)
         self._build_model(saved, pace, journal, plan, first_seq)
-        self._build_peers(saved, signer, first_seq, home)
+        self._tasks = PeerTasks(self.recorder)
+        self._spawn = self._tasks.spawn
+        self._proofs = ProofQueue(evidence, executor, self._spawn)
+        self._build_peers(saved, signer, revocations, first_seq, home)
         self._build_exchanges()
         self._build_storage(saved, pace, store, models)
         self._choose_mode(saved, models, queued_s)
         self._build_what_calls_the_mode()
+        self._lifetime = Lifetime(
+            node=self,
+            tasks=self._tasks,
+            peering=self.peering,
+            one_way=self.one_way,
+            proofs=self._proofs,
+            discovery=discovery,
+            executor=executor,
+            monitor=monitor,
+            revocations=revocations,
+            is_resumed=is_resumed,
+        )
 
     # --- components -----------------------------------------------------------------------------
 
@@ -256,7 +248,12 @@ class Node:
         self.rest = Rest(config.train.rest_s if may_rest else 0.0, clock())
 
     def _build_peers(
-        self, saved: Checkpoint, signer: Signer | None, first_seq: int, home: str
+        self,
+        saved: Checkpoint,
+        signer: Signer | None,
+        revocations: RevocationList | None,
+        first_seq: int,
+        home: str,
     ) -> None:
         limit = self.config.limits.max_peers
         self.members = Membership(
@@ -273,8 +270,8 @@ class Node:
             rng=self._rng,
             authenticates=self.transport.authenticates,
             signer=signer,
-            revocations=self._revocations,
-            on_proof=None if self._evidence is None else self._on_proof,
+            revocations=revocations,
+            on_proof=self._proofs.add,
         )
         self.peers = PeerTable(
             self.id,
@@ -511,44 +508,7 @@ class Node:
         Raises:
             NetworkError: the address cannot be bound.
         """
-        reason = "cancelled"
-        async with self.transport.serve(self.responder):
-            self.recorder.record(
-                events.Started(
-                    self.clock(),
-                    self.id,
-                    self.config.name,
-                    self.config.swarm,
-                    self.layout.digest,
-                    self.transport.address,
-                    self.incarnation,
-                    steps_of(self.state.age),
-                    self._resumed,
-                )
-            )
-            try:
-                async with asyncio.TaskGroup() as tasks:
-                    self._tasks = tasks
-                    tasks.create_task(self._until_stop(self.mode.train), name="train")
-                    tasks.create_task(self._discover(), name="watch")
-                    tasks.create_task(self._upkeep(), name="upkeep")
-                    tasks.create_task(self._until_stop(self._deadline), name="deadline")
-                    for name, loop in self.mode.loops.items():
-                        tasks.create_task(loop(), name=name)
-                    if self.documents.is_active:
-                        tasks.create_task(self.documents.run(), name="documents")
-                    if self._monitor is not None:
-                        tasks.create_task(self._sample_device(self._monitor), name="device")
-            except* Finished as finished:
-                reason = str(finished.exceptions[0])
-            finally:
-                self._tasks = None
-                try:
-                    await self._shut_down(reason)
-                finally:
-                    for coroutine in self._unstarted:  # their tasks were cancelled before they ran
-                        coroutine.close()
-        return reason
+        return await self._lifetime.run()
 
     def documents_of_run(self) -> list[Document]:
         """Return the swarm's documents, but none of sites whose run has ended without this node."""
@@ -560,144 +520,4 @@ class Node:
     async def prepare_export(self) -> None:
         """Write a checkpoint, and the kept models."""
         if not self.responder.is_leaving:
-            await self._save()
-
-    async def _save(self, *, is_last: bool = False) -> None:
-        """Write a checkpoint and all kept models now."""
-        await self.checkpointer.save(is_last=is_last)
-        if self.keeper is not None:
-            await self.keeper.flush()
-
-    def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
-        """Start a per-peer task in the node's TaskGroup; does nothing during shutdown."""
-        if self._tasks is None:
-            coroutine.close()
-        else:
-            self._start_task(self._tasks, coroutine, name)
-
-    def _start_task(
-        self, tasks: asyncio.TaskGroup, coroutine: Coroutine[Any, Any, None], name: str
-    ) -> None:
-        self._unstarted.add(coroutine)
-        tasks.create_task(self._guarded(coroutine, name), name=name)
-
-    async def _guarded(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
-        """Run a per-peer task, recording an unexpected exception instead of stopping the node.
-
-        Catching `Exception` is deliberate: otherwise any bug that a message can trigger would let
-        one member stop every node. State stays consistent, because an open exchange is resolved by
-        `QueryOutcome` (`initiator.py`) and `peering.py` cleans up in `finally`. The background
-        loops are not guarded, and a simulation fails on any recorded bug (`sim/world.py`).
-
-        Raises:
-            Finished: a stop condition holds.
-        """
-        self._unstarted.discard(coroutine)
-        try:
-            await coroutine
-        except Finished:
-            raise
-        except Exception as error:
-            self.recorder.bug(name, error)
-
-    # --- loops ----------------------------------------------------------------------------------
-
-    async def _until_stop(self, loop: Callable[[], Awaitable[None]]) -> None:
-        """Run a loop that watches stop conditions; the mode may put the node's end off."""
-        try:
-            await loop()
-        except Finished as finished:
-            if not self.mode.stays(str(finished)):
-                raise
-
-    async def _discover(self) -> None:
-        async with aclosing(self._discovery.events()) as seen:
-            async for peer in seen:
-                self.peering.on_announcement(peer)
-
-    async def _upkeep(self) -> None:
-        """Periodically send probes, resolve exchanges and expire old state."""
-        state, members, present = self.state, self.members, 1
-        while True:
-            now = self.clock()
-            for revocation in self._revocations.fresh() if self._revocations is not None else ():
-                self.trust.deny(revocation)
-            self.initiator.detach_slow_exchanges()
-            for ask in members.tick(now):
-                self._spawn(self.peering.probe(ask), name=f"probe {ask.target[:8]}")
-            self.one_way.tick()
-            self.puller.tick()
-            self.peering.search()
-            self.recorder.members(members.changes())
-            live = members.live()
-            if len(live) > present and self.rest.pause_s(now):
-                self.rest.wake(now)  # whoever comes back may have learnt something else
-            present = len(live)
-            self.rest.is_held_back = self.throttle.is_paused or self.throttle.waits_for_plan
-            for exchange in state.open_exchanges.overdue(now):
-                if exchange.peer in live and not self.trust.is_blocked(exchange.peer):
-                    self._spawn(self.initiator.resolve(exchange), name=f"resolve {exchange.seq}")
-            if state.robust is not None and state.distances.needs_resync():
-                self._spawn(self.puller.resync(), name="rescue")
-            for exchange in state.expire(now):
-                detail = f"exchange {exchange.seq % SEQS_PER_INCARNATION} with {exchange.peer[:8]}"
-                self.recorder.fault("unresolved", detail)
-            self.throttle.report()
-            self.incompatible.warn_if_alone()
-            due = self.clock() + _UPKEEP_S
-            await asyncio.sleep(_UPKEEP_S)
-            state.link_policy.meter.on_timer(self.clock() - due)
-
-    async def _sample_device(self, monitor: DeviceMonitor) -> None:
-        """Sample the device for the throttle; return if nothing uses the samples."""
-        while True:
-            seen = await self._executor(monitor.sample)
-            self.throttle.on_sample(seen)
-            if seen.energy_j is None and not self.config.throttle.needs_monitor:
-                return
-            await asyncio.sleep(SAMPLE_EVERY_S)
-
-    async def _deadline(self) -> None:
-        stop = self.config.stop
-        if stop.minutes is not None:
-            await asyncio.sleep(self.started_at + limit_s(stop) - self.clock())
-            raise Finished(stop_reason(stop, seconds=limit_s(stop)))
-
-    # --- evidence and shutdown -------------------------------------------------------------------
-
-    def _on_proof(self, evidence: EquivocationProof) -> None:
-        """Queue a proof for saving; proofs are written one at a time, each may take 0.2 s."""
-        self._proofs.append(evidence)
-        if not self._is_saving_proofs:
-            self._is_saving_proofs = True
-            self._spawn(self._save_proofs(), name="evidence")
-
-    async def _save_proofs(self) -> None:
-        try:
-            while self._proofs and self._evidence is not None:
-                proof = self._proofs.popleft()
-                try:
-                    await self._executor(self._evidence, proof)
-                except asyncio.CancelledError:
-                    # the write may not have started; shutdown retries it
-                    self._proofs.appendleft(proof)
-                    raise
-        finally:
-            self._is_saving_proofs = False
-
-    async def _shut_down(self, reason: str) -> None:
-        self.responder.is_leaving = True
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_SETTLING_S), asyncio.TaskGroup() as tasks:
-                for exchange in list(self.state.open_exchanges):
-                    self.state.unanswered(exchange, self.clock())
-                    resolving = self.initiator.resolve(exchange)
-                    self._start_task(tasks, resolving, name=f"resolve {exchange.seq}")
-        await self._guarded(self._save_proofs(), name="evidence")
-        await self._save(is_last=True)
-        peers = self.initiator.sample_neighbours(_GOODBYES)
-        self.members.leave()
-        async with asyncio.TaskGroup() as tasks:
-            for peer in peers:
-                self._start_task(tasks, self.peering.send_leave(peer), name=f"goodbye {peer[:8]}")
-        self.recorder.record(events.Stopped(self.clock(), reason))
+            await self._lifetime.save()

@@ -279,7 +279,7 @@ async def _initiate(fault_model: str, replies: _Replies) -> None:
     """A node's requests in brief: hello, exchanges, outcome queries and a pull."""
     node = _node(fault_model, replies, asyncio.get_running_loop().time)
     initiator, peering = node.initiator, node.peering
-    async with asyncio.TaskGroup() as node._tasks:
+    async with asyncio.TaskGroup() as node._tasks.group:
         await peering._hello("10.0.0.2:4000", None, None, 1.0)
         node.rpc.on_message(packet(Ack(100, 90), rumours=()), ("10.0.0.2:4000",))
         while not replies.is_over:

@@ -321,7 +321,7 @@ async def test_evidence_is_stored_off_the_loop_and_flushed_at_shutdown(swarm: Sw
     node = swarm.start("a1", Quadratic(np.ones(3, np.float32)), step_s=1.0)
     await asyncio.sleep(3)
     for number in range(4):
-        node._on_proof(proof(number))
+        node.trust.on_proof(proof(number))
     assert swarm.evidence == []
     await asyncio.sleep(1.5)
     assert swarm.evidence == [proof(0), proof(1)]
@@ -342,9 +342,9 @@ async def test_a_failure_to_store_one_proof_does_not_block_the_next(swarm: Swarm
     node = swarm.start("a1", Quadratic(target), evidence=keep, awaits_bugs=True)
     await asyncio.sleep(3)
     for number in range(2):
-        node._on_proof(proof(number))
+        node.trust.on_proof(proof(number))
     await asyncio.sleep(1)
-    node._on_proof(proof(2))
+    node.trust.on_proof(proof(2))
     await swarm.stop("a1")
     assert set(kept) == {proof(1), proof(2)}
     assert node.recorder.counters.faults["bug"] == 1

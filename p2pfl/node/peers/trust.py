@@ -9,6 +9,7 @@ Nothing here awaits. A peer's claim about another node counts only if it is sign
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 from collections import deque
@@ -29,7 +30,8 @@ from p2pfl.core.trust import (
 )
 from p2pfl.core.wire.messages import Packet, Reason, Revocation, SignedDigest
 from p2pfl.node.recorder import Recorder
-from p2pfl.ports import Clock, RevocationList, Signer
+from p2pfl.node.work import Spawn
+from p2pfl.ports import Clock, Executor, RevocationList, Signer
 
 log = logging.getLogger(__name__)
 
@@ -219,3 +221,43 @@ class Trust:
     def _report(self, peer: str, why: str, kind: str = "suspended") -> None:
         log.warning("peer %s is %s: %s", peer[:8], kind, why)
         self.recorder.notice(kind, why, peer)
+
+
+class ProofQueue:
+    """Stores the proofs of bans one at a time, since each may take 0.2 s.
+
+    Args:
+        store: writes one proof, in the executor; None keeps no proofs.
+    """
+
+    def __init__(
+        self, store: Callable[[EquivocationProof], None] | None, executor: Executor, spawn: Spawn
+    ) -> None:
+        self._store = store
+        self._executor = executor
+        self._spawn = spawn
+        self._proofs: deque[EquivocationProof] = deque()
+        self._is_flushing = False
+
+    def add(self, proof: EquivocationProof) -> None:
+        """Have a proof written soon."""
+        if self._store is None:
+            return
+        self._proofs.append(proof)
+        if not self._is_flushing:
+            self._is_flushing = True
+            self._spawn(self.flush(), name="evidence")
+
+    async def flush(self) -> None:
+        """Write all queued proofs."""
+        try:
+            while self._proofs and self._store is not None:
+                proof = self._proofs.popleft()
+                try:
+                    await self._executor(self._store, proof)
+                except asyncio.CancelledError:
+                    # the write may not have started; shutdown retries it
+                    self._proofs.appendleft(proof)
+                    raise
+        finally:
+            self._is_flushing = False

@@ -1,0 +1,236 @@
+"""A running node: its tasks, its background loops and its shutdown.
+
+All tasks are named and run in one TaskGroup. An unexpected exception in a loop stops the node; one
+in a per-peer task does not (`PeerTasks.guarded`). A node is stopped by cancellation. However `run`
+ends, the node resolves open exchanges, saves evidence and a checkpoint, and announces its
+departure, with timeouts on all requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from p2pfl.core import events
+from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
+from p2pfl.core.generations import steps_of
+from p2pfl.node.components import Components
+from p2pfl.node.peers.one_way import OneWayLinks
+from p2pfl.node.peers.peering import Peering
+from p2pfl.node.peers.trust import ProofQueue
+from p2pfl.node.recorder import Recorder
+from p2pfl.node.throttle import SAMPLE_EVERY_S
+from p2pfl.node.training.stop import Finished, limit_s, stop_reason
+from p2pfl.ports import (
+    DeviceMonitor,
+    Discovery,
+    Executor,
+    RevocationList,
+)
+
+_UPKEEP_S = 0.2
+_SETTLING_S = 1.0
+_GOODBYES = 3
+
+
+class PeerTasks:
+    """Starts the short tasks that deal with one peer, such as an exchange or a probe.
+
+    Attributes:
+        group: the node's TaskGroup; None before it runs, and during shutdown.
+    """
+
+    def __init__(self, recorder: Recorder) -> None:
+        self.group: asyncio.TaskGroup | None = None
+        self._recorder = recorder
+        self._unstarted: set[Coroutine[Any, Any, None]] = set()
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
+        """Start a task in the node's group; does nothing during shutdown."""
+        if self.group is None:
+            coroutine.close()
+        else:
+            self.start(self.group, coroutine, name)
+
+    def start(
+        self, group: asyncio.TaskGroup, coroutine: Coroutine[Any, Any, None], name: str
+    ) -> None:
+        """Start a task in this group."""
+        self._unstarted.add(coroutine)
+        group.create_task(self.guarded(coroutine, name), name=name)
+
+    async def guarded(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
+        """Run a per-peer task, recording an unexpected exception instead of stopping the node.
+
+        Catching `Exception` is deliberate: otherwise any bug that a message can trigger would let
+        one member stop every node. State stays consistent, because an open exchange is resolved by
+        `QueryOutcome` (`initiator.py`) and `peering.py` cleans up in `finally`. The background
+        loops are not guarded, and a simulation fails on any recorded bug (`sim/world.py`).
+
+        Raises:
+            Finished: a stop condition holds.
+        """
+        self._unstarted.discard(coroutine)
+        try:
+            await coroutine
+        except Finished:
+            raise
+        except Exception as error:
+            self._recorder.bug(name, error)
+
+    def close_unstarted(self) -> None:
+        """Close the coroutines whose tasks were cancelled before they ran."""
+        for coroutine in self._unstarted:
+            coroutine.close()
+
+
+@dataclass(kw_only=True)
+class Lifetime:
+    """Runs the components that `Node` has built, and stops them in order.
+
+    Attributes:
+        is_resumed: the node starts from a checkpoint.
+    """
+
+    node: Components
+    tasks: PeerTasks
+    peering: Peering
+    one_way: OneWayLinks
+    proofs: ProofQueue
+    discovery: Discovery
+    executor: Executor
+    monitor: DeviceMonitor | None
+    revocations: RevocationList | None
+    is_resumed: bool
+
+    async def run(self) -> str:
+        """See `Node.run`."""
+        node = self.node
+        reason = "cancelled"
+        async with node.transport.serve(node.responder):
+            node.recorder.record(
+                events.Started(
+                    node.clock(),
+                    node.id,
+                    node.config.name,
+                    node.config.swarm,
+                    node.layout.digest,
+                    node.transport.address,
+                    node.incarnation,
+                    steps_of(node.state.age),
+                    self.is_resumed,
+                )
+            )
+            try:
+                async with asyncio.TaskGroup() as group:
+                    self.tasks.group = group
+                    group.create_task(self._until_stop(node.mode.train), name="train")
+                    group.create_task(self._discover(), name="watch")
+                    group.create_task(self._upkeep(), name="upkeep")
+                    group.create_task(self._until_stop(self._deadline), name="deadline")
+                    for name, loop in node.mode.loops.items():
+                        group.create_task(loop(), name=name)
+                    if node.documents.is_active:
+                        group.create_task(node.documents.run(), name="documents")
+                    if self.monitor is not None:
+                        group.create_task(self._sample_device(self.monitor), name="device")
+            except* Finished as finished:
+                reason = str(finished.exceptions[0])
+            finally:
+                self.tasks.group = None
+                try:
+                    await self._shut_down(reason)
+                finally:
+                    self.tasks.close_unstarted()
+        return reason
+
+    async def save(self, *, is_last: bool = False) -> None:
+        """Write a checkpoint and all kept models now."""
+        await self.node.checkpointer.save(is_last=is_last)
+        if self.node.keeper is not None:
+            await self.node.keeper.flush()
+
+    async def _until_stop(self, loop: Callable[[], Awaitable[None]]) -> None:
+        """Run a loop that watches stop conditions; the mode may put the node's end off."""
+        try:
+            await loop()
+        except Finished as finished:
+            if not self.node.mode.stays(str(finished)):
+                raise
+
+    async def _discover(self) -> None:
+        async with aclosing(self.discovery.events()) as seen:
+            async for peer in seen:
+                self.peering.on_announcement(peer)
+
+    async def _upkeep(self) -> None:
+        """Periodically send probes, resolve exchanges and expire old state."""
+        node = self.node
+        state, members, present = node.state, node.members, 1
+        while True:
+            now = node.clock()
+            for revocation in self.revocations.fresh() if self.revocations is not None else ():
+                node.trust.deny(revocation)
+            node.initiator.detach_slow_exchanges()
+            for ask in members.tick(now):
+                self.tasks.spawn(self.peering.probe(ask), name=f"probe {ask.target[:8]}")
+            self.one_way.tick()
+            node.puller.tick()
+            self.peering.search()
+            node.recorder.members(members.changes())
+            live = members.live()
+            if len(live) > present and node.rest.pause_s(now):
+                node.rest.wake(now)  # whoever comes back may have learnt something else
+            present = len(live)
+            node.rest.is_held_back = node.throttle.is_paused or node.throttle.waits_for_plan
+            for exchange in state.open_exchanges.overdue(now):
+                if exchange.peer in live and not node.trust.is_blocked(exchange.peer):
+                    self.tasks.spawn(
+                        node.initiator.resolve(exchange), name=f"resolve {exchange.seq}"
+                    )
+            if state.robust is not None and state.distances.needs_resync():
+                self.tasks.spawn(node.puller.resync(), name="rescue")
+            for exchange in state.expire(now):
+                detail = f"exchange {exchange.seq % SEQS_PER_INCARNATION} with {exchange.peer[:8]}"
+                node.recorder.fault("unresolved", detail)
+            node.throttle.report()
+            node.incompatible.warn_if_alone()
+            due = node.clock() + _UPKEEP_S
+            await asyncio.sleep(_UPKEEP_S)
+            state.link_policy.meter.on_timer(node.clock() - due)
+
+    async def _sample_device(self, monitor: DeviceMonitor) -> None:
+        """Sample the device for the throttle; return if nothing uses the samples."""
+        while True:
+            seen = await self.executor(monitor.sample)
+            self.node.throttle.on_sample(seen)
+            if seen.energy_j is None and not self.node.config.throttle.needs_monitor:
+                return
+            await asyncio.sleep(SAMPLE_EVERY_S)
+
+    async def _deadline(self) -> None:
+        stop = self.node.config.stop
+        if stop.minutes is not None:
+            await asyncio.sleep(self.node.started_at + limit_s(stop) - self.node.clock())
+            raise Finished(stop_reason(stop, seconds=limit_s(stop)))
+
+    async def _shut_down(self, reason: str) -> None:
+        node = self.node
+        node.responder.is_leaving = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_SETTLING_S), asyncio.TaskGroup() as group:
+                for exchange in list(node.state.open_exchanges):
+                    node.state.unanswered(exchange, node.clock())
+                    resolving = node.initiator.resolve(exchange)
+                    self.tasks.start(group, resolving, name=f"resolve {exchange.seq}")
+        await self.tasks.guarded(self.proofs.flush(), name="evidence")
+        await self.save(is_last=True)
+        peers = node.initiator.sample_neighbours(_GOODBYES)
+        node.members.leave()
+        async with asyncio.TaskGroup() as group:
+            for peer in peers:
+                self.tasks.start(group, self.peering.send_leave(peer), name=f"goodbye {peer[:8]}")
+        node.recorder.record(events.Stopped(node.clock(), reason))
