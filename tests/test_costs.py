@@ -88,7 +88,7 @@ def test_a_simulated_cycle_takes_few_calls():
     (short, before), (long, after) = (
         calls_into_the_package(["nodes=16", f"duration.cycles={cycles}"]) for cycles in (6, 12)
     )
-    assert 0 < (long - short) / (after - before) <= 1600
+    assert 0 < (long - short) / (after - before) <= 1527  # as in release 0.5
 
 
 @pytest.mark.slow

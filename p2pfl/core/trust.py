@@ -62,16 +62,19 @@ class Reputation:
         config: half-life and thresholds.
         limit: maximum number of peers with points; the one with the oldest fault is evicted.
         max_bans: maximum number of permanent bans; further bans become temporary suspensions.
+
+    Attributes:
+        bans: the reason of each permanent ban, by peer.
     """
 
     def __init__(self, config: ReputationConfig, limit: int, max_bans: int = MAX_BANS) -> None:
         self._config, self._limit, self._max_bans = config, limit, max_bans
         self._records: dict[str, _Record] = {}
-        self._bans: dict[str, str] = {}
+        self.bans: dict[str, str] = {}
 
     def __bool__(self) -> bool:
         """Whether any peer has points or is banned."""
-        return bool(self._records or self._bans)
+        return bool(self._records or self.bans)
 
     def fault(self, peer: str, reason: str, now: float) -> bool:
         """Record a fault; return True if it starts a suspension."""
@@ -79,17 +82,17 @@ class Reputation:
 
     def ban(self, peer: str, reason: str, now: float) -> bool:
         """Suspend a peer permanently; return True if the ban is new."""
-        if peer in self._bans:
+        if peer in self.bans:
             return False
-        if len(self._bans) >= self._max_bans:
+        if len(self.bans) >= self._max_bans:
             return self._count(peer, reason, self._config.suspend_at, now)
-        self._bans[peer] = reason
+        self.bans[peer] = reason
         self._records.pop(peer, None)
         return True
 
     def is_banned(self, peer: str) -> bool:
         """Whether a peer is permanently suspended."""
-        return peer in self._bans
+        return peer in self.bans
 
     def points(self, peer: str, now: float) -> float:
         """Return a peer's penalty points after decay."""
@@ -102,7 +105,7 @@ class Reputation:
         """Whether requests to and from a peer are currently blocked."""
         record = self._records.get(peer)
         was_suspended = record is not None and record.is_suspended
-        return peer in self._bans or (
+        return peer in self.bans or (
             was_suspended and self.points(peer, now) > self._config.resume_at
         )
 
@@ -113,13 +116,13 @@ class Reputation:
             for peer, record in self._records.items()
             if self.is_suspended(peer, now)
         }
-        for peer in islice(reversed(self._bans), self._limit):
-            result[peer] = {self._bans[peer]: 1}
+        for peer in islice(reversed(self.bans), self._limit):
+            result[peer] = {self.bans[peer]: 1}
         return result
 
     def _count(self, peer: str, reason: str, points: float, now: float) -> bool:
         """Add penalty points; return True if they start a suspension."""
-        if not points or peer in self._bans:
+        if not points or peer in self.bans:
             return False
         decayed = self.points(peer, now)
         record = self._records.pop(peer, None) or _Record()

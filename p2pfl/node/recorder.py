@@ -149,6 +149,7 @@ class Recorder:
         now = self._clock()
         self._failing_since = math.inf if outcome in ACCEPTED else min(self._failing_since, now)
         self.failing_s = max(now - self._failing_since, 0.0)
+        taken, given = payload_of(received), payload_of(sent)
         self._journal.record(
             events.Exchanged(
                 now,
@@ -158,14 +159,9 @@ class Recorder:
                 mixed.weight,
                 mixed.staleness,
                 distance or mixed.distance,
-                _payload_bytes(received),
-                _payload_bytes(sent),
+                taken.data.nbytes if taken else 0,
+                given.data.nbytes if given else 0,
                 seconds,
                 mixed.reach,
             )
         )
-
-
-def _payload_bytes(body: Body | None) -> int:
-    payload = payload_of(body)
-    return payload.data.nbytes if payload is not None else 0

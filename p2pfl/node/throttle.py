@@ -146,7 +146,7 @@ class Throttle:
     @property
     def waits_for_plan(self) -> bool:
         """Whether the data plan is ahead of its even pace."""
-        return not self.can_afford(0, debt=0)
+        return self.plan is not None and not self.can_afford(0, debt=0)
 
     def defers_exchange(self) -> bool:
         """Whether an own exchange has to wait; a delay is remembered for `report`."""

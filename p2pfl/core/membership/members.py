@@ -6,7 +6,7 @@ These are data structures only: `membership` makes the state transitions.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
@@ -132,7 +132,8 @@ class MemberTable:
     def alive(self) -> tuple[str, ...]:
         """Return the sorted ids of alive members, including this node (cached)."""
         if self._alive is None:
-            self._alive = self._select(lambda member: member.status is ALIVE)
+            me, known = self.me, self.known
+            self._alive = tuple([n for n in self.live() if n == me or known[n].status is ALIVE])
         return self._alive
 
     def verified(self) -> tuple[str, ...]:
@@ -141,12 +142,10 @@ class MemberTable:
         Neighbours are chosen among these, because a member known only from rumours may be fake.
         """
         if self._verified is None:
-            self._verified = self._select(lambda member: member.direct_version != UNKNOWN)
+            me, known = self.me, self.known
+            met = [n for n in self.live() if n == me or known[n].direct_version != UNKNOWN]
+            self._verified = tuple(met)
         return self._verified
-
-    def _select(self, predicate: Callable[[Member], bool]) -> tuple[str, ...]:
-        known = self.known
-        return tuple([n for n in self.live() if n == self.me or predicate(known[n])])
 
     def invalidate_verified(self) -> None:
         """Drop the cache after a member's first message or a change of its name."""
@@ -230,11 +229,12 @@ class BroadcastQueue:
                     del transmits[node]
         return rumours
 
-    def round_robin(self, recipient: str, limit: int) -> Iterator[Rumour]:
-        """Yield rumours about alive members in turn, to repair lost broadcasts (anti-entropy)."""
-        alive = self._members.alive()
+    def round_robin(self, recipient: str, limit: int) -> list[Rumour]:
+        """Return rumours about alive members in turn, to repair lost broadcasts (anti-entropy)."""
+        alive, rumours = self._members.alive(), []
         for _ in range(min(limit, len(alive))):
             node = alive[self._cursor % len(alive)]
             self._cursor += 1
             if node not in (self._members.me, recipient):
-                yield self._members.known[node].rumour()
+                rumours.append(self._members.known[node].rumour())
+        return rumours

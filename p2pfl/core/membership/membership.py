@@ -289,7 +289,7 @@ class Membership:
 
     def entries(self) -> Iterator[Member]:
         """Yield all entries, sorted by id; they must not be changed."""
-        return (self._known[node] for node in sorted(self._known))
+        return map(self._known.__getitem__, sorted(self._known))
 
     def member(self, node: str) -> Member | None:
         """Return a member's entry, which must not be changed; None if it is unknown."""

@@ -51,7 +51,7 @@ class _Heard:
 
     capabilities: int
     claim: Claim
-    reads_extensions: bool
+    reads_extensions: bool = False
 
 
 class PeerTable:
@@ -120,6 +120,10 @@ class PeerTable:
         """Whether the failure detector takes a peer for alive, and does not even suspect it."""
         return self._members.status_of(peer) is ALIVE
 
+    def unsuspected(self) -> set[str]:
+        """The ids of this node, of the members that are alive, and of those vouched for."""
+        return {*self._members.alive(), *self.reachability.indirect}
+
     def has_met(self, peer: str) -> bool:
         """Whether a peer is a member that has itself spoken to this node."""
         return peer in self._members.verified()
@@ -186,8 +190,8 @@ class PeerTable:
         if self._first_hand_version != members.version:
             self._first_hand_version = members.version
             self._trainers = None
-            others = (peer for peer in members.verified() if peer != self._me)
-            self._first_hand = [peer for peer in others if members.status_of(peer) is ALIVE]
+            others = set(members.alive()) - {self._me}
+            self._first_hand = [peer for peer in members.verified() if peer in others]
         return self._first_hand
 
     # --- what they can do ------------------------------------------------------------------------
@@ -215,11 +219,12 @@ class PeerTable:
             WireError: its vouches are malformed; all else has been noted.
         """
         peer, capabilities = packet.sender, packet.capabilities
-        claim = Claim(not capabilities & _NO_DATA, packet.samples, packet.budget_left)
-        before = self._heard.get(peer)
-        if before is None or before.claim != claim:
+        claim = not capabilities & _NO_DATA, packet.samples, packet.budget_left
+        heard = self._heard.get(peer)
+        if heard is None or heard.claim != claim or heard.capabilities != capabilities:
             self._trainers = None
-        heard = _Heard(capabilities, claim, bool(capabilities & _EXTENSIONS))
+            heard = _Heard(capabilities, Claim(*claim))
+        heard.reads_extensions = bool(capabilities & _EXTENSIONS)
         put_bounded(self._heard, peer, heard, self._limit)
         if packet.is_metered:
             put_bounded(self.metered, peer, now, self._limit)

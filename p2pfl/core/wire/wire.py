@@ -161,19 +161,19 @@ def name_of(body: Body) -> str:
 
 def header(packet: Packet) -> bytes:
     """Serialise the length-prefixed header."""
-    kind = name_of(packet.body)
+    kind = type(packet.body)
     payload = payload_of(packet.body)
     *fields, rumours, digests, revocations = _FIELDS[Packet](packet)
     head: tuple[Any, ...] = (
         VERSION,
-        kind,
+        _NAMES[kind],
         (
             *fields,
             [*map(_FIELDS[Rumour], rumours)],
             digests and [*map(_FIELDS[SignedDigest], digests)],
             revocations and [*map(_FIELDS[Revocation], revocations)],
         ),
-        _FIELDS[type(packet.body)](packet.body),
+        _FIELDS[kind](packet.body),
         payload and (payload.codec, payload.size, payload.part)[: 3 if payload.part else 2],
     )
     statuses = [*map(_FIELDS[NodeStatus], packet.statuses)]

@@ -140,8 +140,8 @@ class Initiator:
         if not (self.rpc.learner.has_data or self.state.age):
             return  # it has no model yet
         wanted = 1 if is_half else self.state.link_policy.exchanges_per_cycle()
-        if self.rule.draws is not None:
-            wanted = min(wanted, self.rule.draws)
+        if (draws := self.rule.draws) is not None:
+            wanted = min(wanted, draws)
         tries, misses = 2 * wanted, _MISSES_PER_CYCLE
         while wanted and tries and misses and (peer := await self._next_partner()):
             outcome = await self.exchange(peer)

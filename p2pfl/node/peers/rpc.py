@@ -240,7 +240,7 @@ class Rpc:
                 self.clock(), is_paused=self.throttle.is_paused
             ),
             rumours=self.members.rumours_for(to, limit) if to else (),
-            digests=trust.digests_for(to) if to and payload_of(body) is not None else (),
+            digests=trust.digests_for(to) if to and trust.signer and payload_of(body) else (),
             revocations=trust.sample_revocations() if trust.denied else (),
             statuses=self.status.piggyback(to, body) if to and self.status else (),
             capabilities=self.announced,
@@ -283,19 +283,19 @@ class Rpc:
     def on_message(self, packet: Packet, addresses: tuple[str, ...]) -> None:
         """Mark the sender as alive and process the piggybacked gossip."""
         now = self.clock()
-        self.recorder.members(
-            self.members.on_message(
-                packet.sender,
-                addresses,
-                packet.incarnation,
-                packet.refutation,
-                packet.own_steps,
-                now,
-                packet.name,
-            )
+        changes = self.members.on_message(
+            packet.sender,
+            addresses,
+            packet.incarnation,
+            packet.refutation,
+            packet.own_steps,
+            now,
+            packet.name,
         )
         if packet.rumours:
-            self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
+            changes += self.members.on_rumours(packet.rumours, packet.sender, now)
+        if changes:
+            self.recorder.members(changes)
         try:
             self.peers.on_packet(packet, now)
         except WireError:
@@ -403,12 +403,14 @@ class Rpc:
             return (room or self.state.snapshots.buffers.take)(nbytes)
 
         def begin_if_valid(reply: Packet) -> Mixing | None:
+            if begin is None:
+                return None
             is_valid = (
                 reply.sender == expected
                 and self._fault_of(packet.body, reply.body) is None
                 and not self.trust.is_banned(reply.sender)
             )
-            return begin(reply) if begin is not None and is_valid else None
+            return begin(reply) if is_valid else None
 
         try:
             async with asyncio.timeout(timeout):

@@ -88,7 +88,7 @@ class Trust:
 
     def is_banned(self, peer: str) -> bool:
         """Whether a peer is revoked, denied or banned, which blocks all messages both ways."""
-        return peer != self.me and (peer in self.denied or self.reputation.is_banned(peer))
+        return peer != self.me and (peer in self.denied or peer in self.reputation.bans)
 
     def is_blocked(self, peer: str) -> bool:
         """Whether model transfers with a peer are blocked: it is banned or suspended."""

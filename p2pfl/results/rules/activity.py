@@ -49,7 +49,8 @@ class Activity:
     def observe(self, members: Sequence[Peer], now: float) -> None:
         """Take the present counts of all known members."""
         peers, known = self._peers, self._records
-        away = {node for node in known.keys() - self._training if not self._is_here(node)}
+        here = peers.unsuspected()
+        away = known.keys() - self._training - here
         self._records = {}
         for node, _, steps, _ in members:
             if not steps:
@@ -66,17 +67,13 @@ class Activity:
             has_stopped = now > patient_until and (
                 node == self._me or peers.heard_at(node, now) > patient_until
             )
-            is_here = self._is_here(node)
+            is_here = node in here
             record.was_away |= not is_here
             if is_here and not has_stopped:
                 self._training.add(node)
             else:
                 self._training.discard(node)
         self._training &= self._records.keys()
-
-    def _is_here(self, node: str) -> bool:
-        peers = self._peers
-        return node == self._me or peers.is_alive(node) or node in peers.reachability.indirect
 
     @property
     def has_company(self) -> bool:
@@ -89,7 +86,7 @@ class Activity:
 
     def come_and_go(self, nodes: Collection[str], now: float) -> bool:
         """Whether those of these members that are missing can be expected back."""
-        returns = sum(now < record.returned_until for record in self._records.values())
+        returns = len([one for one in self._records.values() if now < one.returned_until])
         return (
             returns >= _RETURNS
             and sum(not self._peers.has_left(node) for node in nodes) > QUORUM * len(nodes)
