@@ -8,6 +8,7 @@ What scripts use is here, imported when it is asked for, so that `import p2pfl` 
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.compat import imports as _imports
@@ -52,6 +53,11 @@ _HOMES = {
 def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module 'p2pfl' has no attribute '{name}'")
+    if _HOMES[name] not in sys.modules:
+        from p2pfl.support.system import gc_paused
+
+        with gc_paused():
+            importlib.import_module(_HOMES[name])
     return getattr(importlib.import_module(_HOMES[name]), name)
 
 

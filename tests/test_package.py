@@ -44,3 +44,10 @@ def test_make_install_makes_a_broken_environment_anew(tmp_path, has_python, was_
     command = ["make", "-f", ROOT / "Makefile", "PYTHON=echo", "install"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert "\n-m venv --clear .venv\n" in done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_a_first_use_leaves_the_garbage_collector_as_the_program_set_it(is_enabled):
+    code = f"import gc, p2pfl; {is_enabled} or gc.disable(); p2pfl.Layout; print(gc.isenabled())"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == f"{is_enabled}\n"

@@ -19,13 +19,14 @@ from click.shell_completion import CompletionItem
 
 import p2pfl
 from p2pfl.cli.help_sections import COMMANDS, MAIN_COMMANDS, write_sections
-from p2pfl.cli.options import INTERRUPTED, gc_paused
+from p2pfl.cli.options import INTERRUPTED
 from p2pfl.cli.output import echo, prepare_streams
 from p2pfl.cli.secrets import check_arguments
 from p2pfl.compat.commands import old_command, with_old_options, without_page_value
 from p2pfl.errors import CodeError, P2pflError, ProtectionError
 from p2pfl.errors.redaction import redacted
 from p2pfl.support import shell
+from p2pfl.support.system import gc_paused
 from p2pfl.support.text import one_line, printable
 
 _COMMANDS = {

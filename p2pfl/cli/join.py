@@ -16,11 +16,12 @@ from p2pfl.cli.help_sections import JoinCommand
 from p2pfl.cli.join_page import open_page, stop_when_stdin_closes
 from p2pfl.cli.new_files import check_new
 from p2pfl.cli.node import OPTIONS, exit_now, run_here
-from p2pfl.cli.options import PARTIAL, gc_paused, json_option, quiet_option, read_config
+from p2pfl.cli.options import PARTIAL, json_option, quiet_option, read_config
 from p2pfl.cli.output import echo
 from p2pfl.config import OPTIONS_IN_TABLES
 from p2pfl.config.configuring import parse_override, put
 from p2pfl.errors import ConfigError
+from p2pfl.support.system import gc_paused
 from p2pfl.support.text import json_text
 from p2pfl.support.units import list_text
 

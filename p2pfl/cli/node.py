@@ -23,7 +23,6 @@ from p2pfl.cli.options import (
     INTERRUPTED,
     PARTIAL,
     allow_code,
-    gc_paused,
     gc_slowed,
     quiet_option,
     read_config,
@@ -33,6 +32,7 @@ from p2pfl.config import DeviceConfig
 from p2pfl.config.configuring import parse_override, put
 from p2pfl.errors import ConfigError
 from p2pfl.support import shell, system
+from p2pfl.support.system import gc_paused
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:

@@ -55,20 +55,6 @@ def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
 
 
 @contextmanager
-def gc_paused() -> Iterator[None]:
-    """Pause the garbage collector during imports, which create many objects but little garbage."""
-    gc.disable()
-    try:
-        yield
-    finally:
-        # this moves the new objects to the oldest generation without scanning them
-        if not gc.get_freeze_count():
-            gc.freeze()
-            gc.unfreeze()
-        gc.enable()
-
-
-@contextmanager
 def gc_slowed() -> Iterator[None]:
     """Collect rarely while a task loads: it imports libraries, but its data may leave garbage."""
     usual = gc.get_threshold()

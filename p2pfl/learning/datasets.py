@@ -187,7 +187,7 @@ def _split(x: NDArray[np.float32], y: NDArray[Any]) -> DataSet:
     y = y.astype(np.int64)
     rng = np.random.default_rng(SPLIT_SEED)
     is_test = np.zeros(len(y), bool)
-    for label in np.unique(y):
+    for label in np.flatnonzero(np.bincount(y)):  # np.unique would import numpy.ma
         members = rng.permutation(np.flatnonzero(y == label))
         is_test[members[: round(TEST_SHARE * len(members))]] = True
     return DataSet(_frozen(x[~is_test], y[~is_test]), _frozen(x[is_test], y[is_test]))

@@ -8,6 +8,7 @@ processes and sweeps need POSIX, and say so through `require_posix`.
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import signal
 import stat
@@ -329,3 +330,19 @@ def local_time() -> time.struct_time:
     if hasattr(time, "tzset"):
         time.tzset()
     return time.localtime()
+
+
+@contextmanager
+def gc_paused() -> Iterator[None]:
+    """Pause the garbage collector during imports, which create many objects but little garbage."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        # this moves the new objects to the oldest generation without scanning them
+        if not gc.get_freeze_count():
+            gc.freeze()
+            gc.unfreeze()
+        if was_enabled:
+            gc.enable()

@@ -94,7 +94,7 @@ def seed_addresses(listening: str, config: DeviceConfig, peers: Sequence[str]) -
     own = own_addresses(listening, config)
     peers = [join(*parse(address)) for address in peers]
     public = [address for address in peers if is_public(address)]
-    networks = local_networks()
+    networks = local_networks() if peers else []
     far = [address for address in peers if not _is_local(address, networks)]
     far_public = [address for address in public if address in far]
     return list(dict.fromkeys([*own[:1], *far_public, *own[1:], *public, *far]))

@@ -261,7 +261,8 @@ def _connect(path: Path, *, check: bool) -> sqlite3.Connection:
             if version == old_journals.SCHEMA_OF_0_1:
                 old_journals.set_old_tables_aside(db)
             for table in TABLES.values():
-                db.execute(f"CREATE TABLE IF NOT EXISTS {table.name} (id INTEGER PRIMARY KEY)")
+                columns = ["id INTEGER PRIMARY KEY", *map(" ".join, table.columns.items())]
+                db.execute(f"CREATE TABLE IF NOT EXISTS {table.name} ({', '.join(columns)})")
                 present = {row[1] for row in db.execute(f"PRAGMA table_info({table.name})")}
                 for name, kind in table.columns.items():
                     if name not in present:
