@@ -19,6 +19,8 @@ from p2pfl.core.membership.members import ALIVE, DEAD, SUSPECT, UNKNOWN, Member,
 
 RETRY_MAX_S = 30.0
 """Longest pause between two probes of a dead member; it bounds the time to heal a partition."""
+RETRY_ALONE_S = 10.0
+"""The same for a node that has lost all members: it cannot mix, and has no other traffic."""
 URGENT_PROBES = 4
 """Urgent probes per probe interval; it bounds the traffic that suspicions can trigger."""
 
@@ -146,6 +148,8 @@ class FailureDetector:
         """Schedule the next probe of a dead member, with exponential backoff and jitter."""
         if member.due == math.inf:
             member.retry_s = RETRY_MAX_S if member.left else self._config.probe_interval_s
+        if self._members.live_count == 1 and not member.left:
+            member.retry_s = min(member.retry_s, RETRY_ALONE_S)
         member.due = now + member.retry_s * self._rng.uniform(0.75, 1.0)
         member.retry_s = min(2 * member.retry_s, RETRY_MAX_S)
         heappush(self._retries, (member.due, member.node))

@@ -25,7 +25,7 @@ from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
-from p2pfl.core.membership.failure_detector import ProbeRequest
+from p2pfl.core.membership.failure_detector import RETRY_ALONE_S, ProbeRequest
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire import introduction
 from p2pfl.core.wire.messages import Ack, Packet, Probe, Reason, Refused, Status
@@ -334,7 +334,8 @@ class Peering:
             result = await self.rpc.send(address, packet, timeout_s, is_sought=True)
         finally:
             now = self.clock()
-            self._backoff[address] = min(2 * pause, _LONGEST_PAUSE_S), now + pause
+            wait_s = min(pause, RETRY_ALONE_S) if self._is_way_back(address, node) else pause
+            self._backoff[address] = min(2 * pause, _LONGEST_PAUSE_S), now + wait_s
             self._due = now
         if result.packet is None:
             is_static = node is None
@@ -358,6 +359,11 @@ class Peering:
         if isinstance(result.body, Ack):
             self.incompatible.unmark((address, *self._discovered.get(sender, ())))
             await self.catch_up(sender, result.body.age)
+
+    def _is_way_back(self, address: str, node: str | None) -> bool:
+        """Whether this node is alone, and seeks a peer that has replied before."""
+        has_replied = (node or self._static.get(address)) in self.peers.last_addresses
+        return has_replied and not self.peers.has_partner()
 
     def _report_silence(self, address: str, why: str, pause: float) -> None:
         """Warn once of a static address that does not answer, unless another does its job.
