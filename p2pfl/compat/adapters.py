@@ -44,7 +44,8 @@ def round_links(node: Any) -> Any:
     """`Node.rounds`: the handler of a lockstep's requests, if the node has one."""
     from p2pfl.core.wire.messages import RoundSync
 
-    return node.mode.handlers.get(RoundSync)
+    handler = node.mode.handlers.get(RoundSync)
+    return getattr(handler, "links", handler)  # a host loads them on demand
 
 
 def aggregate(

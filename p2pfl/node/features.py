@@ -6,24 +6,32 @@ them. Secure sums need no entry: they use only the node's documents, and `build`
 
 from __future__ import annotations
 
+import asyncio
+from functools import cached_property
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from p2pfl.core.exchange.mixing import Mixing
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import Body, Busy, RoundSync
+from p2pfl.node.components import Components
+from p2pfl.node.exchange.responder import Handlers
+from p2pfl.node.work import Spawn
+
 if TYPE_CHECKING:
+    from p2pfl.lockstep.links import RoundLinks
     from p2pfl.lockstep.member import Member
     from p2pfl.lockstep.mode import LockstepMode
-    from p2pfl.lockstep.relay import Relay
     from p2pfl.results.keeper import Keeper
     from p2pfl.results.sealed_run import SealedRun
     from p2pfl.results.sealer import Sealer
 
-__all__ = ["Keeper", "LockstepMode", "Member", "Relay", "SealedRun", "Sealer"]
+__all__ = ["Keeper", "LockstepMode", "Member", "SealedRun", "Sealer"]
 
 _MODULES = {
     "Keeper": "p2pfl.results.keeper",
     "LockstepMode": "p2pfl.lockstep.mode",
     "Member": "p2pfl.lockstep.member",
-    "Relay": "p2pfl.lockstep.relay",
     "SealedRun": "p2pfl.results.sealed_run",
     "Sealer": "p2pfl.results.sealer",
 }
@@ -33,3 +41,35 @@ def __getattr__(name: str) -> object:
     if name not in _MODULES:
         raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
     return getattr(import_module(_MODULES[name]), name)
+
+
+class RelayOnDemand:
+    """The `hooks.Service` of a host for a lockstep, which is loaded when its first member calls."""
+
+    def __init__(self, node: Components, spawn: Spawn) -> None:
+        self.capabilities: int = Capability.LOCKSTEP.value
+        self.handlers: Handlers = {RoundSync: self}
+        self._node = node
+        self._spawn = spawn
+        self._called = asyncio.Event()
+
+    @cached_property
+    def links(self) -> RoundLinks:
+        """They pass on the notes and updates of the rounds."""
+        from p2pfl.lockstep.relay import Relay
+
+        self._called.set()
+        return Relay(self._node, self._spawn).links
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        await self._called.wait()
+        await self.links.run()
+
+    def refusal(self, sender: str, request: RoundSync) -> Busy | None:
+        """See `Handler`."""
+        return self.links.refusal(sender, request)
+
+    def on_request(self, sender: str, request: RoundSync) -> tuple[Body, Mixing | None]:
+        """See `Handler`."""
+        return self.links.on_request(sender, request)

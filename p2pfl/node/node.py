@@ -444,7 +444,7 @@ class Node:
         )
         self.trainer = gossip.trainer
         if not self.learner.has_data:  # it may be the host through which a lockstep's members meet
-            gossip.attach("rounds", features.Relay(self, self._spawn))
+            gossip.attach("rounds", features.RelayOnDemand(self, self._spawn))
         if can_seal and self.keeper is not None:
             run = features.SealedRun(
                 self,

@@ -14,11 +14,14 @@ import asyncio, sys
 for hidden in ("results", "lockstep", "sums"):
     sys.modules[f"p2pfl.{hidden}"] = None  # importing it now fails
 
+from tests.node.sites import start_host
 from tests.node.swarm import Swarm, targets
 
 async def average():
     swarm.start_all_averaging(targets(4))
     await asyncio.sleep(30)
+    start_host(swarm, like=targets(1)[0])  # a member without data
+    await asyncio.sleep(5)
 
 swarm = Swarm()
 swarm.play(average)
