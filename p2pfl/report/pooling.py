@@ -12,7 +12,7 @@ from typing import TypeVar
 import numpy as np
 
 from p2pfl.report.estimates import Estimate, Z, calibration_slope, pooled_auc, share, weighted_mean
-from p2pfl.report.sites import Site
+from p2pfl.report.sites import Site, by_test_set
 from p2pfl.support.text import printable
 from p2pfl.tables.analytics.comparison import Verdict, verdict_of
 from p2pfl.tables.columns.limits import CELL_ROWS
@@ -116,7 +116,7 @@ class Overall:
     """All sites together.
 
     Attributes:
-        test_rows: of the sites that have scores.
+        test_rows: of the sites that have scores; a test set that several have counts once.
         scores: `mean_auc` is the mean of the sites' own; `auc` that of all rows in one table.
         label_mean: of a quantity.
         baseline: the accuracy of always answering the commonest class.
@@ -145,7 +145,7 @@ class Overall:
 
 def pool(sites: Sequence[Site], spec: Spec | None) -> Overall:
     """Pool the sites that scored on rows of their own; `spec` is None for a task file."""
-    scored = [site for site in sites if site.test_rows and not site.has_public_test]
+    scored = [sharing[0] for sharing in by_test_set(_scored(sites))]
     overall = Overall(sum(site.test_rows for site in scored), _scores(scored, spec))
     detailed = [(site, site.figures) for site in scored if site.figures is not None]
     if spec is None or not detailed:
@@ -157,8 +157,9 @@ def pool(sites: Sequence[Site], spec: Spec | None) -> Overall:
     else:
         overall = _with_classes(overall, detailed, spec.classes)
     is_flipped = spec.classes[:1] == (overall.focus,)
-    narrow = _narrow_sites(detailed, overall, spec.classes)
-    compared = comparison([site for site, _ in detailed])
+    of_all = [(site, site.figures) for site in _scored(sites) if site.figures is not None]
+    narrow = _narrow_sites(of_all, overall, spec.classes)
+    compared = comparison([site for site, _ in of_all])
     if narrow and compared is not None and compared.verdict != "worse":
         compared = replace(compared, verdict="better")
     return replace(
@@ -168,6 +169,10 @@ def pool(sites: Sequence[Site], spec: Spec | None) -> Overall:
         subgroups=_subgroups(detailed, spec, is_flipped=is_flipped),
         importance=_importance(detailed, spec),
     )
+
+
+def _scored(sites: Sequence[Site]) -> list[Site]:
+    return [site for site in sites if site.test_rows and not site.has_public_test]
 
 
 def comparison(sites: Sequence[Site]) -> Comparison | None:
@@ -182,7 +187,10 @@ def comparison(sites: Sequence[Site]) -> Comparison | None:
     total = sum(rows for _, rows in gains.values())
     together = weighted_mean((gain.together, rows) for gain, rows in gains.values())
     alone = weighted_mean((gain.alone, rows) for gain, rows in gains.values())
-    margin = math.hypot(*(gain.margin * rows / total for gain, rows in gains.values()))
+    margins = {name: gain.margin * rows / total for name, (gain, rows) in gains.items()}
+    # errors on the same rows do not cancel
+    groups = ({site.name for site in sharing} for sharing in by_test_set(sites))
+    margin = math.hypot(*(math.fsum(margins.pop(name, 0) for name in one) for one in groups))
     return Comparison(tuple(gains), together, alone, margin, verdict_of(together - alone, margin))
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from p2pfl.core.results.seal import TRAINED, Receipt, Seal, Why
@@ -141,3 +142,25 @@ def _site(receipt: Receipt, name: str, *, was_absent: bool) -> Site:
         figures=figures,
         has_unreadable_figures=bool(receipt.figures) and figures is None,
     )
+
+
+def by_test_set(sites: Iterable[Site]) -> list[list[Site]]:
+    """Group the sites that have scored on the same rows, as with copies of one folder `test/`.
+
+    No digest of the rows is sent. But all have scored one model, so equal rows give equal figures.
+    """
+    groups: list[list[Site]] = []
+    for site in sites:
+        if group := next((one for one in groups if _score_alike(one[0], site)), None):
+            group.append(site)
+        else:
+            groups.append([site])
+    return groups
+
+
+def _score_alike(one: Site, other: Site) -> bool:
+    if not (one.loss and other.loss and one.test_rows == other.test_rows > 0):
+        return False
+    pairs = [(value, other.scores.get(name, math.nan)) for name, value in one.scores.items()]
+    # two devices round float32 differently
+    return all(math.isclose(*pair, rel_tol=1e-5) for pair in [(one.loss, other.loss), *pairs])

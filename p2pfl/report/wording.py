@@ -14,7 +14,7 @@ from p2pfl.report import calibration, method, study
 from p2pfl.report.content import Embedded, Report, Subject
 from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
 from p2pfl.report.pooling import Comparison, site_comparisons
-from p2pfl.report.sites import Site
+from p2pfl.report.sites import Site, by_test_set
 from p2pfl.support.units import count_text
 from p2pfl.tables.columns.limits import CELL_ROWS
 
@@ -413,6 +413,12 @@ def limits(report: Report) -> Iterator[str]:
             "together, but the ranges count each by itself, and are therefore too narrow."
         )
     yield from embedding_limits(report)
+    for sharing in by_test_set(sites):
+        if len(sharing) > 1:
+            yield (
+                f"The scores of {names([site.name for site in sharing])} are equal, so these sites "
+                f"seem to share their test records. They count once, as those of {sharing[0].name}."
+            )
     if 0 < report.overall.test_rows < _FEW_TEST_ROWS:
         yield f"With only {report.overall.test_rows} test records, all figures are rough."
     if report.subject.kind == "task" and report.overall.scores:

@@ -65,8 +65,16 @@ def score_text(seal: Seal) -> str:
 
 
 def _whose_mean(seal: Seal, scored: list[Receipt]) -> str:
-    """Name the rows behind a score; a site with few rows of a class, for one, gives no AUC."""
-    rows = count_text(sum(one.test_rows for one in scored), "held-out row")
+    """Name the rows behind a score; a site with few rows of a class, for one, gives no AUC.
+
+    They are not added up, since the sites may have one test set.
+    """
+    counts = sorted(one.test_rows for one in scored)
+    rows = count_text(counts[-1], "held-out row")
+    if counts[0] < counts[-1]:
+        rows = f"{counts[0]:,} to {rows}"
+    if len(scored) > 1:
+        rows += " each"
     if len(scored) == len(seal.receipts):
         return f"the sites' mean on {rows}"
     mean = "the mean " if len(scored) > 1 else ""
@@ -129,7 +137,7 @@ def _expected_end(sealer: Sealer) -> tuple[float, str]:
     if budget is not None:
         planned_s = 3600 * budget.config.hours / budget.config.steps
         step_s = max(planned_s, sealer.config.train.cycle_min_s)
-        return budget.steps_left * step_s, "if the private steps keep to their plan"
+        return budget.steps_left * step_s, "if all sites keep the pace that is planned here"
     if (at := sealing.plateau.expected_at) is not None:
         return at - sealer.clock(), "unless the model improves further"
     return math.inf, ""

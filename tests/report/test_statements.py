@@ -5,6 +5,8 @@ import pytest
 
 from p2pfl.core.results.seal import TRAINED, Unsigned, Why
 from p2pfl.report.estimates import calibration_slope, chi_square_p
+from p2pfl.report.pooling import pool
+from p2pfl.report.sites import read_sites
 from p2pfl.results.run_status import score_text
 from p2pfl.tables.model.figures.description import describe_rows
 from p2pfl.tables.model.figures.measuring import of_two_classes
@@ -218,11 +220,28 @@ def test_a_score_of_some_sites_counts_only_their_rows(clinics):
         return score_text(seal_of(clinics.layout, clinics.weights, stated))
 
     north, south = clinics.stated["north"], clinics.stated["south"]
-    total = north["test_rows"] + south["test_rows"]
-    assert told(clinics.stated).endswith(f"the sites' mean on {total} held-out rows")
+    rows = f"{south['test_rows']} to {north['test_rows']}"
+    assert told(clinics.stated).endswith(f"the sites' mean on {rows} held-out rows each")
+    assert told({"a": north, "b": north}).endswith(f"on {north['test_rows']} held-out rows each")
     text = told({"north": north, "south": south | {"scores": {"accuracy": 0.9}}})
     auc = north["scores"]["auc"]
     assert text == f"AUC {auc:.3f}, on {north['test_rows']} held-out rows of north"
+
+
+def test_a_test_set_that_sites_share_counts_once(tmp_path, clinics):
+    north = with_figures(clinics.stated["north"], gain=Gain(together=0.8, alone=0.7, margin=0.12))
+    spec = fit_spec([site(rows).summary for rows in ROWS.values()])
+
+    def overall(**stated):
+        return pool(read_sites(seal_of(clinics.layout, clinics.weights, stated))[0], spec)
+
+    alone = overall(a=north)
+    shared = overall(a=north, b=north | {"loss": north["loss"] * (1 + 1e-7)})
+    assert (shared.test_rows, shared.scores) == (alone.test_rows, alone.scores)
+    assert shared.comparison.margin == pytest.approx(alone.comparison.margin)
+    apart = overall(a=north, b=north | {"loss": north["loss"] * 1.001})
+    assert apart.test_rows == 2 * alone.test_rows
+    assert "They count once" in page_of(model_of(tmp_path, clinics, {"a": north, "b": north})).text
 
 
 def test_a_partial_end_is_the_first_thing_that_a_report_says(tmp_path, clinics):
