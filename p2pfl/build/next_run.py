@@ -32,7 +32,7 @@ FORMAT = 1
 class DataMark:
     """The number of a site's records, and their digest.
 
-    A task's data have no digest, since its code may draw them anew at each start.
+    There is no digest of samples that a task's code makes one by one, as a `Dataset` does.
     """
 
     records: int
@@ -94,7 +94,7 @@ def _load_mark(state_dir: Path, run: int) -> DataMark | None:
 
 
 def _compare(then: DataMark | None, now: DataMark | None) -> tuple[bool | None, str]:
-    if then is None or now is None or (then == now and not now.digest):
+    if not (then and now) or (then.records == now.records and not (then.digest and now.digest)):
         return None, "Whether this site's data have changed since is not known."
     if then == now:
         return False, "This site's data have not changed since."

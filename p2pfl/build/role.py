@@ -96,7 +96,7 @@ class Role:
 
     def data_mark(self, learner: Learner) -> DataMark:
         """Return what tells the present data from those of another run."""
-        return DataMark(learner.samples)
+        return DataMark(learner.samples, learner.data_digest)
 
     def headline(self, status: Mapping[str, Any]) -> str:
         """Return the few words that follow the node's name in its banner."""

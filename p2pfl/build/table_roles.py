@@ -77,6 +77,10 @@ class ScaledRole(Role):
         super().__init__(config, task.first_learner, recipe, label, task.follower)
         self._task = task
 
+    def data_mark(self, learner: Learner) -> DataMark:
+        """Return the mark of the unscaled data at the start; the scaling follows other sites."""
+        return DataMark(self._task.summary.rows, self._task.data_digest)
+
     def banner_lines(self, readers: str, *, verbose: bool) -> dict[str, str]:
         """Return the line that says what is published."""
         return self._task.banner_lines(readers, verbose=verbose)

@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 
+import numpy as np
 import pytest
 
 from p2pfl.build import config_from_options, prepare, run_node
@@ -12,6 +13,14 @@ from tests.tables.made_up import patients, write
 
 pytestmark = pytest.mark.slow
 
+TASK = """\
+from pathlib import Path
+from p2pfl.learning.datasets import load_npz
+from p2pfl.learning.numpy_learner import MLP
+def train_data(): return load_npz(Path(__file__).with_name("d.npz"))
+test_data = train_data
+def model(): return MLP(2, 4, 2)
+"""
 ROWS = patients(100)
 CORRECTED = [ROWS[0] | {"state": "ill" if ROWS[0]["state"] == "well" else "well"}, *ROWS[1:]]
 
@@ -76,3 +85,21 @@ def test_the_offer_stands_until_it_is_taken(folder, monkeypatch, capsys):
         assert asyncio.run(result_of(offer_next_run(prepared(folder, CORRECTED)))) == name
     offer_next_run(prepared(folder, CORRECTED))
     assert capsys.readouterr().out.endswith("have not changed since.\n")
+
+
+@pytest.mark.parametrize("setting", ["", "swarm_scaling = True"])
+def test_a_tasks_data_are_compared_by_their_values(tmp_path, capsys, setting):
+    (tmp_path / "t.py").write_text(TASK + setting)
+    options = {"task": str(tmp_path / "t.py"), "state_dir": str(tmp_path / "east")}
+    options |= {"bind": "127.0.0.1", "mdns": False, "members": 1, "cycles": 2}
+
+    def with_data(x, y):
+        np.savez(tmp_path / "d.npz", x=x, y=y)
+        return prepare(config_from_options(options, where="test"), allow_code=True)
+
+    x, y = np.random.default_rng(0).normal(size=(40, 2)), np.arange(40) % 2
+    asyncio.run(result_of(with_data(x, y)))
+    offer_next_run(with_data(x[::-1], y[::-1]))
+    assert "have not changed" in capsys.readouterr().out
+    offer_next_run(with_data(x, y[::-1]))
+    assert "40 records as then, but with other values" in capsys.readouterr().out

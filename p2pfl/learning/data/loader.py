@@ -6,6 +6,7 @@ A batch is a tensor, or tuples, lists and dicts of them, with the samples along 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -19,6 +20,7 @@ from torch.utils.data import (
     RandomSampler,
     SequentialSampler,
     Subset,
+    TensorDataset,
     WeightedRandomSampler,
     default_collate,
 )
@@ -123,6 +125,17 @@ class Loader:
             yield from self.epoch(order.size)
         else:
             yield self._batch(order.next(1)[0])
+
+    def in_memory(self) -> tuple[list[NDArray[Any]], NDArray[np.intp]]:
+        """The arrays that hold the samples, and their rows in these; none if code makes them."""
+        dataset, rows = self._dataset, np.arange(self.samples)
+        with suppress(TypeError, RuntimeError):  # numpy has neither bfloat16 nor sparse arrays
+            while type(dataset) is Subset:
+                rows = np.asarray(dataset.indices, np.intp)[rows]
+                dataset = dataset.dataset
+            held = dataset.tensors if type(dataset) is TensorDataset else self._arrays or ()
+            return [tensor.numpy(force=True) for tensor in tensors_of(held)], rows
+        return [], rows
 
     def in_process(self) -> Loader:
         """Turn a `DataLoader`'s workers off: a simulation would have them once for each node."""

@@ -18,6 +18,7 @@ from p2pfl.core.parameters import Layout
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import swarm_seed
 from p2pfl.learning.data.data import Data, as_arrays, count, subset
+from p2pfl.learning.data.digest import digest_of
 from p2pfl.learning.data.scaling import Scaling
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
@@ -77,6 +78,7 @@ def build_learner(
         mechanism.ids = parts.ids
     learner = parts.learner(train, seed, parts.model, mechanism)
     learner.task_digest = task.digest
+    learner.data_digest = digest_of(train)
     if task.path is not None and (parts.repeats_draws or parts.generators.has_drawn):
         from p2pfl.learning.task.held_out import DrawnData
 

@@ -13,6 +13,7 @@ import numpy as np
 from p2pfl.core.privacy.budget import Hashes
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.data import Data, Schema, as_data, count, fingerprints, shard_of, subset
+from p2pfl.learning.data.digest import digest_of
 from p2pfl.learning.partition import OWNERS, Labels, Partition, Shard
 from p2pfl.learning.private import private_data
 from p2pfl.learning.seeding import Generators
@@ -114,6 +115,7 @@ class Reloading(Wrapper):
         dropped = (self._known - known).total()
         self._known = known
         self.samples = count(train)
+        self.data_digest = digest_of(train)
         if not (new or dropped):
             return ""
         return f"{self.samples:,} training samples: {new:,} new, {dropped:,} forgotten"

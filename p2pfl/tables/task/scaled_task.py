@@ -10,6 +10,8 @@ import numpy as np
 from p2pfl.config import DeviceConfig
 from p2pfl.core.replication.documents import Document
 from p2pfl.errors import ConfigError, TaskError
+from p2pfl.learning.data.data import Data, Schema
+from p2pfl.learning.data.digest import digest_of
 from p2pfl.learning.data.scaling import SCALING, Scaling, columns_of
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.private.private import Mechanism
@@ -57,7 +59,10 @@ class ScaledTask:
         self._shard = shard
         self._config = config
         self._seed = seed
-        self.summary = _summarize(task, shard, config.name)
+        train, schema = read_data(task, "train_data")
+        train = own_part(task, train, shard)
+        self.summary = _summarize(task, train, schema, config.name)
+        self.data_digest = digest_of(train)
         resumed = self._resumed_spec(found, documents)
         spec = resumed or fit_spec([self.summary])
         self.follower = SpecFollower(self, spec, is_resumed=resumed is not None)
@@ -120,9 +125,8 @@ class ScaledTask:
         return next((offer.spec for offer in offers if self._scaling(offer.spec) == saved), None)
 
 
-def _summarize(task: Task, shard: Shard | None, site: str) -> Summary:
-    train, schema = read_data(task, "train_data")
-    x = columns_of(own_part(task, train, shard), f"{task.name}: train_data()")
+def _summarize(task: Task, train: Data, schema: Schema, site: str) -> Summary:
+    x = columns_of(train, f"{task.name}: train_data()")
     if x.shape[1] > COLUMNS_MAX:
         raise TaskError(f"{task.name}: swarm_scaling takes at most {COLUMNS_MAX:,} columns")
     names: Sequence[str] = schema.columns
