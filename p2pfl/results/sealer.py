@@ -169,12 +169,29 @@ class Sealer:
         """
         stop = self.config.stop
         last = result.candidate.run if result else 1
-        run = max(last, stop.run_number, self.resumed_run if self.learner.has_data else 0)
+        run = max(last, self.resumed_run if self.learner.has_data else 0)
+        can_begin = self._has_finished(result) and not self._is_spent
+        run = max(run, self._given_run(highest=max(run, last + 1) if can_begin else run))
         if not (stop.next_run and self._has_finished(result)) or run > last:
             return run
         if self._is_spent:
             raise ConfigError(wording.SPENT)
         return last + 1
+
+    def _given_run(self, highest: int) -> int:
+        """Return `stop.run_number`, but none that would draw a study's sites out of their run."""
+        config, given = self.config, self.config.stop.run_number
+        is_followed = config.fault_model != "byzantine"
+        if given <= highest or not (config.study and is_followed):
+            return given
+        log.warning(
+            "--run-number %d is taken as %d, since a site can begin only a study's next run, and "
+            "only after a complete end%s",
+            given,
+            highest,
+            " and with privacy budget left" if self._is_spent else "",
+        )
+        return highest
 
     def _keeps_out_of_next_run(self, result: Seal | None) -> bool:
         return self._has_finished(result) and (self._is_spent or self.config.stop.next_run is False)

@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.build import config_from_options
-from p2pfl.config import DeviceConfig, PrivacyConfig, TableConfig
+from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.config.configuring import put
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.identity import STUDY_FOLDER
+from p2pfl.node.training.privacy import study_hours
 from p2pfl.study.approval import SPEC_FILE, TASK_FOLDER, state_dir_for
 from p2pfl.study.own_choices import OwnChoices
 from p2pfl.study.study import Study
@@ -103,9 +104,7 @@ def _of_study(study: Study, data: Path | None, state_dir: Path) -> dict[str, Any
         values["stop.sites"] = study.sites
         if study.epsilon is not None:
             values["privacy.members"] = len(study.sites)
-        if study.epsilon is not None and study.minutes is not None:
-            # Steps that the time limit cuts off would have added their share of noise for nothing.
-            values["privacy.hours"] = min(PrivacyConfig().hours, study.minutes / 120)
+            values["privacy.hours"] = study_hours(study.minutes)
     if (spec := study.spec) is None:
         values["task"] = str(folder / TASK_FOLDER / Path(str(study.task)).name)
     else:

@@ -74,3 +74,37 @@ def test_private_sites_spend_nothing_on_a_double_and_begin_no_run_once_spent(tmp
         assert run.reason(spent).endswith(SPENT)
 
     run.play(script)
+
+
+@pytest.mark.parametrize(
+    ("hours", "seconds"), [((0, 1 / 120), (20, 50)), ((9, 1 / 120), (20, 50)), ((0, 0), (0, 15))]
+)
+def test_a_studys_pace_changes_only_if_all_sites_change_it(tmp_path, spec, hours, seconds):  # noqa: F811
+    run = Run(tmp_path, spec=spec, study="5" * 32, stop={"members": 2, "minutes": 1})
+    sites = run.add_sites()[:2]
+    for site, own in zip(sites, hours, strict=True):
+        run.options(site)["privacy"] = {"epsilon": 3, "members": 2, "steps": 20, "hours": own}
+
+    async def script():
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        run.start(*sites)
+        assert "budget is spent" in (await until_ended(*sites)).candidate.ending
+        assert seconds[0] < clock() - began < seconds[1]
+        assert max(run.task(site).latest.budget.steps_left for site in sites) <= 2
+
+    run.play(script)
+
+
+def test_a_run_number_begins_only_the_next_run_of_a_study(tmp_path, caplog):
+    run = Run(tmp_path, study="5" * 32, stop={"members": 2, "minutes": 0.08})
+    east, north, _ = run.add_sites()
+    run.options(east)["run_number"] = 7
+
+    async def script():
+        for number in (1, 2):
+            run.start(east, north)
+            assert (await until_ended(east, north)).candidate.run == number
+            assert f"--run-number 7 is taken as {number}" in caplog.text
+
+    run.play(script)

@@ -2,6 +2,7 @@
 
 Whoever still trains when the others have spent pulls the model to its own data. So nodes tell each
 other how much is left, adjust their pace to finish together, and stop once half have finished.
+In a study, a site keeps a pace of its own only while all the others keep it too.
 """
 
 from __future__ import annotations
@@ -10,15 +11,27 @@ import math
 from collections.abc import Collection
 from statistics import median
 
+from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.support.units import duration_text
 
 PACE_MAX = 2.0
 """A node that is behind or ahead of the others steps up to so many times faster or slower."""
+_ABREAST = 0.95
+"""Sites are abreast if one has this share of the other's steps left; a peer's count comes late."""
+
+
+def study_hours(minutes: float | None) -> float:
+    """Return the hours over which a study with this time limit spreads its private steps."""
+    # Steps that the limit cuts off would have added their share of noise for nothing.
+    return min(PrivacyConfig().hours, math.inf if minutes is None else minutes / 120)
 
 
 class Spending:
     """Schedules the private steps of one node.
+
+    Args:
+        study_hours: over which its study spreads the steps; None without a study.
 
     Attributes:
         activity: what the node does or waits for, in words.
@@ -26,10 +39,12 @@ class Spending:
         is_over: it takes no more steps, unless new data or members arrive.
     """
 
-    def __init__(self, budget: Budget, cycle_min_s: float) -> None:
+    def __init__(
+        self, budget: Budget, cycle_min_s: float, study_hours: float | None = None
+    ) -> None:
         self.budget, self.activity, self.is_over = budget, "starting", False
         self.is_stepping = False
-        self._every_s = max(3600 * budget.config.hours / budget.config.steps, cycle_min_s)
+        self._cycle_min_s, self._study_hours = cycle_min_s, study_hours
         self._stepped_at, self._mixes = -math.inf, -1
 
     def wait_s(
@@ -54,8 +69,11 @@ class Spending:
             self.activity = f"waits for {config.members} nodes (privacy.members), has {members}"
         else:
             usual = median([own, *(min(left, 1.0) for left in others if left is not None)])
-            every_s = self._every_s * min(max(usual / own, 1 / PACE_MAX), PACE_MAX)
-            self.activity = f"a step every {duration_text(every_s)} (privacy.hours)"
+            hours = self._hours(others)
+            every_s = max(3600 * hours / config.steps, self._cycle_min_s)
+            every_s *= min(max(usual / own, 1 / PACE_MAX), PACE_MAX)
+            source = "privacy.hours" if hours == config.hours else "the study's pace"
+            self.activity = f"a step every {duration_text(every_s)} ({source})"
             if (wait_s := self._stepped_at + every_s - now) > 1e-6:
                 return wait_s
             if members == 1 or mixes > self._mixes:
@@ -63,3 +81,14 @@ class Spending:
                 return 0.0
             self.activity = "waits for an exchange"
         return math.inf
+
+    def _hours(self, others: Collection[float | None]) -> float:
+        """The node's own, unless they have taken it ahead of or behind a site of its study."""
+        hours, own = self.budget.config.hours, self.budget.share_left
+        if self._study_hours is None:
+            return hours
+        if hours < self._study_hours:
+            is_apart = any(own < _ABREAST * left for left in others if left)
+        else:
+            is_apart = any(left < _ABREAST * own for left in others if left)
+        return self._study_hours if is_apart else hours

@@ -153,9 +153,10 @@ class Trainer:
         )
         self._pace = StepController(self.config.train)
         if self.learner.budget is not None:
-            from p2pfl.node.training.privacy import Spending
+            from p2pfl.node.training.privacy import Spending, study_hours
 
-            self.spending = Spending(self.learner.budget, self.config.train.cycle_min_s)
+            hours = study_hours(self.config.stop.minutes) if self.config.study else None
+            self.spending = Spending(self.learner.budget, self.config.train.cycle_min_s, hours)
 
     # Released programs read these figures here.
 
