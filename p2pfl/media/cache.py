@@ -7,6 +7,7 @@ data, so only its owner can read it. Its format is in its name, so releases do n
 from __future__ import annotations
 
 import logging
+import os
 import sqlite3
 import zlib
 from collections.abc import Iterator
@@ -53,7 +54,8 @@ class Entry:
 class Cache:
     """The cache in a folder, open within a `with` block; without a folder it holds nothing."""
 
-    def __init__(self, folder: Path | None) -> None:
+    def __init__(self, folder: Path | None, *, is_read_only: bool = False) -> None:
+        self._is_read_only = is_read_only
         self._path = None if folder is None else folder / FILE_NAME
         self._connection: sqlite3.Connection | None = None
         self._embeddings: list[tuple[Any, ...]] = []
@@ -113,7 +115,7 @@ class Cache:
 
     def _save(self) -> None:
         with self._surviving():
-            if self._connection and (self._embeddings or self._files):
+            if self._connection and not self._is_read_only and (self._embeddings or self._files):
                 with self._connection as db:
                     db.executemany("REPLACE INTO embeddings VALUES (?,?,?,?,?,?)", self._embeddings)
                     db.executemany("REPLACE INTO files VALUES (?,?,?)", self._files)
@@ -122,7 +124,7 @@ class Cache:
         self._saved = monotonic()
 
     def _open(self) -> None:
-        if self._path is None:
+        if self._path is None or (self._is_read_only and not os.access(self._path, os.F_OK)):
             return
         with self._surviving():
             for folder in reversed(self._path.parents):

@@ -107,6 +107,14 @@ def pinned(backbone: Backbone, name: str | None = None, places: Places = _NOWHER
     return found
 
 
+def check_pinned(backbone: Backbone, name: str | None, brought: Path | None) -> None:
+    """Raise as `pinned` and `Embedder.load` would, as far as that needs no download."""
+    if brought is not None:
+        pinned(backbone, name, Places(backbones=brought)).load()
+    elif not name or known(backbone.kind, name) or os.path.isdir(name) or not hub.is_hub_name(name):
+        pinned(backbone, name)
+
+
 def at_commit_of(name: str, pinned_name: str) -> str:
     """The user's `owner/model` at the commit of a pin of that repository; else the name itself."""
     repository, _, commit = pinned_name.partition("@")

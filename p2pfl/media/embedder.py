@@ -32,6 +32,8 @@ _BATCH_IMAGES = 8
 _BATCH_CHARACTERS = 4096
 _COST_CHARACTERS = (20, 1200)
 """The least and the most that a text counts for in a batch and in the time left."""
+_DRY_SIDE = 32
+"""A file that can be decoded can be so at any size, and a JPEG much faster at a small one."""
 _SETTLED_NS = 2 * 10**9
 """A file that is younger may change again without a new time: FAT counts in steps of 2 s."""
 _REVISED = b"\2"
@@ -103,6 +105,17 @@ class Embedder:
         self._side = side
         self._cache = None if backbone == HASHED else cache  # hashing is as fast as reading
         self._quiet = quiet
+        self._is_dry = False
+
+    @classmethod
+    def dry(cls, backbone: Backbone, cache: Path | None) -> Embedder:
+        """Return one that reads and decodes as usual, but loads no backbone and stores nothing.
+
+        What the backbone would have had to embed gets a vector of zeros.
+        """
+        found = cls(backbone, lambda: _Zeros(backbone.width), side=_DRY_SIDE, cache=cache)
+        found._is_dry = True
+        return found
 
     def load(self) -> None:
         """Download and load the backbone now, as a server does before its first request.
@@ -123,7 +136,7 @@ class Embedder:
         Raises:
             ConfigError: the backbone cannot be loaded.
         """
-        with Cache(self._cache) as cache:
+        with Cache(self._cache, is_read_only=self._is_dry) as cache:
             rows = _Rows(len(texts), self.backbone, cache)
             for row, text in enumerate(texts):
                 if cleaned := _cleaned(text):
@@ -132,7 +145,7 @@ class Embedder:
             if not costs:
                 return rows.result()
             encode = hashed_ngrams if self.backbone == HASHED else self._loaded().texts
-            with self._progress(f"embedding {what}", len(costs), sum(costs.values())) as progress:
+            with self._progress(self._activity(what), len(costs), sum(costs.values())) as progress:
                 for batch in _batches(costs):
                     vectors, cuts = encode([_cleaned(texts[row]) for row in batch])
                     for row, vector, is_cut in zip(batch, vectors, cuts, strict=True):
@@ -154,7 +167,7 @@ class Embedder:
         Raises:
             ConfigError: the backbone cannot be loaded.
         """
-        with Cache(self._cache) as cache:
+        with Cache(self._cache, is_read_only=self._is_dry) as cache:
             rows = _Rows(len(files), self.backbone, cache, b"" if is_as_0_4 else _REVISED)
             with self._progress(f"reading {what}", len(files)) as progress:
                 for row, file in enumerate(files):
@@ -173,7 +186,7 @@ class Embedder:
                     self._loaded()
                 else:
                     del waiting[0]
-            with self._progress(f"embedding {what}", len(waiting)) as progress:
+            with self._progress(self._activity(what), len(waiting)) as progress:
                 for at in range(0, len(waiting), _BATCH_IMAGES):
                     batch = waiting[at : at + _BATCH_IMAGES]
                     self._embed_images(files, batch, rows)
@@ -231,8 +244,24 @@ class Embedder:
             self._encoder = self._load()
         return self._encoder
 
+    def _activity(self, what: str) -> str:
+        return f"{'checking' if self._is_dry else 'embedding'} {what}"
+
     def _progress(self, activity: str, total: int, total_cost: int | None = None) -> Progress:
         return Progress(activity, total, total_cost, quiet=self._quiet)
+
+
+@dataclass(frozen=True)
+class _Zeros:
+    """The `Encoder` of a dry run."""
+
+    width: int
+
+    def images(self, images: Sequence[NDArray[np.uint8]]) -> NDArray[np.float32]:
+        return np.zeros((len(images), self.width), np.float32)
+
+    def texts(self, texts: Sequence[str]) -> tuple[NDArray[np.float32], list[bool]]:
+        return np.zeros((len(texts), self.width), np.float32), [False] * len(texts)
 
 
 class _Rows:

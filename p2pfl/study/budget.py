@@ -14,7 +14,7 @@ from p2pfl.core.privacy.budget import NO_HASHES, Hashes
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.budget_file import Spending, check_overlaps, spending, spendings
 from p2pfl.learning.data.data import fingerprints
-from p2pfl.study.dry_check import Fit
+from p2pfl.study.dry_check import Fit, dry_embedders
 from p2pfl.study.study import Study
 from p2pfl.support.units import list_text
 from p2pfl.tables.model.site import Site
@@ -76,6 +76,8 @@ class Budgets:
             )
         else:
             yield f"The study begins a budget, which is named '{own.label}'."
+        if self.is_of_task and self.others:
+            yield "Whether your rows are in another budget shows only when the program has run."
         for one in self.others:
             yield (
                 f"Earlier runs on this computer have spent epsilon {one.epsilon:.3g} of the budget "
@@ -117,13 +119,15 @@ def find_budgets(study: Study, config: DeviceConfig, fit: Fit | None) -> Budgets
 
 
 def _fingerprints(study: Study, config: DeviceConfig) -> Hashes:
-    """Return those that the node will have; none if that needs embeddings or the study's code."""
-    if study.spec is None or study.spec.backbones:
+    """Return those that the node will have; none if that needs the study's code."""
+    if study.spec is None:
         return NO_HASHES
     is_summed = study.method == "sums"
     spec = study.spec if is_summed else study.spec.for_privacy()
     options = config.table.model_copy(update={"outline": None})  # it is not written yet
-    site = Site(Path(config.task), options, pinned=spec, is_private=True)
+    site = Site(
+        Path(config.task), options, pinned=spec, is_private=True, embedders=dry_embedders(config)
+    )
     examples = site.examples(spec)
     prints = fingerprints((examples.hashes[:, None], examples.targets))
     return prints if is_summed else prints[examples.train]

@@ -1,7 +1,7 @@
 """Reads a site's data as its node will, to say before the approval whether they fit the study.
 
-Images and texts are not embedded here. That can take an hour, and may download a backbone, which
-must not happen before the approval.
+Images and texts are decoded, but not embedded. That can take an hour, and may download a backbone,
+which must not happen before the approval.
 """
 
 from __future__ import annotations
@@ -12,16 +12,18 @@ from pathlib import Path
 from p2pfl import media
 from p2pfl.build import state_path
 from p2pfl.config import DeviceConfig
-from p2pfl.errors import ConfigError, TaskError
+from p2pfl.errors import ConfigError
 from p2pfl.media.extra import require_extra
 from p2pfl.support.units import list_text
-from p2pfl.tables.columns.table import Table, name_key
+from p2pfl.tables.cells.editions import EDITION
+from p2pfl.tables.cells.embedders import Embedders
+from p2pfl.tables.columns.table import Table
 from p2pfl.tables.model.site import options_under, read_options
 from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.reading.reading import is_table, read_table
 from p2pfl.tables.spec.outline import check_classes
 from p2pfl.tables.spec.spec import Spec
-from p2pfl.tables.task.resuming import earlier_split
+from p2pfl.tables.task.resuming import earlier_split, with_cache
 
 
 @dataclass(frozen=True)
@@ -29,7 +31,7 @@ class Fit:
     """A site's data that fit.
 
     Attributes:
-        table: the label, and the study's columns but for those of images and texts.
+        table: the label and the study's columns; the vectors of images and texts are not usable.
         unused: the names of the site's other columns.
     """
 
@@ -49,32 +51,31 @@ def check_data(spec: Spec, config: DeviceConfig, *, is_resumed: bool) -> Fit:
     path = Path(config.task)
     if not (is_table(path) or is_folder(path)):
         raise ConfigError(f"{path} is no table (csv, tsv, xlsx, parquet) and no folder")
-    embedded = {name_key(one.name): one for one in spec.columns if one.backbone}
-    if is_folder(path) and (len(spec.columns) > 1 or not embedded):
+    if is_folder(path) and (len(spec.columns) > 1 or not spec.backbones):
         columns = list_text(list(spec.kinds), 12)
         raise ConfigError(f"{path} is a folder, but the study needs a table with {columns}")
-    for backbone in spec.backbones.values():
+    embedders = dry_embedders(config)
+    for backbone in dict.fromkeys(spec.backbones.values()):
         if backbone != media.known("text", "hashed"):
             require_extra(backbone.kind, f"the study's {backbone.kind} model")
+        if not is_resumed:  # a resumed run may have all its embeddings, and need no backbone
+            embedders.check(backbone)
     earlier = earlier_split(state_path(config)) if is_resumed else None
     options = replace(
         read_options(config.table),
         is_private=config.privacy.is_on,
         classes=spec.classes,
+        embedders=embedders,
+        edition=earlier.edition if earlier else EDITION,
+        earlier_group=earlier.group if earlier else None,
         earlier_layout=earlier.layout if earlier else "",
     )
-    kinds = {name: kind for name, kind in spec.kinds.items() if name_key(name) not in embedded}
-    table = read_table(
-        path, options_under(spec, options, is_pinned=config.table.spec is not None), kinds
-    )
+    options = options_under(spec, options, is_pinned=config.table.spec is not None)
+    table = read_table(path, options, spec.kinds)
     check_classes(spec, table)
-    if is_folder(path):
-        if (kind := spec.columns[0].kind) not in table.left_out:
-            raise TaskError(f"{table.source} holds no {kind}s, which the study needs")
-        return Fit(table, ())
-    others = {name_key(name): name for name in table.left_out}
-    if absent := [one.name for key, one in embedded.items() if key not in others]:
-        raise TaskError(
-            f"{table.source} has no column '{absent[0]}', which the study needs; add or rename it"
-        )
-    return Fit(table, tuple(name for key, name in others.items() if key not in embedded))
+    return Fit(table, () if is_folder(path) else tuple(table.left_out))
+
+
+def dry_embedders(config: DeviceConfig) -> Embedders:
+    """Return those that only check images and texts, and skip what the node has embedded."""
+    return Embedders(with_cache(config.table, state_path(config)), is_dry=True)

@@ -25,7 +25,7 @@ from p2pfl.lan.storage.protection import foresee
 from p2pfl.node import check_config
 from p2pfl.study import approval
 from p2pfl.study.budget import Budgets, find_budgets
-from p2pfl.study.dry_check import Fit, check_data
+from p2pfl.study.dry_check import check_data
 from p2pfl.study.own_choices import OwnChoices
 from p2pfl.study.rosters import earlier_sums, foresee_roster
 from p2pfl.study.screen import Past, Screen, make_screen
@@ -181,7 +181,9 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
         roster,
         is_amendment=is_new and before is not None,
     )
-    run = None if is_new or roster else _finished_run(study, state_dir, fit)
+    run = None
+    if not (is_new or roster):
+        run = finished_run(state_dir, DataMark.of_table(fit.table) if fit else None)
     is_spent = budgets is not None and budgets.is_spent
     past = Past(
         earlier,
@@ -205,11 +207,6 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
     )
 
 
-def _finished_run(study: Study, state_dir: Path, fit: Fit | None) -> FinishedRun | None:
-    is_read_whole = study.spec is not None and not study.spec.backbones
-    return finished_run(state_dir, DataMark.of_table(fit.table) if fit and is_read_whole else None)
-
-
 def _of_run(run: FinishedRun, budgets: Budgets | None) -> Iterator[str]:
     yield run.text
     if budgets is not None and budgets.is_spent:
@@ -227,6 +224,8 @@ def _check_given(study: Study, data: Path | None) -> None:
         return
     if not os.access(data, os.F_OK):
         raise ConfigError(f"there is no {data}; give the path of this site's data")
+    if not os.access(data, os.R_OK):
+        raise ConfigError(f"{data} cannot be read by this user; change its permissions")
     if study.task is not None and study.data is None and data.suffix == ".py":
         raise ConfigError(f"the study brings its own task file; give data in place of {data.name}")
 

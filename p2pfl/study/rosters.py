@@ -6,12 +6,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import numpy as np
-
 from p2pfl.build import state_path
 from p2pfl.build.roster_study import saved_roll
 from p2pfl.config import DeviceConfig
-from p2pfl.core.privacy.budget import NO_HASHES
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.identity import node_of
 from p2pfl.lan.storage.protection import RosterStart
@@ -39,8 +36,6 @@ def foresee_roster(study: Study, config: DeviceConfig, fit: Fit) -> RosterStart:
     roster = known or Roster({site: site for site in study.sites}, study.colluding)
     others = [ledger for node, ledger in user_ledgers().items() if node != me]
     rows = row_hashes(fit.table, with_label=True)
-    if study.spec is not None and study.spec.backbones:  # before their embedding, they may be any
-        rows = np.concatenate([NO_HASHES, *(one.hashes for one in others)])
     ledger = own_ledger(folder, me)
     accounts = Accounts(roster, ledger, lambda _: None, others=lambda: others, rows=lambda: rows)
     return RosterStart(

@@ -15,9 +15,11 @@ from typing import Any
 from p2pfl import media
 from p2pfl.config import DeviceConfig
 from p2pfl.config.sections import StopConfig
+from p2pfl.node.training.privacy import study_hours
 from p2pfl.study.dry_check import Fit
 from p2pfl.study.settings import has_roster_file
 from p2pfl.study.study import Study
+from p2pfl.study.task_file import foreseen_faults
 from p2pfl.sums.rules import wording
 from p2pfl.sums.rules.question import Roster
 from p2pfl.sums.rules.wording import names_text
@@ -99,6 +101,7 @@ def make_screen(
     parts["With"] = _company(study, config)
     if (spec := study.spec) is None or fit is None:
         parts["Code"] = _of_code(study, data)
+        parts["Warnings"] = foreseen_faults(study.code, study.data, data)
         parts["Leaves"] = _of_task(config)
     else:
         parts["Your data"] = _your_data(study, config, fit)
@@ -206,7 +209,7 @@ def _used(spec: Spec) -> Iterator[str]:
         elif backbone == media.known(backbone.kind, backbone.name):
             how += ", which is downloaded if it is not here yet"
         plural = KINDS[backbone.kind].plural
-        yield f"The {plural} are read after your approval, on this device, by {how}."
+        yield f"The {plural} were checked. After your approval, they are embedded here by {how}."
 
 
 def _unused(fit: Fit, config: DeviceConfig) -> Iterator[str]:
@@ -318,7 +321,10 @@ def _of_code(study: Study, data: Path | None) -> Iterator[str]:
     yield "Nothing limits what it reads or sends, and the packages that it imports are not shown."
     if data is not None:
         yield f"It finds {data} beside itself, as {study.data or data.name}."
-    yield "Whether your data fit shows only when it runs, which is before any connection."
+    yield (
+        "Only the program can read your data. Whether they fit shows after your approval, "
+        "but before p2pfl connects to anybody."
+    )
 
 
 def _of_task(config: DeviceConfig) -> Iterator[str]:
@@ -367,4 +373,9 @@ def _end(study: Study, config: DeviceConfig) -> Iterator[str]:
             f"An absent site is awaited for {usual:g} minutes. Your --wait-minutes only shortens "
             "how long this site passes the result on."
         )
+    if config.privacy.is_on:
+        planned = study_hours(minutes)
+        yield f"The private steps are spread over {60 * planned:g} min."
+        if config.privacy.hours != planned:
+            yield "Your privacy.hours holds only while all other sites keep that pace too."
     yield "If a site is missing by then, the report says that the result is partial."

@@ -6,6 +6,8 @@ import ast
 import logging
 import shutil
 import sys
+from collections.abc import Iterable, Iterator
+from importlib.util import find_spec
 from pathlib import Path
 
 from p2pfl.errors import ConfigError
@@ -16,19 +18,49 @@ log = logging.getLogger(__name__)
 def check_stands_alone(code: str, path: Path) -> None:
     """Raise `ConfigError` if the author's task file at `path` could not be loaded at a site."""
     try:
-        nodes = list(ast.walk(ast.parse(code)))
+        modules = _imported(ast.walk(ast.parse(code)))
     except (SyntaxError, ValueError, RecursionError) as error:
         raise ConfigError(f"{path} is not valid Python: {error}") from None
-    modules = [one.name for node in nodes if isinstance(node, ast.Import) for one in node.names]
-    modules += [node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module]
     at_every_site = {*sys.stdlib_module_names, "p2pfl", path.stem}
-    for name in sorted({one.partition(".")[0] for one in modules} - at_every_site):
+    for name in sorted(modules - at_every_site):
         if path.with_name(f"{name}.py").is_file() or any(path.with_name(name).glob("*.py")):
             raise ConfigError(
                 f"{path.name} imports '{name}', which lies beside it, but the sites get only "
                 f"{path.name}; copy that code into it. If they have '{name}' installed, move the "
                 "task file to another folder"
             )
+
+
+def foreseen_faults(code: str, data_name: str | None, data: Path | None) -> Iterator[str]:
+    """Say what is likely to stop the program at this site, without running or importing anything.
+
+    They refuse nothing, since a program can extend its path, and read a file whatever its name.
+    """
+    try:
+        modules = _imported(ast.parse(code).body)  # a nested import may be optional
+    except (SyntaxError, ValueError, RecursionError):
+        modules = set()
+        yield "The program is not valid in this computer's version of Python."
+    for name in sorted(modules - sys.modules.keys()):
+        if find_spec(name) is None:
+            yield f"The program imports {name}, which is not installed here."
+    if data is None:
+        return
+    if not (any(data.iterdir()) if data.is_dir() else data.stat().st_size):
+        yield f"{data.name} is empty."
+    if (ending := Path(data_name or "").suffix.lower()) not in ("", data.suffix.lower()):
+        yield f"The program expects a {ending} file, but you gave {data.name}."
+
+
+def _imported(nodes: Iterable[ast.AST]) -> set[str]:
+    """The top-level packages that these statements import."""
+    modules = []
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            modules += [one.name for one in node.names]
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            modules.append(node.module)
+    return {one.partition(".")[0] for one in modules}
 
 
 def place_data(place: Path, data: Path) -> None:

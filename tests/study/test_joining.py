@@ -9,6 +9,9 @@ import pytest
 
 from p2pfl.build import run_node, start_node
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.media import Embedder, known
+from p2pfl.media.cache import Cache
+from p2pfl.media.extra import missing_packages
 from p2pfl.study import check, parse_study, read_invitation
 from tests.build.roster import until
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
@@ -442,3 +445,50 @@ def test_visits_that_the_authors_node_would_hold_out_together_are_so_at_every_si
     assert "Rows with the same who are held out together" in said(site, "Your data")
     site.approve()
     assert site.prepare().role.table.site.split.group == "who"
+
+
+def test_images_are_decoded_before_the_approval_without_their_backbone(tmp_path, monkeypatch):
+    pillow = pytest.importorskip("PIL.Image")
+    if missing := missing_packages("image"):
+        pytest.skip(f"needs {missing}")
+    monkeypatch.delattr("p2pfl.media.backbones.hub.fetch_known")
+    files = [tmp_path / "scans" / LABEL["classes"][at % 2] / f"{at}.png" for at in range(12)]
+    for at, file in enumerate(files):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        pillow.new("L", (8, 8), at).save(file)
+    study = invitation_to(columns=[{"name": "scan", "kind": "image"}]), tmp_path / "scans"
+    files[0].write_bytes(files[0].read_bytes()[:45])
+    site = check(*study, {"name": "north"})
+    assert "with 11 rows" in said(site, "Your data")
+    assert "left out 1 broken file: well/0.png" in said(site, "Warnings")
+    assert "nearly equal" not in said(site, "Warnings")
+    assert not site.state_dir.exists()
+    with pytest.raises(ConfigError, match="has no intact copy"):
+        check(*study, {"name": "north", "table": {"backbones": str(tmp_path)}})
+    files[1].write_bytes(b"no image")
+    with pytest.raises(ConfigError, match="2 of 12 images cannot be used"):
+        check(*study, {"name": "north"})
+
+
+def test_a_check_leaves_nothing_in_the_cache_of_embeddings(tmp_path):
+    with Cache(tmp_path):
+        embedder = Embedder.dry(known("text"), tmp_path)
+    assert [embedder.texts(["It itches."]).fresh for _ in range(2)] == [1, 1]
+
+
+async def test_a_renamed_export_of_texts_is_recognised_before_the_approval(tmp_path):
+    rows = [row | {"note": f"it itches since {at} days"} for at, row in enumerate(patients(200))]
+    study = invitation_to(epsilon=3, columns=[{"name": "note", "kind": "text", "model": "hashed"}])
+    await started_once(checked(tmp_path, study, rows=rows))
+    again = checked(tmp_path, study, "south", rows)
+    assert "continues the budget 'north.csv'" in said(again, "Budget")
+
+
+def test_what_would_stop_a_task_is_shown_without_running_it(tmp_path):
+    code = f"{TASK}import absent.part\ntry: import optional\nexcept ImportError: pass\n"
+    site = checked(tmp_path, invitation_to(**task_keys(code, data="d.npz")))
+    assert said(site, "Warnings") == (
+        "The program imports absent, which is not installed here. "
+        "The program expects a .npz file, but you gave north.csv."
+    )
+    assert not Path("ran").exists()

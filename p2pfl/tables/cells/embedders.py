@@ -18,9 +18,11 @@ class Embedders:
     Args:
         config: names them, and says where they and their embeddings are kept.
         quiet: show no progress.
+        is_dry: open no pinned backbone; see `Embedder.dry`.
     """
 
-    def __init__(self, config: TableConfig, *, quiet: bool = False) -> None:
+    def __init__(self, config: TableConfig, *, quiet: bool = False, is_dry: bool = False) -> None:
+        self._is_dry = is_dry
         self._names = {"image": config.image_model, "text": config.text_model}
         self._places = media.Places(
             cache=_path(config.embedding_cache), backbones=_path(config.backbones), quiet=quiet
@@ -45,10 +47,16 @@ class Embedders:
         Raises:
             ConfigError: it cannot be had, or the user's option names another.
         """
+        if self._is_dry:
+            return Embedder.dry(backbone, self._places.cache)
         if backbone not in self._opened:
             name = self._names[backbone.kind]
             self._opened[backbone] = media.pinned(backbone, name, self._places)
         return self._opened[backbone]
+
+    def check(self, backbone: Backbone) -> None:
+        """Raise as `pinned`, as far as that needs no download."""
+        media.check_pinned(backbone, self._names[backbone.kind], self._places.backbones)
 
 
 def _path(text: str | None) -> Path | None:

@@ -119,6 +119,7 @@ class Site:
         memory: of the rows of earlier starts.
         classes: those of the model that the run has stored.
         adopted: that of the last start; a column that is ignored now is not taken over.
+        embedders: are used in place of those that `config` names.
 
     Attributes:
         table: as it was read last.
@@ -146,6 +147,7 @@ class Site:
         memory: RowMemory | None = None,
         classes: tuple[str, ...] = (),
         adopted: Mapping[str, Kind] | None = None,
+        embedders: Embedders | None = None,
     ) -> None:
         self.config = config
         self.pinned = pinned
@@ -156,6 +158,7 @@ class Site:
         agreed = pinned or self.outline
         self._options: ReadOptions = replace(
             read_options(config),
+            embedders=embedders or Embedders(config),
             is_private=is_private,
             edition=earlier.edition if earlier else EDITION,
             earlier_group=earlier.group if earlier else None,
