@@ -17,8 +17,7 @@ import numpy as np
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import swarm_seed
-from p2pfl.learning.data.data import Data, as_arrays, count, subset
-from p2pfl.learning.data.digest import digest_of
+from p2pfl.learning.data.data import Data, as_arrays, count, digest_of, subset
 from p2pfl.learning.data.scaling import Scaling
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel

@@ -12,8 +12,16 @@ import numpy as np
 
 from p2pfl.core.privacy.budget import Hashes
 from p2pfl.errors import TaskError
-from p2pfl.learning.data.data import Data, Schema, as_data, count, fingerprints, shard_of, subset
-from p2pfl.learning.data.digest import digest_of
+from p2pfl.learning.data.data import (
+    Data,
+    Schema,
+    as_data,
+    count,
+    digest_of,
+    fingerprints,
+    shard_of,
+    subset,
+)
 from p2pfl.learning.partition import OWNERS, Labels, Partition, Shard
 from p2pfl.learning.private import private_data
 from p2pfl.learning.seeding import Generators

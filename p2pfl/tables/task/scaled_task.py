@@ -10,8 +10,7 @@ import numpy as np
 from p2pfl.config import DeviceConfig
 from p2pfl.core.replication.documents import Document
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.learning.data.data import Data, Schema
-from p2pfl.learning.data.digest import digest_of
+from p2pfl.learning.data.data import Data, Schema, digest_of
 from p2pfl.learning.data.scaling import SCALING, Scaling, columns_of
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.private.private import Mechanism

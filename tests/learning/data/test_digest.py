@@ -3,8 +3,7 @@
 import numpy as np
 import pytest
 
-from p2pfl.learning.data.data import Schema, as_data
-from p2pfl.learning.data.digest import digest_of
+from p2pfl.learning.data.data import Schema, as_data, digest_of
 
 torch = pytest.importorskip("torch")
 data = torch.utils.data
