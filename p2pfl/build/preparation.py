@@ -30,7 +30,7 @@ from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import check_config
-from p2pfl.node.config_checks import capped_exchanges
+from p2pfl.node.config_checks import overruled
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Learner
 from p2pfl.tables.reading.paths import has_table_ending, is_folder
@@ -121,7 +121,7 @@ def prepare(
         role = _role(config, seed, invitation, make_learner, allow_code=allow_code)
     config = role.config
     check_config(config)  # after the task file, which may register rules and codecs
-    if warning := capped_exchanges(config):
+    for warning in overruled(config):
         log.warning("%s", warning)
     with ExitStack() as on_error:
         budget = mechanism = None

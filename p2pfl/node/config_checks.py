@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+
 from p2pfl.compat.notice import deprecated
 from p2pfl.config import GossipConfig, NodeConfig
 from p2pfl.core import aggregation
@@ -43,15 +45,70 @@ def with_draws(config: NodeConfig) -> NodeConfig:
     return config.model_copy(update={"gossip": gossip})
 
 
-def capped_exchanges(config: NodeConfig) -> str:
-    """Return a warning if `random-S` allows fewer exchanges than were asked for; else nothing."""
-    wanted, draws = config.gossip.exchanges_per_cycle, parse_rule(config.topology).draws
-    if draws is None or wanted <= draws or config.gossip.is_auto("exchanges_per_cycle"):
-        return ""
-    return (
-        f"gossip.exchanges_per_cycle is {wanted}, but the topology {config.topology} allows only "
-        f"{draws}; set topology to random-{wanted}"
-    )
+def overruled(config: NodeConfig) -> Iterator[str]:
+    """Yield a warning for each key that another setting caps or leaves without effect."""
+    gossip = config.gossip
+    wanted, draws = gossip.exchanges_per_cycle, parse_rule(config.topology).draws
+    if draws is not None and wanted > draws and not gossip.is_auto("exchanges_per_cycle"):
+        yield (
+            f"gossip.exchanges_per_cycle is {wanted}, but the topology {config.topology} allows "
+            f"only {draws}; set topology to random-{wanted}"
+        )
+    if gossip.mixing_weight > 0.5:  # see `MixingBudget.request_weight`
+        yield f"gossip.mixing_weight is {gossip.mixing_weight:g}, but no exchange gets over 0.5"
+    yield from idle_warnings(config, _idle_keys(config))
+
+
+def idle_warnings(config: NodeConfig, idle: Iterable[tuple[str, str]]) -> Iterator[str]:
+    """Word a warning for each idle key that departs from its default.
+
+    Args:
+        idle: dotted keys with spaces between them, and when they do nothing.
+    """
+    changed = config.model_dump(exclude_defaults=True)
+    for keys, when in idle:
+        for key in keys.split():
+            table, _, name = key.rpartition(".")
+            if name in (changed.get(table, ()) if table else changed):
+                yield f"{key} does nothing {when}"
+
+
+def _idle_keys(config: NodeConfig) -> Iterator[tuple[str, str]]:
+    train, gossip, is_robust = config.train, config.gossip, config.fault_model == "byzantine"
+    in_mode = 'with fault_model = "byzantine"' if is_robust else "with privacy"
+    in_use = {
+        "drift_correction": config.corrects_drift,
+        "share_schedule": config.shares_schedule,
+        "share_moments": config.shares_moments,
+        "weighting": config.weighting,
+    }
+    for key, value in in_use.items():
+        if value != getattr(train, key) and not train.is_auto(key):
+            yield f"train.{key}", in_mode
+    with_rule = f'to the mixing with robust.rule = "{config.robust.rule}"'
+    if config.robust.rule == aggregation.CLIP:
+        yield "robust.window robust.byzantine_fraction", with_rule
+    else:
+        yield "robust.max_distance robust.quantile robust.rescue_after", with_rule
+        yield "gossip.mixing_weight gossip.fresh_cycles gossip.staleness_exponent", with_rule
+    if is_robust:
+        yield "gossip.missed_cycles", in_mode
+    elif not (gossip.staleness_exponent and gossip.catch_up_ratio):
+        yield "gossip.missed_cycles", "if gossip.staleness_exponent or catch_up_ratio is 0"
+    if not gossip.staleness_exponent and gossip.mixing_rule == "staleness":
+        yield "gossip.fresh_cycles", "with gossip.staleness_exponent = 0"
+    if config.privacy.is_on:
+        yield "train.steps_max train.cycle_target_s", "with privacy, where a cycle is one step"
+    elif train.steps_max == 1:
+        yield "train.cycle_target_s", "with train.steps_max = 1"
+    if config.stop.cycles and train.rest_s:
+        yield "train.rest_s", "with stop.cycles"
+    if not config.status.enabled:
+        yield "status.reports_per_message", "with status.enabled = false"
+    if not config.seal:
+        yield "stop.wait_minutes stop.run_number stop.next_run", "without seal = true"
+    if not parse_rule(config.topology).links:
+        yield "repair_topology", "unless the topology lists its links"
 
 
 def check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None) -> None:

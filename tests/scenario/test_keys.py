@@ -4,6 +4,7 @@ from functools import cache
 
 import pytest
 
+from p2pfl.config import NodeConfig
 from p2pfl.config.configuring import parse_override
 from p2pfl.errors import ConfigError
 from p2pfl.scenario import Scenario
@@ -15,6 +16,11 @@ from p2pfl.scenario.spec import Table
 
 PLAIN = "nodes=4 task.name=quadratic duration.seconds=0.6 measure.samples=6"
 DATA = "task.name=digits-linear train.steps_max=2"
+ROBUST = "fault_model=byzantine"
+MEDIAN = f"{ROBUST} robust.rule=median"
+PROBING = "duration.seconds=30 train.cycle_min_s=10"
+RESTART = "nodes=1 duration.seconds=2 churn.events=[{at=1.5,kill=1},{at=1.6,start=1}]"
+PRIVATE = "task.name=digits-linear privacy.epsilon=3 privacy.hours=0"
 CHANGES = {
     "": """
         nodes=3 seed=1 topology=random-3 topology=ring task.name=averaging task.size=7
@@ -58,7 +64,85 @@ ONLY_TOLD = """
     duration.cycles=3 compute.trace=a.csv churn.trace=a.csv adversary.keyed=false
     gossip.exchanges_per_cycle=5 expect.metrics.r2='>0'
 """
-CASES = [(beside, change) for beside, changes in CHANGES.items() for change in changes.split()]
+NODE_CHANGES = {
+    "": """
+        fault_model=byzantine seal=true train.cycle_target_s=0.01
+        train.cycle_min_s=0.2 train.steps_max=3 train.momentum=0.1 train.drift_correction=false
+        gossip.mixing_weight=0.1 gossip.catch_up_ratio=0.99 limits.max_peers=1
+        limits.requests_per_peer_per_s=1 limits.reply_cache_bytes=0 status.enabled=true
+        membership.rumours_per_message=1 membership.retransmit_mult=0.1 throttle.data_plan=3MB/day
+        stop.cycles=2 stop.minutes=0.005 stop.members=4
+    """,
+    RESTART: "checkpoint_every_s=0.1",
+    f"{RESTART} checkpoint_every_s=0.1": "checkpoint_bytes_per_day=1e3",
+    "task.size=20000": "throttle.rate_bytes_per_s=65536 gossip.part=0.5",
+    "status.enabled=true": "status.reports_per_message=0",
+    "network.latency_s=0.1 duration.seconds=1.5": """
+        gossip.max_in_flight=1 gossip.fresh_cycles=9 gossip.staleness_exponent=0
+        gossip.exchange_timeout_s=0.01 gossip.dedup_window_s=0.01
+    """,
+    f"{PROBING} faults.events=[{{at=2,partition=0.5}}]": """
+        membership.probe_interval_s=2 membership.probe_timeout_s=0.1 membership.indirect_probes=0
+        membership.suspicion_mult=1 membership.suspicion_max_mult=1
+        membership.forget_dead_after_s=1
+    """,
+    f"{PROBING} network.loss_probability=0.5": "membership.awareness_max=1",
+    ROBUST: "robust.rule=median robust.max_distance=9",
+    f"{ROBUST} nodes=6 robust.max_distance=9": "robust.quantile=1",
+    MEDIAN: "robust.nnm=true robust.window=3",
+    f"{ROBUST} robust.rule=trimmed-mean": "robust.byzantine_fraction=0",
+    DATA: "train.weighting=sqrt train.evaluate_every_s=0.1 stop.target_accuracy=0.01",
+    PRIVATE: """
+        privacy.epsilon=1 privacy.delta=1e-9 privacy.steps=9 privacy.clip=0.1 privacy.members=5
+        privacy.sample_rate=0.5 privacy.hours=1 privacy.records=50 privacy.test=public
+    """,
+}
+"""Likewise for `[node]`. Many of its keys are bounds, which do nothing until they are reached."""
+NODE_TOLD = {
+    "": """
+        swarm=a node.name=a node.topology=ring gossip.mixing_rule=none train.share_schedule=true
+        train.share_moments=true train.weighting=sqrt limits.connections=1 limits.idle_timeout_s=1
+        throttle.quiet_hours=['22:00-07:00'] throttle.only_on_ac=true repair_topology=false
+        throttle.only_when_load_below=0.5 privacy.directory=a stop.target_accuracy=0.5
+        stop.wait_minutes=1 stop.sites=['a'] stop.next_run=true stop.run_number=2 gossip.part=0.5
+    """,
+    ROBUST: """
+        robust.window=3 robust.byzantine_fraction=0.1 gossip.missed_cycles=1
+        train.drift_correction=true
+    """,
+    MEDIAN: """
+        robust.max_distance=0.001 robust.quantile=0.9 robust.rescue_after=1 gossip.mixing_weight=0.3
+        gossip.fresh_cycles=0.001 gossip.staleness_exponent=9
+    """,
+    PRIVATE: "train.steps_max=3 train.cycle_target_s=0.01 train.weighting=sqrt privacy.data=a",
+    "gossip.staleness_exponent=0": "gossip.fresh_cycles=0.001 gossip.missed_cycles=1",
+    "train.steps_max=1": "train.cycle_target_s=0.5",
+    "stop.cycles=3": "train.rest_s=1",
+    "status.enabled=false": "status.reports_per_message=0",
+    "lean=true": "seal=true stop.members=4",
+}
+"""Changes, by the settings beside which they are refused, or change nothing and are named."""
+NODE_UNTRIED = {
+    "study": "a digest that `p2pfl join` sets",
+    "gossip.last_mix_s": "deprecated, with a warning of its own",
+    "checkpoint_share": "waits for a slow disk",
+    "train.backoff_max_s": "waits for training that is non-finite many times in a row",
+    "limits.header_bytes": "waits for documents of several kilobytes",
+    "limits.max_unresolved": "waits for a row of lost replies",
+    "limits.body_min_bytes_per_s": "waits for a transfer of over ten seconds",
+    "robust.bootstrap_models": "waits for a newcomer among many trained nodes",
+    "reputation.half_life_s": "waits for a peer that violates the protocol",
+    "reputation.suspend_at": "likewise",
+    "reputation.resume_at": "likewise",
+}
+"""The keys that such short runs cannot show, and why."""
+
+
+def pairs(changes):
+    return [(beside, change) for beside, text in changes.items() for change in text.split()]
+
+
+CASES = pairs(CHANGES)
 EVERY_CHANGE = [*(change for _, change in CASES), *ONLY_TOLD.split()]
 
 
@@ -89,20 +173,37 @@ def test_name_and_description_change_nothing():
     assert outcome(*DATA.split(), "name=other", "description=words") == outcome(*DATA.split())
 
 
-@pytest.mark.parametrize(
-    ("rule", "key", "value"),
-    [
-        ("clip", "window", 3),
-        ("clip", "byzantine_fraction", 0.1),
-        ("median", "max_distance", 0.001),
-        ("median", "quantile", 0.9),
-    ],
-)
-def test_a_key_of_another_robust_rule_is_named(rule, key, value):
-    beside = "fault_model=byzantine", f"robust.rule={rule}"
-    run, notes = outcome(*beside, f"robust.{key}={value}")
-    assert run == outcome(*beside)[0]
-    assert f"robust.{key} does nothing" in notes
+def test_a_mixing_weight_that_no_exchange_gets_is_named():
+    assert "over 0.5" in outcome("gossip.max_in_flight=1", "gossip.mixing_weight=0.9")[1]
+
+
+def test_every_key_of_a_node_is_tried():
+    keys = set()
+    for name, value in NodeConfig().model_dump().items():
+        keys |= {f"{name}.{key}" for key in value} if isinstance(value, dict) else {name}
+    cases = CASES + pairs(NODE_CHANGES) + pairs(NODE_TOLD)
+    tried = {change.partition("=")[0].removeprefix("node.") for _, change in cases}
+    assert keys - tried == NODE_UNTRIED.keys()
+
+
+@pytest.mark.slow
+def test_a_key_of_a_node_changes_the_run_and_is_not_called_idle():
+    def is_right(beside, change):
+        (before, _), (after, notes) = outcome(*beside.split()), outcome(*beside.split(), change)
+        return before and after and before != after and "does nothing" not in notes
+
+    assert [case for case in pairs(NODE_CHANGES) if not is_right(*case)] == []
+
+
+@pytest.mark.slow
+def test_a_key_of_a_node_that_other_settings_leave_idle_is_named():
+    def is_right(beside, change):
+        (before, _), (after, notes) = outcome(*beside.split()), outcome(*beside.split(), change)
+        name = change.partition("=")[0].rpartition(".")[2]
+        is_named = name in notes or (after is None and name.replace("_", " ") in notes)
+        return before and after in (None, before) and is_named
+
+    assert [case for case in pairs(NODE_TOLD) if not is_right(*case)] == []
 
 
 @pytest.mark.slow

@@ -9,8 +9,10 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from p2pfl.core.parameters.parts import BLOCK
+from p2pfl.node.config_checks import idle_warnings, overruled
 from p2pfl.scenario.engine.traces import read_changes
-from p2pfl.scenario.load import dump, topology_rule
+from p2pfl.scenario.load import common_config, dump, topology_rule
 from p2pfl.scenario.spec import CLINICS, MODELLED, Faults, Scenario
 from p2pfl.scenario.trace import Trace
 
@@ -28,7 +30,7 @@ def caveats(scenario: Scenario) -> list[str]:
         for key in keys.split()
         if key in values.get(table, ())
     ]
-    notes += _of_robust_rule(scenario)
+    notes += overruled(common_config(scenario))
     return [*notes, *_of_events(scenario), *_of_topology(scenario), *_of_churn_trace(scenario)]
 
 
@@ -47,6 +49,7 @@ def caveats_of_run(trace: Trace) -> Iterator[str]:
         yield f"expect.metrics.{name}: the task's metrics are {', '.join(trace.metrics) or 'none'}"
     if trace.baselines and np.isnan(trace.accuracy).all():
         yield "baselines are compared by accuracy, and this task has none"
+    yield from idle_warnings(scenario.node, _idle_node_keys(trace))
     if trace.engine != "virtual":
         if scenario.lean:
             yield "lean does nothing with real processes"
@@ -87,17 +90,32 @@ def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
         yield "adversary", "adaptive", "except against the rule clip"
     if not (churn.events or scenario.faults.events or scenario.byzantine):
         yield "measure", "recovered_within", "without a scripted fault"
-    if not topology_rule(scenario).links:
+    if scenario.node.repair_topology and not topology_rule(scenario).links:  # else see `overruled`
         yield "node", "repair_topology", "unless the topology lists its links"
+    if scenario.lean and scenario.node.seal:
+        yield "node", "seal", "in a lean simulation"
 
 
-def _of_robust_rule(scenario: Scenario) -> Iterator[str]:
-    robust = scenario.node.robust
-    is_clip = robust.rule == "clip"
-    idle = ("window", "byzantine_fraction") if is_clip else ("max_distance", "quantile")
-    for key in robust.model_dump(exclude_defaults=True):
-        if key in idle:
-            yield f'robust.{key} does nothing to the mixing with robust.rule = "{robust.rule}"'
+def _idle_node_keys(trace: Trace) -> Iterator[tuple[str, str]]:
+    """Yield the keys of `[node]` that a device reads and this run does not, and why."""
+    scenario, node = trace.scenario, trace.scenario.node
+    yield "train.share_schedule", "outside a training loop"
+    yield "gossip.last_mix_s", "any more"
+    yield "privacy.directory", "in a scenario, whose budgets end with it"
+    if scenario.task.name in MODELLED:
+        yield "train.share_moments train.weighting", f"for the task {scenario.task.name}"
+    model = next(iter(trace.models.values()), None) if node.gossip.part < 1 else None
+    if model and sum(values.size for values in model.values()) <= BLOCK:
+        yield "gossip.part", f"for a model of up to {BLOCK} values"
+    if np.isnan(trace.accuracy).all():
+        yield "stop.target_accuracy", "for a task without accuracy"
+    if trace.engine == "virtual":
+        yield "limits.connections limits.idle_timeout_s privacy.data", "in the simulator"
+        of_seals = "stop.members stop.sites stop.wait_minutes stop.run_number stop.next_run"
+        if scenario.lean:
+            yield of_seals, "in a lean simulation"
+        elif "seal" not in node.model_fields_set and not node.stop.members:
+            yield of_seals, "in the simulator without seal = true"
 
 
 def _of_events(scenario: Scenario) -> Iterator[str]:
@@ -111,7 +129,7 @@ def _of_topology(scenario: Scenario) -> Iterator[str]:
     rule, gossip = topology_rule(scenario), scenario.node.gossip
     exchanges = gossip.exchanges_per_cycle
     if not gossip.is_auto("exchanges_per_cycle"):
-        if rule.draws not in (None, exchanges):
+        if (rule.draws or 0) > exchanges:
             yield f"{rule.text} and gossip.exchanges_per_cycle = {exchanges}: the lower holds"
     elif rule.name == "full" and scenario.nodes - 1 > exchanges:
         yield (
