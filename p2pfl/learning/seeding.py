@@ -1,8 +1,9 @@
 """Seeds the global generators of `random`, `numpy.random` and torch around a task's code.
 
 A task's file and its data draw alike on all nodes, so that an unseeded split holds out the same
-rows everywhere. Its steps draw by node. The rest of the process keeps its own states. A generator
-that the task makes for itself is out of reach.
+rows everywhere. Its steps draw by node. The rest of the process keeps its own states. A
+`numpy.random.default_rng()` that a loading task makes without a seed counts as a global generator.
+Others that it makes for itself are out of reach.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import wraps
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -22,6 +25,16 @@ changing_states = threading.RLock()
 """Held to replace the states. A private step holds it throughout, so that its own stay secret."""
 
 _numpy: Any = np.random  # the stubs lack its functions for the global generator
+
+default_bits = np.random.PCG64()
+"""Behind every `default_rng()` that a loading task has made without a seed."""
+_is_loading = ContextVar("is_loading", default=False)
+_numpys_default_rng = np.random.default_rng
+
+
+@wraps(_numpys_default_rng, assigned=("__doc__",))
+def _default_rng(seed: Any = None) -> np.random.Generator:
+    return _numpys_default_rng(default_bits if seed is None and _is_loading.get() else seed)
 
 
 class Generators:
@@ -36,7 +49,8 @@ class Generators:
         self._derived = int(np.random.SeedSequence(seed).generate_state(1)[0])
         bits = np.random.MT19937(self._derived)
         of_python = random.Random(self._derived).getstate()  # nosec B311 # no secret
-        self._states = _States(of_python, bits, bits.state, None)
+        of_default = np.random.PCG64([seed, self._derived]).state
+        self._states = _States(of_python, bits, bits.state, of_default, None)
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
@@ -55,24 +69,28 @@ class Generators:
 
     @contextmanager
     def loading(self) -> Iterator[None]:
-        """As `in_use`, for code that may be the first to import torch."""
+        """As `in_use`, for code that may be the first to import torch, or make generators."""
         finder, finders = _TorchSeeder(self._derived), list(sys.meta_path)
         finders.insert(finders.index(PathFinder), finder)
         sys.meta_path = finders  # a new list, since another thread may be importing
+        _numpy.default_rng = _default_rng  # for good, since another thread may be loading
+        token = _is_loading.set(True)
         try:
             with self.in_use():
                 yield
         finally:
+            _is_loading.reset(token)
             sys.meta_path = [other for other in sys.meta_path if other is not finder]
 
-    def peek(self) -> tuple[float, float, float]:
+    def peek(self) -> tuple[float, ...]:
         """The next number of each generator, by which states can be compared."""
         states = self._states
         with self.in_use():
             of_torch = 0.0
             if _torch_generator():
                 of_torch = float(sys.modules["torch"].rand(1, device="cpu"))
-            found = random.random(), _numpy.random(), of_torch  # nosec B311 # no secret
+            of_numpy = _numpy.random(), default_bits.random_raw()
+            found = random.random(), *of_numpy, of_torch  # nosec B311 # no secret
         self._states = states
         return found
 
@@ -82,7 +100,7 @@ class Generators:
         with self.in_use():
             generator = _torch_generator()
             is_torch_ours = generator is None or generator.initial_seed() == self._derived
-            are_ours = True, not _has_task_seeded_numpy(), is_torch_ours
+            are_ours = True, not _has_task_seeded_numpy(), True, is_torch_ours
         pairs = zip(are_ours, self.peek(), Generators(self.seed).peek(), strict=True)
         return any(is_ours and now != first for is_ours, now, first in pairs)
 
@@ -129,18 +147,20 @@ class _States(NamedTuple):
     python: Any
     numpy_bits: Any
     numpy: Any
+    numpy_default: Any
     torch: Any
 
     @classmethod
     def current(cls) -> _States:
         generator = _torch_generator()
-        of_numpy = _numpy.get_bit_generator(), _numpy.get_state(legacy=False)
+        of_numpy = _numpy.get_bit_generator(), _numpy.get_state(legacy=False), default_bits.state
         return cls(random.getstate(), *of_numpy, generator and generator.get_state())
 
     def install(self) -> None:
         random.setstate(self.python)
         _numpy.set_bit_generator(self.numpy_bits)
         _numpy.set_state(self.numpy)
+        default_bits.state = self.numpy_default
         if self.torch is not None:
             _torch_generator().set_state(self.torch)
 

@@ -2,7 +2,7 @@
 
 Dropout and augmentation draw in the order of the records. From a known state, one record more would
 predictably change the draws of all later ones, and move the sum by more than one clipping norm.
-A generator that the task has made for itself is out of reach.
+A generator that the task has seeded for itself is out of reach.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 
 import numpy as np
 
-from p2pfl.learning.seeding import changing_states
+from p2pfl.learning.seeding import changing_states, default_bits
 
 _TWISTER_BYTES = 624 * 4
 _TORCH_STATE_BYTES = 5056
@@ -30,6 +30,8 @@ def secret_generators(random_bytes: Callable[[int], bytes]) -> Iterator[None]:
         random.seed(random_bytes(32))
         afterwards.callback(np.random.set_state, np.random.get_state(legacy=False))
         np.random.seed(np.frombuffer(random_bytes(32), "<u4"))  # noqa: TID251
+        afterwards.callback(setattr, default_bits, "state", default_bits.state)
+        default_bits.state = np.random.PCG64(random.getrandbits(256)).state  # nosec B311 # as above
         if (torch := sys.modules.get("torch")) is not None:
             generator = torch.default_generator
             afterwards.callback(generator.set_state, generator.get_state())
