@@ -22,6 +22,7 @@ from p2pfl.lan.topology_files import load_rule
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task import task_file
 from p2pfl.learning.task.modules import run_file
+from p2pfl.learning.task.set_values import forget_scripts, names_set_by, set_by
 from p2pfl.learning.user_code import user_errors
 from p2pfl.node.config_checks import with_draws
 from p2pfl.scenario.own_code import registered, validated, with_names_of
@@ -182,10 +183,19 @@ def _from_toml(path: Path) -> dict[str, Any]:
 def _from_python(path: Path) -> dict[str, Any]:
     """Execute a script and dump its `scenario`: a `Scenario`, or a function that returns one."""
     script, before = path.absolute(), registered()
-    with Generators(0).loading(), user_errors("running the file", script):
+    forget_scripts()
+    with set_by(script), Generators(0).loading(), user_errors("running the file", script):
         found = getattr(run_file(script), "scenario", None)
+        at_top = names_set_by(script)
         if callable(found):
             found = found()
+    for name in sorted(names_set_by(script) - at_top):
+        log.warning(
+            "%s: scenario() sets %s on a module, which sweeps, replays and real processes do not "
+            "see; set it at the top of the file",
+            path,
+            name,
+        )
     if not isinstance(found, Scenario):
         actual = type(found).__name__ if found is not None else "nothing"
         raise ConfigError(
@@ -193,7 +203,8 @@ def _from_python(path: Path) -> dict[str, Any]:
         )
     if registered() != before:
         _registering.add(script)
-    is_needed = script in _registering and task_file(found.task.name) != script
+    adds_names = script in _registering and task_file(found.task.name) != script
+    is_needed = adds_names or names_set_by(script)
     return {"code": str(script), **dump(found)} if is_needed else dump(found)
 
 

@@ -18,6 +18,7 @@ from p2pfl.errors import CodeError, ConfigError
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task import check_code, find_task, task_file
 from p2pfl.learning.task.modules import run_file
+from p2pfl.learning.task.set_values import forget_scripts, set_by
 from p2pfl.scenario.spec import FAULTS, Scenario
 from p2pfl.sim.attacks import ATTACKS
 
@@ -59,11 +60,13 @@ def run_code(file: str | None) -> None:
     Raises:
         ConfigError: the file is missing, or it raised.
     """
-    if file is not None:
-        if (path := task_file(file)) is None:
-            raise ConfigError(f"code is '{file}': no such file")
-        with Generators(0).loading():
-            run_file(path)
+    if file is None:
+        forget_scripts()
+        return
+    if (path := task_file(file)) is None:
+        raise ConfigError(f"code is '{file}': no such file")
+    with set_by(path), Generators(0).loading():
+        run_file(path)
 
 
 def with_names_of(task: str, check: Callable[[], T], allow_code: bool = True) -> T:

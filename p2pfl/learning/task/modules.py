@@ -2,7 +2,8 @@
 
 Python keeps one module of each name. Two tasks in one process would thus share a `dataset.py`, and
 a second run would get the data of the first. So before a file runs, its neighbours are forgotten,
-and so are the user's other modules of the same names. Installed packages are left alone.
+and so are the user's other modules of the same names. Installed packages are left alone, and
+what the program has set on a module is kept (`set_values.py`).
 """
 
 from __future__ import annotations
@@ -13,19 +14,20 @@ import pkgutil
 import site
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
 from glob import glob
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.workers import module_name
+from p2pfl.learning.task.set_values import RecordingLoader
 from p2pfl.learning.user_code import user_errors
 
-_imported_before: dict[Path, set[str]] = {}
+_imported_before: dict[Path, dict[str, ModuleType]] = {}
 """By folder, the neighbours that the program had imported before a file there ran; they stay."""
 _added_by_tasks: dict[str, set[str]] = {}
 """The folders that task files have put on `sys.path`, each with the packages imported by then."""
@@ -45,7 +47,7 @@ def run_file(path: Path) -> ModuleType:
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module  # dataclasses look their module up there
     try:
-        with user_errors("running the file", path):
+        with _own_modules.watching(), user_errors("running the file", path):
             spec.loader.exec_module(module)
     except TaskError:
         del sys.modules[name]
@@ -86,6 +88,42 @@ class _LastResort:
         return PathFinder.find_spec(name, self._folders) if path is None else None
 
 
+class _OwnModules:
+    """An import hook that gives a `RecordingLoader` to the modules that may be imported anew.
+
+    Those are the user's modules that a file imports while it runs, and its `neighbours` ever after.
+    """
+
+    def __init__(self) -> None:
+        self.neighbours: set[str] = set()
+        self._running = 0
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        if self not in sys.meta_path:
+            at = sys.meta_path.index(PathFinder)
+            sys.meta_path = [*sys.meta_path[:at], self, *sys.meta_path[at:]]
+        self._running += 1
+        try:
+            yield
+        finally:
+            self._running -= 1
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: object = None
+    ) -> ModuleSpec | None:
+        package = name.partition(".")[0]
+        if package == "torch" or not (self._running or package in self.neighbours):
+            return None  # torch is left to the hook that seeds it
+        spec = PathFinder.find_spec(name, path)
+        if spec and type(spec.loader) is SourceFileLoader and not is_installed(spec.loader.path):
+            spec.loader = RecordingLoader(name, spec.loader.path)
+        return spec
+
+
+_own_modules = _OwnModules()
+
+
 def _forget(folder: Path, kept: set[str]) -> None:
     """Forget the packages from a folder, except compiled ones, which cannot be imported twice."""
     names = _neighbours(folder) - kept
@@ -111,9 +149,13 @@ def _prefer_neighbours(path: Path) -> None:
     names = _neighbours(folder) - {path.stem, "p2pfl", "__main__", "conftest"}
     files = _files(names)
     here = {name for name, file in files.items() if _is_from(folder, name, file)}
-    kept = here & _imported_before.setdefault(folder, here)
+    before = _imported_before.setdefault(folder, {name: sys.modules[name] for name in here})
+    kept = here & before.keys()
     kept |= {name for name, file in files.items() if is_installed(file)}
     _unload(_packages(files) - _packages(kept))
+    for name, module in before.items():
+        sys.modules.setdefault(name, module)  # another task's namesake may have displaced it
+    _own_modules.neighbours |= names
     _add_to_path(folder, names)
 
 

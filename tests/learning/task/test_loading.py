@@ -1,5 +1,7 @@
 """What a task file draws and imports while it loads."""
 
+import importlib
+import os
 import subprocess
 import sys
 
@@ -8,6 +10,8 @@ import pytest
 
 from p2pfl.errors import TaskError
 from p2pfl.learning.partition import parse_shard
+from p2pfl.learning.private.generators import secret_generators
+from p2pfl.learning.seeding import Generators
 from p2pfl.learning.simulated import poison
 from p2pfl.learning.task import build_learner, find_task, prepare
 
@@ -41,6 +45,10 @@ def inputs(task):
     [
         SHUFFLED,
         SPLIT.format("random.sample(range(60), 60)"),
+        SPLIT.format("np.random.default_rng().permutation(60)"),
+        "from numpy.random import default_rng\nrng = default_rng()"
+        + SPLIT.format("rng.permutation(60)"),
+        "order = np.random.default_rng().permutation(60)" + SPLIT.format("order"),
         "order = np.random.permutation(60)" + SPLIT.format("order"),
         "def train_data(): return rows(np.random.rand(30))\ntest_data = train_data",
     ],
@@ -51,6 +59,18 @@ def test_nodes_hold_out_the_same_rows_and_train_on_none_of_them(tmp_path, body):
     assert not train & test
     assert inputs(written(tmp_path, body)) == [train, test] != inputs(written(tmp_path, body, 1))
     assert np.random.get_bit_generator() is before
+
+
+def test_a_generator_without_a_seed_stays_secret_in_private_steps_and_outside_a_task():
+    def draws():
+        with Generators(0).loading():
+            rng = np.random.default_rng()
+            with secret_generators(os.urandom):
+                secret = rng.random()
+            return rng.random(), secret
+
+    first, second = ((*draws(), np.random.default_rng().random()) for _ in range(2))
+    assert np.equal(first, second).tolist() == [True, False, False]
 
 
 def test_a_split_is_recognised_though_its_training_rows_get_noise(tmp_path):
@@ -154,6 +174,33 @@ def test_each_task_imports_from_the_folder_that_it_puts_on_the_path(tmp_path, mo
     assert [inputs(written(tmp_path / name, body))[0] for name in "121"] == [{1}, {2}, {1}]
     relying = "from distant import values" + SPLIT.format("values")
     assert inputs(written(tmp_path / "3", relying))[0] == {1}
+
+
+@pytest.mark.parametrize("is_imported_first", [False, True])
+def test_what_a_program_sets_on_a_tasks_module_holds(tmp_path, monkeypatch, is_imported_first):
+    def value(folder):
+        body = "import knobs" + SPLIT.format("([knobs.VALUE] * 60)")
+        return inputs(written(tmp_path / folder, body))[0].pop()
+
+    for name in "12":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "knobs.py").write_text(f"VALUE = {name}")
+    sys.modules.pop("knobs", None)
+    if is_imported_first:
+        monkeypatch.syspath_prepend(tmp_path / "1")
+    else:
+        value("1")
+    knobs = importlib.import_module("knobs")
+    with monkeypatch.context() as patch:
+        patch.setattr(knobs, "VALUE", 7)
+        assert [value(name) for name in "121"] == [7, 2, 7]
+    assert value("1") == 1
+
+
+def test_what_a_task_sets_on_its_module_does_not_reach_the_next_load(tmp_path):
+    (tmp_path / "knobs.py").write_text("VALUE = 1")
+    body = "import knobs\nknobs.VALUE += 1" + SPLIT.format("([knobs.VALUE] * 60)")
+    assert [inputs(written(tmp_path, body))[0] for _ in range(2)] == [{2}, {2}]
 
 
 def test_a_shard_holds_whole_owners(tmp_path):
