@@ -168,6 +168,41 @@ def test_a_sweep_gets_the_rule_keeps_its_curves_and_notices_other_inputs(monkeyp
     assert "no record" in reasons()[0]
 
 
+@pytest.mark.parametrize(
+    ("over", "finished", "repeated"),
+    [
+        ("topology=ring,random-2", 2, 0),
+        ("topology=ring,random-2", 1, 1),
+        ("topology=ring,random-3", 2, 2),
+        ("topology=edges:n1--n2", 1, 1),
+        ("task.partition=dirichlet:0.1:min=9", 1, 1),
+        ("churn={mode='trace',trace='up.csv'}", 1, 1),
+        ("measure.alone=true", 1, 1),
+    ],
+)
+def test_runs_of_0_5_are_kept_unless_corrected_or_compared_with_new_ones(over, finished, repeated):
+    Path("old.toml").write_text("nodes = 2\ntask = 'digits-numpy'\nduration.seconds = 1")
+    Path("up.csv").write_text("node,at,up\n1,0.5,1")
+    runs = plan_sweep("old.toml", [over]).runs
+    done = {run.id: {"versions": {"p2pfl": "0.5.0"}} for run in runs[:finished]}
+    assert len(outdated(Path("out"), runs, done)) == repeated
+
+
+def test_what_a_script_sets_on_the_tasks_module_holds_for_its_scenario_only(caplog):
+    Path("knobs.py").write_text("ROWS = 40")
+    Path("line.py").write_text("import knobs" + TASK.replace("len(targets)", "knobs.ROWS"))
+    Path("few.py").write_text(
+        "import knobs\nfrom p2pfl.scenario import Scenario\nknobs.ROWS = 7\n"
+        "def scenario():\n"
+        "    knobs.LATE = 1\n"
+        "    return Scenario(nodes=1, task='line.py', duration={'seconds': 0.3})\n"
+    )
+    few = load("few.py")
+    plain = few.model_copy(update={"code": None})
+    assert [figures(play(one))["metrics.rows"] for one in (few, plain, few)] == [7, 40, 7]
+    assert "sets LATE on a module" in caplog.text
+
+
 def test_a_sweep_refuses_an_unknown_rule_before_any_run():
     with pytest.raises(ConfigError, match="did you mean 'never'"):
         plan_sweep("apart.py", ["gossip.mixing_rule=staleness,nevr"])

@@ -10,7 +10,8 @@
 
 A run that has a summary is skipped, so a sweep can be resumed or extended with more seeds. Its ID
 includes a digest of its scenario and files (`sweep_ids.py`), so a result is never reused for other
-settings. It is kept across upgrades, but not once its inputs have changed.
+settings. It is kept across upgrades, but not once its inputs have changed or its result has been
+corrected. Another release's summary then stays beside the new one, as `summary-VERSION.json`.
 
 `workers.py` executes the runs, `sweep_table.py` aggregates their results.
 """
@@ -38,7 +39,7 @@ from p2pfl.errors import CodeError, ConfigError
 from p2pfl.node import check_config
 from p2pfl.scenario.engine.caveats import caveats
 from p2pfl.scenario.engine.churn import initially_absent, scenario_step_times
-from p2pfl.scenario.load import common_config, load
+from p2pfl.scenario.load import common_config, load, topology_rule
 from p2pfl.scenario.own_code import has_code, with_names_of
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.sweep.inputs import Stamps
@@ -323,7 +324,7 @@ def _read_summary(path: Path) -> Summary | None:
     return summary if isinstance(summary.get("figures"), dict) else None
 
 
-def outdated(path: Path, runs: Iterable[Run], done: Mapping[str, Summary]) -> dict[str, str]:
+def outdated(path: Path, runs: Sequence[Run], done: Mapping[str, Summary]) -> dict[str, str]:
     """Say, by id, why finished runs may no longer be what their scenario gives."""
     stamps = Stamps()
 
@@ -338,7 +339,31 @@ def outdated(path: Path, runs: Iterable[Run], done: Mapping[str, Summary]) -> di
 
     finished = (run for run in runs if run.id in done)
     reasons = {run.id: why(run.cell.scenario, done[run.id].get("inputs")) for run in finished}
+    old = [run for run in runs if run.id in done and is_before_0_6(done[run.id])]
+    for run in old:
+        reasons[run.id] = reasons[run.id] or _correction(run.cell.scenario)
+    if len(old) < len(runs) or any(reasons.values()):
+        for run in old:
+            reasons[run.id] = reasons[run.id] or "runs from before 0.6 do not compare with new ones"
     return {name: reason for name, reason in reasons.items() if reason}
+
+
+def is_before_0_6(summary: Summary) -> bool:
+    """Whether a run has scored the nodes' own models, and lacks the corrections of that release."""
+    return re.match(r"0\.[1-5]\.", version_of(summary)) is not None
+
+
+def _correction(scenario: Scenario) -> str:
+    """Name a setting of the scenario that releases before 0.6 got wrong; empty if it has none."""
+    rule = topology_rule(scenario)
+    uses = {
+        "listed links": rule.links,
+        rule.text: common_config(scenario).gossip != scenario.node.gossip,
+        "churn.trace": scenario.churn.trace,
+        "a partition's :min=": ":min=" in scenario.task.partition,
+        "measure.alone": scenario.measure.alone,
+    }
+    return next((f"0.6 has corrected runs with {what}" for what, used in uses.items() if used), "")
 
 
 def version_of(summary: Summary) -> str:
@@ -410,6 +435,10 @@ def _store(run: Run, future: Future[Summary], folder: Path) -> Outcome:
     with atomic_write(record) as file:
         file.write(json.dumps(inputs, indent=2).encode())
     text = json.dumps({"format": FORMAT, **summary}, indent=2, allow_nan=False)
+    earlier = _read_summary(folder / SUMMARY)
+    if earlier and version_of(earlier) != version_of(summary):  # this release cannot repeat it
+        version = re.sub(r"[^\w.]", "_", version_of(earlier))
+        (folder / SUMMARY).replace(folder / f"summary-{version}.json")
     with atomic_write(folder / SUMMARY) as file:
         file.write(text.encode() + b"\n")
     (folder / ERROR).unlink(missing_ok=True)

@@ -29,7 +29,7 @@ from p2pfl.scenario.output import wording
 from p2pfl.scenario.output.tables import json_number
 from p2pfl.scenario.spec import Bound
 from p2pfl.scenario.spec.measures import METRIC
-from p2pfl.scenario.sweep.sweep import Axis, Cell, Sweep, version_of
+from p2pfl.scenario.sweep.sweep import Axis, Cell, Sweep, is_before_0_6, version_of
 from p2pfl.scenario.sweep.workers import Summary
 from p2pfl.support.units import count_text
 
@@ -140,6 +140,11 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
             for name, value in figures(summary).items():
                 measured.setdefault(name, []).append(value)
         said = _notes_of(summaries)
+        if any(map(is_before_0_6, summaries)):
+            said.append(
+                "runs from before 0.6 score the nodes' own models and lack later corrections; a "
+                "new --out computes them anew"
+            )
         hashes = tuple(summary.get("event_hash", "") for summary in summaries)
         if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
             said.append(f"its nodes did exactly the same as with {twin}")
