@@ -23,6 +23,7 @@ def test_suspects_and_rumoured_peers_are_members_but_no_trainers():
     assert [*filter(table.is_member, "bcdef")] == ["b", "c", "e"]
     assert [*filter(table.has_met, "bcdef")] == ["b", "c"]
     assert table.present() == ["a", "b", "c", "e"]
+    assert table.unsuspected() == {"a", "b", "e"}
 
 
 def test_a_node_with_one_suspect_is_alone_but_has_a_partner():
@@ -58,3 +59,13 @@ def test_a_peer_gets_no_extensions_after_it_has_left_some_unanswered():
     assert table.reads_extensions("b")
     table.on_unanswered(packet("a", recipient="b", extensions={"new": b""}))
     assert not table.reads_extensions("b")
+    table.on_packet(packet("b", capabilities=Capability.EXTENSIONS.value), 1.0)
+    assert table.reads_extensions("b")
+
+
+def test_a_peer_that_returns_with_an_older_release_loses_its_capabilities():
+    table = table_of(view("b"))
+    table.on_packet(packet("b", capabilities=Capability.SEALS.value), 0.0)
+    assert table.supports("b", Capability.SEALS)
+    table.on_packet(packet("b"), 1.0)
+    assert not table.supports("b", Capability.SEALS)

@@ -213,3 +213,47 @@ async def test_a_static_address_that_takes_seconds_to_connect_to_is_reached(swar
     swarm.start("b2", learner(), discovery=FIRST_ONLY, train=SELDOM, around=SlowToConnect)
     await asyncio.sleep(20)
     assert A1 in verified(swarm, "b2")
+
+
+@virtual
+async def test_a_silent_static_peer_is_listed_and_warned_of_once_in_each_absence(swarm, caplog):
+    a1 = swarm.start("a1", learner(), discovery=StaticPeers(["10.0.0.2:1"]), train=SELDOM)
+    await asyncio.sleep(10)
+    assert a1.incompatible.others["10.0.0.2:1"].text.startswith("given as a peer, but")
+    swarm.start("b2", learner(), discovery=NOBODY, train=SELDOM)
+    await asyncio.sleep(15)
+    assert (a1.incompatible.others, caplog.text.count("still trying")) == ({}, 1)
+    await swarm.stop("b2")
+    await asyncio.sleep(20)
+    assert caplog.text.count("still trying") == 2
+
+
+@virtual
+async def test_live_peers_displace_old_ones_in_checkpoints_and_invitations(swarm):
+    a1, _ = swarm.start_all(2, learner(), train=SELDOM)
+    await asyncio.sleep(2)
+    a1.peers.last_addresses |= {f"{number:08x}": "10.8.0.1:1" for number in range(100)}
+    remembered = a1.peering.remembered_peers()
+    assert (len(remembered), remembered[B2]) == (64, "10.0.0.2:1")
+    assert a1.peering.seeds() == ["10.0.0.2:1"]
+
+
+@virtual
+async def test_a_peer_of_another_swarm_is_listed_while_it_is_announced(swarm):
+    seen = PeerAnnouncement(("10.7.0.1:1",), B2, "kitchen")
+    manual = ManualDiscovery(seen)
+    node = swarm.start("a1", learner(), discovery=manual, around=CountingTransport)
+    await asyncio.sleep(1)
+    assert node.incompatible.others["10.7.0.1:1"].swarm == "kitchen"
+    manual.announce(replace(seen, gone=True))
+    await asyncio.sleep(1)
+    assert (node.incompatible.others, node.transport.requests) == ({}, {})
+
+
+@virtual
+async def test_a_newcomer_takes_the_model_when_it_meets_a_peer_before_any_exchange(swarm):
+    a1 = swarm.start_averaging("a1", np.full(4, 7, np.float32), discovery=NOBODY)
+    b2 = swarm.start("b2", learner(), discovery=FIRST_ONLY)
+    a1.mode.train = b2.mode.train = asyncio.Event().wait
+    await asyncio.sleep(2)
+    assert b2.state.x.tolist() == [7] * 4
