@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
@@ -14,7 +14,6 @@ from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.hooks import Keeping, Run
-from p2pfl.node.mode import Mode
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.rpc import Rpc
@@ -25,6 +24,9 @@ from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.node.training.progress import Progress
 from p2pfl.ports import Clock, Learner, Transport
+
+if TYPE_CHECKING:
+    from p2pfl.node.mode import Mode
 
 
 class Components(Protocol):

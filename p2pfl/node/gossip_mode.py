@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -12,10 +12,12 @@ from p2pfl.core.results.provenance import UNKNOWN, Provenance
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.hooks import Run, Service
-from p2pfl.node.mode import Routine
 from p2pfl.node.training.trainer import Trainer
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, Executor
+
+if TYPE_CHECKING:
+    from p2pfl.node.mode import Routine
 
 
 class GossipMode:

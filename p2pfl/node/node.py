@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -30,7 +31,6 @@ from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.gossip_mode import GossipMode
 from p2pfl.node.hooks import Run
 from p2pfl.node.lifetime import Lifetime, PeerTasks
-from p2pfl.node.mode import Mode
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import OneWayLinks
@@ -60,6 +60,9 @@ from p2pfl.ports import (
     Transport,
     with_defaults,
 )
+
+if TYPE_CHECKING:
+    from p2pfl.node.mode import Mode
 
 
 class Node:
