@@ -149,10 +149,10 @@ async def test_the_cursor_stays_on_its_node_and_its_curve_stands_out() -> None:
 async def test_the_help_explains_keys_and_columns() -> None:
     async with shown(view(0)) as (app, pilot):
         await pilot.press("question_mark")
-        await until(pilot, lambda: "right answers" in text(app))
+        await until(pilot, lambda: "own model" in text(app))
         assert "reverse" in text(app)
         await pilot.press("question_mark")
-        await until(pilot, lambda: "right answers" not in text(app))
+        await until(pilot, lambda: "own model" not in text(app))
 
 
 @pytest.mark.parametrize("keys", [["ctrl+c"], ["slash", "x", "ctrl+c"], ["tab", "q"]])
