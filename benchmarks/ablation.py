@@ -1,9 +1,10 @@
 """What each stage and special case of the update rule gains: it is switched off, alone.
 
-    python benchmarks/ablation.py               all parts, about 6 minutes
-    python benchmarks/ablation.py correction    one of stages, momentum, correction, staleness
+    python benchmarks/ablation.py               all parts, about 20 minutes
+    python benchmarks/ablation.py correction    one of race, stages, momentum, correction, staleness
 
-Nodes train a perceptron on digits in the simulator. A run's score is the nodes' mean accuracy over
+The part `race` has the figures of `race.py` on two of its fleets. The others provoke what a guard
+is for, with a perceptron on digits. There a run's score is the nodes' mean accuracy over
 its second half, in percent. `loss` is how much of it goes without the rule: the mean and standard
 error over three seeds that were not used for tuning, each compared with itself. `distance` is the
 factor by which the nodes' models are then farther apart.
@@ -22,10 +23,15 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+import _race_swarm
 import numpy as np
+from _race_course import DEBIAN_DATA, FLEETS, Course
 from _report import progress, run_parts
 from optimizer import OPTIMIZERS, SCENARIO, TASK
+from race import OURS, SETTINGS, Figures, figures
 
+from p2pfl.config import NodeConfig
+from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.scenario.load import load
 from p2pfl.scenario.sim_engine.stage_sim import simulate
 
@@ -52,6 +58,8 @@ CASES = {
 }
 """Changes of `optimizer.SCENARIO`, in which five nodes have two classes each."""
 UPDATE = "p2pfl.core.update."
+FULL_WEIGHT = {"p2pfl.core.exchange.weighting.mixing_weight": lambda tau, weight, **_: weight}
+RACE_SECONDS = {"spread": 8, "churn": 30}
 
 
 @dataclass(frozen=True)
@@ -114,6 +122,37 @@ def rows(switches: Mapping[str, Switch]) -> list[dict[str, Any]]:
     return found
 
 
+def race_figures(fleet: str, seed: int, tables: dict[str, Any], names: dict[str, Any]) -> Figures:
+    """Run a shortened race with these tables of the configuration, and these names replaced."""
+    shortened = FLEETS[fleet]._replace(seconds=RACE_SECONDS[fleet])
+    course = Course(shortened, seed, SETTINGS[fleet][OURS]["learning_rate"], DEBIAN_DATA)
+    with one_thread(), ExitStack() as patches:
+        for name, value in names.items():
+            patches.enter_context(patch(name, value))
+        return figures(_race_swarm.run(course, NodeConfig.model_validate(tables))[OURS])
+
+
+def race() -> list[dict[str, Any]]:
+    """The rules that shape the model which users get."""
+    changes: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
+        "none": ({}, {}),
+        "no stages": ({"train": {"momentum": 0}}, {}),
+        "every model counts as stale": ({}, {UPDATE + "momentum.FRESH_RATE": 0}),
+        "every model counts as fresh": ({}, {UPDATE + "momentum.FRESH_WEIGHT": 1e-9}),
+        "correction at full rate": ({}, {UPDATE + "correction.FULL_RATE_NODES": math.inf}),
+        "no replacement": ({"gossip": {"missed_cycles": 0}}, {}),
+        "no discount": ({}, FULL_WEIGHT),
+    }
+    found = []
+    for change, (tables, names) in changes.items():
+        progress(change)
+        for fleet in RACE_SECONDS:
+            runs = [race_figures(fleet, seed, tables, names) for seed in SEEDS]
+            mean = Figures(*np.mean(runs, axis=0))
+            found.append({"change": change, "fleet": fleet, **mean._asdict()})
+    return found
+
+
 def stages() -> list[dict[str, Any]]:
     """The stages that the simulator's tasks have."""
     others = "drift_correction=true", "share_moments=true", "weighting=linear"
@@ -162,14 +201,13 @@ def correction() -> list[dict[str, Any]]:
 
 def staleness() -> list[dict[str, Any]]:
     """The rules of exchanges for late and old models."""
-    full_weight = {"p2pfl.core.exchange.weighting.mixing_weight": lambda tau, weight, **_: weight}
     return rows(
         {
-            "discount": Switch("jitter", names=full_weight),
+            "discount": Switch("jitter", names=FULL_WEIGHT),
             "replacement": Switch("return", ("gossip.missed_cycles=0",)),
         }
     )
 
 
 if __name__ == "__main__":
-    run_parts(__doc__, [stages, momentum, correction, staleness], ["numpy"])
+    run_parts(__doc__, [race, stages, momentum, correction, staleness], ["numpy"])

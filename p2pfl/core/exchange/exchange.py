@@ -527,15 +527,16 @@ class GossipState(Replica):
 
     def _watched(self, step: Step, peer: str, flow: Flow, peers_pace: float) -> Step:
         """Return the step of a flow, from which the update rule and the estimate learn."""
-        part = flow.payload.part
-        step = self.rule.watch_flow(step, self.x, part, peers_pace)
+        part, carried = flow.payload.part, _carried(flow.payload)
+        mixed_weight = flow.weight * carried * flow.payload.size / self.x.size
+        step = self.rule.watch_flow(step, self.x, part, peers_pace, mixed_weight)
         nodes = 1 + self.surroundings.degrees(peer)[0]
         if self.robust is not None:
             # The filter bounds a liar's flow, not the weight that it claims. So here the estimate
             # is an average of the own model, which no peer can move farther than the model itself.
             reach = 1.0
         else:  # a tiny weight would blow up the flow's rounding
-            weight = max(flow.weight, _WEIGHT_SEEN_MIN) * _carried(flow.payload)
+            weight = max(flow.weight, _WEIGHT_SEEN_MIN) * carried
             reach = self.surroundings.share_of_others(peer, nodes) / weight
         return self.mean.watch(step, self.x, part, reach=reach, nodes=nodes, age=self.age)
 

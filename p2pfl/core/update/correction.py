@@ -4,10 +4,12 @@ The control variate of ProxSkip (Mishchenko, Malinovsky, Stich, Richtárik, ICML
 arXiv:2202.09357), learnt from a node's flows. Each local step subtracts eta c; after a cycle, in
 each block of values that had a flow F,
 
-    c = (1 - LEAK) c - GAIN p F / (eta K G)
+    c -= rate (LEAK c + GAIN p F / (eta K G))
 
 - A flow changes its two ends oppositely, so the corrections cancel in the swarm's mean. That needs
   both ends to learn from it: flows with a peer that does not correct are left out (`exclude`).
+- The rate falls from 1 as the swarm grows. So does 1 - beta, and momentum amplifies c like
+  any other part of a step: at the full rate the two overshoot together.
 - c leaks, so that crashes and departures leave no lasting bias.
 - G is the gap between flows, in cycles, because parts mix a block rarely. It is the mean over all
   blocks: the gaps of one block differ between the ends, whose corrections would then not cancel.
@@ -27,10 +29,12 @@ import numpy as np
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import BLOCK, Part, Step, Values
-from p2pfl.core.update.stage import Stage
+from p2pfl.core.update.stage import Factors, Stage, SwarmView
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Exchange, Packet, QueryOutcome
 
 GAIN = 0.15
+FULL_RATE_NODES = 3
 LEAK = 0.015
 JUMP = 2.0
 """Flows count up to this multiple of the mean norm of a training update, or of earlier flows."""
@@ -43,6 +47,8 @@ PACE_MIN = 0.1
 SETTLING_CYCLES = 2
 """After a start or a pause, flows make up for the absence and say nothing about the data."""
 
+_LEAST_RATE_NODES = 10
+"""From so many on, beta stays as it is."""
 _FASTEST_KEPT = 0.95
 _STEPPING_CYCLES = 4.0
 _GAP_SMOOTHING = 0.2
@@ -114,6 +120,8 @@ class DriftCorrection(Stage):
     def __init__(self, size: int, term: Vector | None = None) -> None:
         self.pace = Pace()
         self._size = size
+        self._rate = 1.0
+        self._updates_at_full_rate = 0
         self._resets = 0
         self.reset()
         self.term = term
@@ -129,6 +137,21 @@ class DriftCorrection(Stage):
         self._excluded: Vector | None = None
         self._has_counted = False
         self._has_excluded = False
+
+    def adjust(self, factors: Factors, swarm: SwarmView) -> None:
+        """Choose the rate. It must be the same at all nodes, or the corrections do not cancel."""
+        if self._updates_at_full_rate:
+            self._updates_at_full_rate -= 1
+            self._rate = 1.0
+        else:
+            nodes = min(1 + len(swarm.trainers), _LEAST_RATE_NODES)
+            self._rate = min(FULL_RATE_NODES / nodes, 1)
+
+    def on_packet(self, packet: Packet, now: float) -> None:
+        """Match a peer of release 0.5 or earlier, for as long as c remembers its flow."""
+        is_scaled = packet.capabilities & Capability.SCALED_CORRECTION.value
+        if not is_scaled and _PACE_EXTENSION in packet.extensions:
+            self._updates_at_full_rate = round(1 / LEAK)
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """Measure the pace."""
@@ -197,7 +220,7 @@ class DriftCorrection(Stage):
                 self.term = np.zeros(self._size, np.float32)
             return None
         self._waited += 1
-        gain = GAIN * self.pace.relative / rates if rates > 0 else 0.0
+        gain = self._rate * GAIN * self.pace.relative / rates if rates > 0 else 0.0
         return CorrectionUpdate(self, self.term, delta, gain)
 
 
@@ -226,6 +249,7 @@ class CorrectionUpdate:
         self._owner = owner
         self._delta = delta
         self._gain = gain
+        self._after_leak = np.float32(1 - owner._rate * LEAK)
         self._waited = owner._waited
         self._gap = owner._gap
         least = np.minimum.reduce(self._waited)
@@ -268,9 +292,9 @@ class CorrectionUpdate:
         if np.count_nonzero(has_flow) == has_flow.size:
             gap += _GAP_SMOOTHING * (waited - gap)
             waited[:] = 0
-            term *= np.float32(1 - LEAK)
+            term *= self._after_leak
         else:
-            kept = np.where(has_flow, np.float32(1 - LEAK), np.float32(1))
+            kept = np.where(has_flow, self._after_leak, np.float32(1))
             overdue = np.where(has_flow, 0, waited - OVERDUE_GAPS * gap)
             kept[overdue > 0] = FADE
             kept[overdue > _FADED_CYCLES] = 0

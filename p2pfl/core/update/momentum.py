@@ -1,7 +1,9 @@
 """Quasi-global momentum: an estimate of the swarm's descent direction that needs no traffic.
 
 Lin, Karimireddy, Stich, Jaggi: Quasi-Global Momentum, ICML 2021, arXiv:2102.04761, algorithm 1,
-with two additions:
+with three additions:
+- It learns faster while the model is fresh (`FRESH_RATE`). At the paper's rate of 1 - beta it takes
+  1 / (1 - beta)^2 updates to build up, which is a hundred among ten nodes.
 - Momentum is applied and updated only if an exchange happened since the last cycle. Otherwise a
   node that rarely mixes accelerates along its own data (PROTOCOL section 1).
 - Movement is clipped (`JUMP`). Mixing after an absence makes the weights jump, and momentum along
@@ -18,6 +20,7 @@ from collections.abc import Callable, Iterator
 
 import numpy as np
 
+from p2pfl.core.durations import SMOOTHING
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import CHUNK, Vector, chunks, read_only, squared
 from p2pfl.core.update.correction import CorrectionUpdate
@@ -26,12 +29,21 @@ from p2pfl.core.update.stage import Factors, Stage, SwarmView
 
 JUMP = 2.0
 """Movement is clipped to this multiple of the mean training update's norm."""
+FRESH_WEIGHT = 1.0
+"""A model is fresh if it takes part in two full averages for each update."""
+FRESH_RATE = 1 / 3
+"""The rate at which m learns in a fresh model, whose movement is the swarm's. A stale one moves
+along its own data, and diverges at such a rate (`benchmarks/ablation.py`)."""
 
 
 class QuasiGlobalMomentum:
     """The momentum m of PROTOCOL section 3, stored as `drift`, the term a step uses.
 
     That is beta m, plus the drift correction if there is one: their sum costs no further array.
+
+    Attributes:
+        freshness: the weight that flows have lately mixed into the model for each update. It is
+            small with slow lines, small parts or few peers awake.
     """
 
     def __init__(
@@ -41,6 +53,7 @@ class QuasiGlobalMomentum:
         self.drift = drift if beta else None
         self.previous = previous
         self.update_norm = 0.0
+        self.freshness = 0.0
 
     def reset(self) -> None:
         """Discard the momentum after the weights were replaced."""
@@ -62,7 +75,7 @@ class QuasiGlobalMomentum:
     ) -> Iterator[None]:
         """Update the momentum with the movement since the previous cycle.
 
-        m = beta m + (1 - beta) (x_previous - x) / (eta K), only if `mixed`; see `JUMP`.
+        m += rate ((x_previous - x) / (eta K) - m), only if `mixed`; see `JUMP` and `FRESH_RATE`.
 
         Args:
             x: (d,) float32, after the update was added.
@@ -104,12 +117,13 @@ class QuasiGlobalMomentum:
                 yield
         if correction is not None:
             correction.clip(self.update_norm)
+        rate = max(1 - self.beta, FRESH_RATE * min(self.freshness / FRESH_WEIGHT, 1))
         share = 0.0
         if mixed:
             scale = 1.0
             if moved_squared > (JUMP * self.update_norm) ** 2:
                 scale = JUMP * self.update_norm / math.sqrt(moved_squared)
-            share = scale * self.beta * (1 - self.beta) / (learning_rate * steps)
+            share = scale * self.beta * rate / (learning_rate * steps)
         for at in chunks(x.size):
             part = None if drift is None else drift[at]
             if correction is not None:
@@ -119,7 +133,7 @@ class QuasiGlobalMomentum:
             if part is not None and mixed:
                 moved = moved if is_one_chunk else previous[at] - x[at]
                 moved *= np.float32(share)
-                part *= np.float32(self.beta)
+                part *= np.float32(1 - rate)
                 part += moved
             if part is not None and correction is not None:
                 part += correction.term[at]
@@ -138,6 +152,9 @@ class Momentum(Stage):
 
     Args:
         beta_among: returns beta for so many nodes that train.
+
+    Attributes:
+        mixed_weight: of the flows since the latest update, each times its share of the model.
     """
 
     def __init__(
@@ -147,6 +164,7 @@ class Momentum(Stage):
         self.delay = delay
         self.is_on = estimate.beta > 0
         self._beta_among = beta_among
+        self.mixed_weight = 0.0
         self.ignore_mixes(0)
 
     def ignore_mixes(self, mixes: int) -> None:
@@ -163,6 +181,8 @@ class Momentum(Stage):
         """Return whether the estimate learns from the cycle that has ended."""
         has_mixed = mixes > self._mixes_at_end
         self._mixes_at_end = mixes
+        self.estimate.freshness += SMOOTHING * (self.mixed_weight - self.estimate.freshness)
+        self.mixed_weight = 0.0
         self.delay.on_cycle(has_mixed=has_mixed)
         return has_mixed or self.delay.is_between_flows
 

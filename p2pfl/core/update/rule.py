@@ -177,8 +177,11 @@ class UpdateRule:
         """Return the local steps per second; 0 unless the node learns from flows."""
         return 0.0 if self.correction is None else self.correction.pace.steps_per_s(now)
 
-    def watch_flow(self, step: Step, x: Vector, part: bytes, peers_pace: float) -> Step:
+    def watch_flow(
+        self, step: Step, x: Vector, part: bytes, peers_pace: float, mixed_weight: float = 0.0
+    ) -> Step:
         """Return the step of a flow into a part of x; see `DriftCorrection.watch_flow`."""
+        self.momentum.mixed_weight += mixed_weight
         if self.correction is None:
             return step
         return self.correction.watch_flow(step, x, part, peers_pace)

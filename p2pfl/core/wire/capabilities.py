@@ -33,6 +33,8 @@ class Capability(IntFlag):
     """Says with its weights who has trained them; announced by a node that seals."""
     TRAINERS_OF_RUN = 1 << 14
     """Counts those trainers anew in each run, and says with its weights which run that is."""
+    SCALED_CORRECTION = 1 << 15
+    """Learns its drift correction more slowly in a larger swarm."""
 
 
 _OF_SOME = (

@@ -1,6 +1,7 @@
 """Drift correction against its formula, and what it must not learn from."""
 
 import math
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -9,6 +10,8 @@ from p2pfl.core.parameters import CHUNK
 from p2pfl.core.parameters.parts import BLOCK
 from p2pfl.core.update import correction
 from p2pfl.core.update.correction import DriftCorrection, Pace, pack_pace, unpack_pace
+from p2pfl.core.update.stage import Factors, SwarmView
+from p2pfl.core.wire.capabilities import ALL, Capability
 from tests.core.world import gossip_state, make_request, normal, run_all
 
 ETA = 0.1
@@ -137,3 +140,32 @@ def test_an_absurd_pace_is_no_offer(claim):
     assert unpack_pace(pack_pace(2.5)) == 2.5
     assert unpack_pace(pack_pace(claim)) == 0
     assert unpack_pace({"pace": b"x"}) == 0
+
+
+def gain_among(state, nodes, seq=0):
+    """The share of the full gain with which one flow is learnt."""
+    state.correction.term[:] = 0
+    state.correction.adjust(Factors(), SwarmView(None, dict.fromkeys(range(nodes - 1)), (), 0))
+    flow = 0.1 * normal(SIZE, 1)
+    receive(state, flow, peers_pace=STEPS, seq=seq)
+    train(state)
+    return np.linalg.norm(state.correction.term) / np.linalg.norm(expected(flow))
+
+
+@pytest.mark.parametrize(("nodes", "share"), [(2, 1), (3, 1), (6, 0.5), (10, 0.3), (100, 0.3)])
+def test_a_larger_swarm_learns_its_corrections_more_slowly(nodes, share):
+    assert gain_among(correcting(), nodes) == pytest.approx(share, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("capabilities", "pace", "share"),
+    [(ALL, STEPS, 0.5), (Capability.EXTENSIONS, 0, 0.5), (Capability.EXTENSIONS, STEPS, 1)],
+)
+def test_the_gain_matches_that_of_an_older_peer_until_it_is_gone(capabilities, pace, share):
+    state = correcting()
+    packet = SimpleNamespace(capabilities=capabilities, extensions=pack_pace(pace))
+    state.rule.on_packet(packet, now=0)
+    assert gain_among(state, 6) == pytest.approx(share, rel=1e-3)
+    for _ in range(100):
+        state.correction.adjust(Factors(), SwarmView(None, {}, (), 0))
+    assert gain_among(state, 6, seq=1) == pytest.approx(0.5, rel=1e-3)

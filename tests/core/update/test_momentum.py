@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.core.update.momentum import QuasiGlobalMomentum
-from tests.core.world import gossip_state, run_all
+from tests.core.world import gossip_state, make_request, run_all
 
 ETA = 0.05
 TARGET = np.array([3.0, -1.0, 0.5, 8.0])
@@ -154,3 +154,26 @@ def test_a_jump_enters_momentum_clipped_to_twice_the_update_norm() -> None:
     run_all(momentum.learn(x, 0.1, 1, mixed=True, update_norm=0.5))
     assert momentum.drift is not None
     assert np.linalg.norm(momentum.drift) == pytest.approx(0.9 * 0.1 * 2 * 0.5 / 0.1, rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("beta", "freshness", "rate"),
+    [(0.9, 0.1, 0.1), (0.9, 0.6, 0.2), (0.9, 4, 1 / 3), (0.5, 4, 0.5)],
+)
+def test_momentum_learns_faster_in_a_fresh_model(beta, freshness, rate):
+    x = np.zeros(3, np.float32)
+    momentum = QuasiGlobalMomentum(beta, drift=x + beta, previous=x + 3)
+    momentum.freshness = freshness
+    run_all(momentum.learn(x, 1.0, 1, mixed=True))
+    assert momentum.drift / beta == pytest.approx(1 + rate * (3 - 1))
+
+
+@pytest.mark.parametrize("flows", [0, 1, 2])
+def test_freshness_is_the_weight_mixed_in_for_each_update(flows):
+    state = gossip_state(np.zeros(4, np.float32), beta=0.9)
+    for cycle in range(40):
+        for flow in range(flows):
+            request = make_request(state.x + 1, seq=2 * cycle + flow, age=state.age)
+            run_all(state.on_request("aa", 1, request, newest_steps=0, now=0)[-1])
+        run_all(state.apply(np.ones(4, np.float32), 1, ETA, state.lineage))
+    assert state.momentum.freshness == pytest.approx(0.5 * flows, abs=0.01)
