@@ -191,10 +191,11 @@ async def test_static_peers_in_a_chain_learn_of_each_other(nodes: Nodes) -> None
 # --- leaving -------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 0), (signal.SIGHUP, 129)])
+@pytest.mark.parametrize(("name", "code"), [("SIGINT", 0), ("SIGHUP", 129)])
 async def test_a_signalled_node_saves_and_announces_that_it_leaves(
-    nodes: Nodes, number: signal.Signals, code: int
+    nodes: Nodes, name: str, code: int
 ) -> None:
+    number = signal.Signals[name]
     if signal.getsignal(number) is signal.SIG_IGN:
         pytest.skip("needs a run without nohup, under which nodes ignore a hangup")
     anna, boris = start(nodes, 2)
