@@ -528,7 +528,7 @@ class GossipState(Replica):
     def _watched(self, step: Step, peer: str, flow: Flow, peers_pace: float) -> Step:
         """Return the step of a flow, from which the update rule and the estimate learn."""
         part, carried = flow.payload.part, _carried(flow.payload)
-        mixed_weight = flow.weight * carried * flow.payload.size / self.x.size
+        mixed_weight = min(flow.weight, 1) * carried * flow.payload.size / self.x.size
         step = self.rule.watch_flow(step, self.x, part, peers_pace, mixed_weight)
         nodes = 1 + self.surroundings.degrees(peer)[0]
         if self.robust is not None:

@@ -139,7 +139,7 @@ class DriftCorrection(Stage):
         self._has_excluded = False
 
     def adjust(self, factors: Factors, swarm: SwarmView) -> None:
-        """Choose the rate. It must be the same at all nodes, or the corrections do not cancel."""
+        """Choose the rate. Corrections cancel while they grow only if neighbours have the same."""
         if self._updates_at_full_rate:
             self._updates_at_full_rate -= 1
             self._rate = 1.0

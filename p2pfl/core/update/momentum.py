@@ -33,7 +33,7 @@ FRESH_WEIGHT = 1.0
 """A model is fresh if it takes part in two full averages for each update."""
 FRESH_RATE = 1 / 3
 """The rate at which m learns in a fresh model, whose movement is the swarm's. A stale one moves
-along its own data, and diverges at such a rate (`benchmarks/ablation.py`)."""
+along its own data, and ends up to a point lower at such a rate."""
 
 
 class QuasiGlobalMomentum:
