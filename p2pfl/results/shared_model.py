@@ -105,6 +105,7 @@ class SharedModel:
         self._late_updates = 0
         self._activity = Activity(me, peers, clock())
         self._mixes_at_copy = state.mixes
+        self._whole_at = math.inf
         self._observed_age = state.age
         self._age_with_all = -1
         self._updated_at = clock()
@@ -228,15 +229,26 @@ class SharedModel:
         self._observed_age = age
 
     async def copy_if_shared(self) -> None:
-        """Copy the mean if the swarm has trained together since the last copy."""
+        """Copy the mean if the swarm has trained together since the last copy.
+
+        A member's count of steps arrives with the first part of its model. So where models travel
+        in parts, the copy is taken again once the rest has followed.
+        """
         self.observe()
         if self._clock() - self._updated_at > _IDLE_CYCLES * self._state.cycle_s + TICK_S:
             self.contributors.on_idle()
-        is_mixed = self._state.mixes > self._mixes_at_copy
-        if not (is_mixed and self.contributors.have_trained):
-            return
-        self.contributors.advance()
-        self._mixes_at_copy = self._state.mixes
+        state, mean = self._state, self._state.mean
+        if state.mixes > self._mixes_at_copy and self.contributors.have_trained:
+            self.contributors.advance()
+            self._mixes_at_copy = state.mixes
+            self._whole_at = mean.models_seen + 1 if mean.is_in_parts else math.inf
+            await self._copy()
+        elif mean.models_seen >= self._whole_at:
+            self._whole_at = math.inf
+            if self.contributors.last and state.age == self._age_with_all:
+                await self._copy()
+
+    async def _copy(self) -> None:
         state = self._state
         before = self.model
         provenance = replace(

@@ -390,3 +390,21 @@ async def test_a_large_swarm_is_not_scanned_in_every_cycle(swarm, tmp_path):
     await asyncio.sleep(4)
     assert node.trainer.cycles > 60
     assert 8 <= len(scans) <= 24
+
+
+@pytest.mark.slow
+@virtual
+async def test_the_shared_model_has_all_parts_of_a_members_last_update(swarm, tmp_path):
+    gossip = {"codec": "float32", "part": 0.1, "exchanges_per_cycle": 1}
+    options = {"train": {"cycle_min_s": 20, "momentum": 0}, "gossip": gossip}
+    ones = np.ones(1 << 14, np.float32)
+    node, _ = (
+        start(swarm, tmp_path, name, Quadratic(target, 1.0), **options)
+        for name, target in (("a1", ones), ("b2", 3 * ones))
+    )
+    await asyncio.sleep(41)
+    assert node.keeper.shared.model.weights.mean() < 1.5
+    for _ in range(20):
+        await asyncio.sleep(0.6)
+        node.trainer.after_half()
+    assert node.keeper.shared.model.weights.mean() > 1.7

@@ -40,12 +40,15 @@ class SwarmMean:
     Attributes:
         weights: m, (d,) float32, changed in place; None until the node has mixed.
         age: that of the own model at the latest flow.
+        models_seen: how many times flows have covered the model.
+        is_in_parts: whether the latest flow covered only a part.
     """
 
     def __init__(self, weights: Vector | None = None, age: int = 0, models_seen: float = 0) -> None:
         self.weights = weights
         self.age = age
-        self._models_seen = models_seen
+        self.models_seen = models_seen
+        self.is_in_parts = False
         self._lag = self._lean = 0.0
         self._unit_steps = _alike(weights, age)
 
@@ -64,12 +67,13 @@ class SwarmMean:
             age: of x.
         """
         if self.weights is None or not self.is_current(age):
-            self.weights, self._models_seen = x.copy(), 0
+            self.weights, self.models_seen = x.copy(), 0
             self._unit_steps = _alike(x, age)
         own: Values = Part(x, part) if part else x
         mean: Values = Part(self.weights, part) if part else self.weights
-        horizon = min(1 + self._models_seen / _YOUTH, _HORIZON_PER_NODE * nodes, _HORIZON_MAX)
-        self._models_seen += own.size / x.size
+        horizon = min(1 + self.models_seen / _YOUTH, _HORIZON_PER_NODE * nodes, _HORIZON_MAX)
+        self.models_seen += own.size / x.size
+        self.is_in_parts = own.size < x.size
         has_learnt, self.age = age > self.age, age
         self._renew_outdated(self.weights, x, part, horizon)
 
@@ -105,7 +109,7 @@ class SwarmMean:
         of_units[covered] += (steps - of_units[covered]) / horizon
         if not part:
             return
-        share = _OUTDATED_AGE_AT_FIRST if self._models_seen < 1 else _OUTDATED_AGE
+        share = _OUTDATED_AGE_AT_FIRST if self.models_seen < 1 else _OUTDATED_AGE
         is_outdated = of_units < share * steps
         is_outdated[covered] = False
         of_units[is_outdated] = steps
