@@ -102,6 +102,7 @@ class SharedModel:
         self._is_written = False
         self._is_lent = False
         self._is_together = model is not None and saved.provenance.is_shared
+        self._is_churning = False
         self._late_updates = 0
         self._activity = Activity(me, peers, clock())
         self._mixes_at_copy = state.mixes
@@ -233,19 +234,27 @@ class SharedModel:
 
         A member's count of steps arrives with the first part of its model. So where models travel
         in parts, the copy is taken again once the rest has followed.
+
+        Where members come and go, all may last have trained together long ago. A goodbye then
+        keeps the mean that users were getting, and the earlier copy goes into the history.
         """
         self.observe()
         if self._clock() - self._updated_at > _IDLE_CYCLES * self._state.cycle_s + TICK_S:
             self.contributors.on_idle()
         state, mean = self._state, self._state.mean
-        if state.mixes > self._mixes_at_copy and self.contributors.have_trained:
+        names, was_churning = self.contributors.last, self._is_churning
+        self._is_churning = self._activity.come_and_go(names, self._clock())
+        if was_churning and self._activity.have_parted(names) and mean.is_current(state.age):
+            self.add_to_history()
+            await self._copy()
+        elif state.mixes > self._mixes_at_copy and self.contributors.have_trained:
             self.contributors.advance()
             self._mixes_at_copy = state.mixes
             self._whole_at = mean.models_seen + 1 if mean.is_in_parts else math.inf
             await self._copy()
         elif mean.models_seen >= self._whole_at:
             self._whole_at = math.inf
-            if self.contributors.last and state.age == self._age_with_all:
+            if names and state.age == self._age_with_all:
                 await self._copy()
 
     async def _copy(self) -> None:

@@ -348,8 +348,10 @@ async def test_where_members_come_and_go_only_a_goodbye_stops_the_mean(swarm, tm
     assert await default_while_away(3, 4, 5) == "shared"
     await default_while_away(5)
     assert await default_while_away(5) == "mean"
+    age_at_goodbye = nodes[0].state.age
     await swarm.stop("b2")
     assert await default_while_away(5) == "shared"
+    assert age_at_goodbye <= nodes[0].keeper.shared.model.age < 1.1 * age_at_goodbye
 
 
 @virtual

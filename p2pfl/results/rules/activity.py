@@ -84,11 +84,17 @@ class Activity:
         """Whether nearly all of these members train."""
         return len(self._training.intersection(nodes)) > QUORUM * len(nodes)
 
+    def have_parted(self, nodes: Collection[str]) -> bool:
+        """Whether so many of these members have said goodbye that the others are no quorum."""
+        staying = sum(not self._peers.has_left(node) for node in nodes)
+        return bool(nodes) and staying <= QUORUM * len(nodes)
+
     def come_and_go(self, nodes: Collection[str], now: float) -> bool:
         """Whether those of these members that are missing can be expected back."""
         returns = len([one for one in self._records.values() if now < one.returned_until])
         return (
             returns >= _RETURNS
-            and sum(not self._peers.has_left(node) for node in nodes) > QUORUM * len(nodes)
+            and bool(nodes)
+            and not self.have_parted(nodes)
             and len(self._training) > _REMAINING * len(nodes)
         )
