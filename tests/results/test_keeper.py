@@ -354,6 +354,21 @@ async def test_where_members_come_and_go_only_a_goodbye_stops_the_mean(swarm, tm
     assert age_at_goodbye <= nodes[0].keeper.shared.model.age < 1.1 * age_at_goodbye
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("members", "default"), [(4, "shared"), (5, "mean")])
+@virtual
+async def test_members_that_sleep_in_turn_are_waited_for_only_if_they_are_few(
+    swarm, tmp_path, members, default
+):
+    named = zip(NAMES, targets(members), strict=False)
+    nodes = [start(swarm, tmp_path, name, Quadratic(x)) for name, x in named]
+    for asleep, seconds in ((None, 3), (1, 10), (None, 3), (2, 10), (None, 3), (3, 8)):
+        for place, node in enumerate(nodes):
+            node.transport.is_unplugged = node.transport.is_asleep = place == asleep
+        await asyncio.sleep(seconds)
+    assert nodes[0].keeper.default() == default
+
+
 @virtual
 async def test_checkpoints_name_their_contributors_though_no_models_are_kept(swarm, tmp_path):
     def start_keeping_none(name, incarnation=1):

@@ -4,7 +4,7 @@ A member has stopped only if the failure detector misses it, or if it has itself
 of steps for long. Not having heard from it says nothing, in a large swarm or on a slow line.
 
 Where members come and go, some are always missing, and waiting for all would hand out old models.
-That shows when several return while others are away. A goodbye is taken for good.
+That shows when several return. A goodbye is taken for good.
 """
 
 from __future__ import annotations
@@ -22,6 +22,9 @@ _PAUSE_MIN_S = 0.3
 _PAUSE_KEPT = 0.8
 _RETURNS = 2
 """One site that restarts while another is away makes no fleet."""
+_FLEET = 5
+"""With fewer members, one has much of the data, so a return counts only while another is away.
+Absences are noticed late: that test alone misjudges six sleeping devices a quarter of the time."""
 _REMAINING = 1 / 3
 
 
@@ -58,7 +61,8 @@ class Activity:
             record = self._records[node] = known.get(node) or _Record(0, self._began_at)
             if steps != record.steps:
                 pause_s = now - record.advanced_at
-                if record.was_away and away - {node}:
+                is_of_fleet = record.steps and len(known) >= _FLEET
+                if record.was_away and (is_of_fleet or away - {node}):
                     record.returned_until = now + _PATIENCE * pause_s
                 if not record.was_away:
                     record.pause_s = max(pause_s, _PAUSE_KEPT * record.pause_s, _PAUSE_MIN_S)
