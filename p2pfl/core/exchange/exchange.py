@@ -50,7 +50,7 @@ from p2pfl.core.limits import smoothed
 from p2pfl.core.links.link_policy import LinkPolicy
 from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
 from p2pfl.core.parameters import LARGE_VALUES, Vector
-from p2pfl.core.parameters.parts import Part, Step, size_of
+from p2pfl.core.parameters.parts import FlowWatcher, Part, size_of
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
@@ -298,8 +298,9 @@ class GossipState(Replica):
         if exchange.is_settling:
             return None
         x, payload = self._values(exchange.part), flow.payload
-        subtract = subtract_flow_step(x, payload, norm)
-        subtract = self._watched(subtract, exchange.peer, flow, peers_pace)
+        subtract = subtract_flow_step(
+            x, payload, norm, self._watchers(exchange.peer, flow, peers_pace)
+        )
         if payload.codec == TERNARY:
             x = Part(self.x, exchange.part)
         exchange.is_settling = True
@@ -495,12 +496,13 @@ class GossipState(Replica):
             if is_whole:
                 self.filter.on_mixed(norm.norm / weight)
 
+        watchers = self._watchers(peer, flow, peers_pace)
         if received.codec == NEAR:
-            x = Part(self.x, received.part)
-            step = add_near_flow_step(x, received, payload, weight, self.ranges, norm)
+            part = Part(self.x, received.part)
+            step = add_near_flow_step(part, received, payload, weight, self.ranges, norm, watchers)
         else:
-            step = add_flow_step(self._values(received.part), received, weight, self._rng, norm)
-        step = self._watched(step, peer, flow, peers_pace)
+            x = self._values(received.part)
+            step = add_flow_step(x, received, weight, self._rng, norm, watchers)
         mixing = Mixing(received, step, finalize, is_reply=payload is received)
         return flow, MixResult(Outcome.FLOW, weight, tau, norm), mixing
 
@@ -525,11 +527,11 @@ class GossipState(Replica):
             self._config,
         )
 
-    def _watched(self, step: Step, peer: str, flow: Flow, peers_pace: float) -> Step:
-        """Return the step of a flow, from which the update rule and the estimate learn."""
+    def _watchers(self, peer: str, flow: Flow, peers_pace: float) -> list[FlowWatcher]:
+        """Announce a flow to the update rule and the estimate, which learn from it."""
         part, carried = flow.payload.part, _carried(flow.payload)
         mixed_weight = min(flow.weight, 1) * carried * flow.payload.size / self.x.size
-        step = self.rule.watch_flow(step, self.x, part, peers_pace, mixed_weight)
+        of_rule = self.rule.watch_flow(part, peers_pace, mixed_weight)
         nodes = 1 + self.surroundings.degrees(peer)[0]
         if self.robust is not None:
             # The filter bounds a liar's flow, not the weight that it claims. So here the estimate
@@ -538,7 +540,8 @@ class GossipState(Replica):
         else:  # a tiny weight would blow up the flow's rounding
             weight = max(flow.weight, _WEIGHT_SEEN_MIN) * carried
             reach = self.surroundings.share_of_others(peer, nodes) / weight
-        return self.mean.watch(step, self.x, part, reach=reach, nodes=nodes, age=self.age)
+        of_mean = self.mean.watch(self.x, part, reach=reach, nodes=nodes, age=self.age)
+        return [of_mean] if of_rule is None else [of_rule, of_mean]
 
     def _may_over_relax(self, request: Exchange) -> bool:
         """Whether this is a small part in the near codec, and neither end has other requests out.

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from p2pfl.core.codecs import Encoded, codec_of, near
 from p2pfl.core.events import Outcome, Refusal
 from p2pfl.core.parameters import squared
-from p2pfl.core.parameters.parts import Part, Step, Values
+from p2pfl.core.parameters.parts import FlowWatcher, Part, Step, Values
 
 STALENESS_MAX = 1e6
 """Upper bound on staleness, in cycles."""
@@ -279,7 +279,12 @@ class MixingBudget:
 
 
 def add_flow_step(
-    x: Values, received: Encoded, weight: float, rng: np.random.Generator, norm: FlowNorm
+    x: Values,
+    received: Encoded,
+    weight: float,
+    rng: np.random.Generator,
+    norm: FlowNorm,
+    watchers: Sequence[FlowWatcher] = (),
 ) -> Step:
     """Return the responder's step, which mixes a received model into `x`.
 
@@ -291,6 +296,7 @@ def add_flow_step(
         weight: c.
         rng: for codecs with stochastic rounding.
         norm: adds up the size of the flow, and may stop it.
+        watchers: see each chunk of the flow while it is in the CPU cache.
     """
     codec = codec_of(received.codec)
 
@@ -311,13 +317,21 @@ def add_flow_step(
                 codec.encode(flow, rng, data)
                 flow = codec.decode(data, size)
             x[at] += flow
+        for watch in watchers:
+            watch(at, flow, 1)
         return True
 
     return step
 
 
 def add_near_flow_step(
-    x: Part, received: Encoded, reply: Encoded, weight: float, ranges: near.Ranges, norm: FlowNorm
+    x: Part,
+    received: Encoded,
+    reply: Encoded,
+    weight: float,
+    ranges: near.Ranges,
+    norm: FlowNorm,
+    watchers: Sequence[FlowWatcher] = (),
 ) -> Step:
     """As `add_flow_step` for a request in the near codec; the flow goes into the zeroed `reply`."""
 
@@ -332,12 +346,16 @@ def add_near_flow_step(
         ranges.update(x.blocks(at), data.view(near.REPLY), is_near)
         reply.chunk(at)[:] = data
         x[at] += flow
+        for watch in watchers:
+            watch(at, flow, 1)
         return True
 
     return step
 
 
-def subtract_flow_step(x: Values, flow: Encoded, norm: FlowNorm) -> Step:
+def subtract_flow_step(
+    x: Values, flow: Encoded, norm: FlowNorm, watchers: Sequence[FlowWatcher] = ()
+) -> Step:
     """Return the initiator's step, which subtracts the responder's flow from `x`, (d,) float32.
 
     Chunks beyond the limit of `norm` are not subtracted, even if the responder added them.
@@ -349,6 +367,8 @@ def subtract_flow_step(x: Values, flow: Encoded, norm: FlowNorm) -> Step:
             if not norm.try_add(squared(values)):
                 return False
             x[at] -= values
+        for watch in watchers:
+            watch(at, values, -1)
         return True
 
     return step

@@ -19,7 +19,7 @@ import numpy as np
 from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, squared
-from p2pfl.core.parameters.parts import Part, Step, Values, unit_of, units_in, units_of
+from p2pfl.core.parameters.parts import FlowWatcher, Part, Values, unit_of, units_in, units_of
 
 _YOUTH = 6
 """A young estimate spans about one in so many of the models that it has seen."""
@@ -56,10 +56,8 @@ class SwarmMean:
         """Whether there is an estimate, and it has most of the training of a model of this age."""
         return self.weights is not None and not is_behind(self.age, age, _OUTDATED_AGE)
 
-    def watch(
-        self, step: Step, x: Vector, part: bytes, *, reach: float, nodes: int, age: int
-    ) -> Step:
-        """Return the step of a flow into a part of x, which now also updates the estimate.
+    def watch(self, x: Vector, part: bytes, *, reach: float, nodes: int, age: int) -> FlowWatcher:
+        """Return what updates the estimate from a flow into a part of x.
 
         Args:
             reach: the multiple of the flow that leads from x to the sample.
@@ -77,25 +75,19 @@ class SwarmMean:
         has_learnt, self.age = age > self.age, age
         self._renew_outdated(self.weights, x, part, horizon)
 
-        def watching(at: slice) -> bool:
-            before = own[at].copy()
-            if not step(at):
-                return False
+        def watching(at: slice, flow: Vector, sign: int) -> None:
             with np.errstate(over="ignore", invalid="ignore"):
-                move = own[at] - before
-                move *= reach
-                lean = squared(move)
-                move += before
-                move -= mean[at]
-                lag = squared(move)
+                move = own[at] - mean[at]
+                if reach != 1:  # x has moved by one flow already
+                    move += np.float32(sign * (reach - 1)) * flow
+            lag, lean = squared(move), reach**2 * squared(flow)
             if not math.isfinite(lag + lean):  # x has overflowed, and will be rolled back
-                return True
+                return
             if has_learnt:  # without new steps the models soon agree, however much they lean
                 self._lag, self._lean = smoothed(self._lag, lag), smoothed(self._lean, lean)
             haste = max(self._lag / (_LAG_PER_LEAN * self._lean), 1) if self._lean else 1
             move *= min(haste / horizon, 1)
             mean[at] += move
-            return True
 
         return watching
 

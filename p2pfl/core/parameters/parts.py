@@ -98,3 +98,5 @@ class Part:
 Values: TypeAlias = Vector | Part
 Step: TypeAlias = Callable[[slice], bool]
 """Processes one chunk; returns False to stop the flow from that chunk on."""
+FlowWatcher: TypeAlias = Callable[[slice, Vector, int], None]
+"""Gets `at`, `flow` and `sign` after `x[at] += sign * flow`. It must not change the flow."""

@@ -28,7 +28,7 @@ import numpy as np
 
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector
-from p2pfl.core.parameters.parts import BLOCK, Part, Step, Values
+from p2pfl.core.parameters.parts import BLOCK, FlowWatcher, Part, Values
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Exchange, Packet, QueryOutcome
@@ -168,25 +168,20 @@ class DriftCorrection(Stage):
         """c."""
         return {"correction": self.term}
 
-    def watch_flow(self, step: Step, x: Vector, part: bytes, peers_pace: float) -> Step:
-        """Return the step of a flow into a part of x, which is excluded unless both ends learn.
+    def watch_flow(self, part: bytes, peers_pace: float) -> FlowWatcher | None:
+        """Return what excludes a flow into a part of x; None if both ends learn from it.
 
         Args:
             peers_pace: the peer's steps per second if they do; else 0.
         """
         if peers_pace:
             self.count(peers_pace)
-            return step
-        values: Values = Part(x, part) if part else x
+            return None
         resets = self._resets
 
-        def excluding(at: slice) -> bool:
-            if self.term is None or resets != self._resets:
-                return step(at)
-            before = values[at].copy()
-            flows = step(at)
-            self.exclude(part, at, values[at] - before)
-            return flows
+        def excluding(at: slice, flow: Vector, sign: int) -> None:
+            if self.term is not None and resets == self._resets:
+                self.exclude(part, at, flow if sign > 0 else -flow)
 
         return excluding
 

@@ -27,7 +27,7 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import LARGE_VALUES, Layout, Vector, chunks, read_only
-from p2pfl.core.parameters.parts import Step
+from p2pfl.core.parameters.parts import FlowWatcher
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.gain import Gain
@@ -177,14 +177,10 @@ class UpdateRule:
         """Return the local steps per second; 0 unless the node learns from flows."""
         return 0.0 if self.correction is None else self.correction.pace.steps_per_s(now)
 
-    def watch_flow(
-        self, step: Step, x: Vector, part: bytes, peers_pace: float, mixed_weight: float = 0.0
-    ) -> Step:
-        """Return the step of a flow into a part of x; see `DriftCorrection.watch_flow`."""
+    def watch_flow(self, part: bytes, peers_pace: float, mixed_weight: float) -> FlowWatcher | None:
+        """Note a flow into a part of x; see `DriftCorrection.watch_flow`."""
         self.momentum.mixed_weight += mixed_weight
-        if self.correction is None:
-            return step
-        return self.correction.watch_flow(step, x, part, peers_pace)
+        return None if self.correction is None else self.correction.watch_flow(part, peers_pace)
 
     # --- checkpoints -----------------------------------------------------------------------------
 
