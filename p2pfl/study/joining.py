@@ -29,7 +29,7 @@ from p2pfl.study.dry_check import check_data
 from p2pfl.study.own_choices import OwnChoices
 from p2pfl.study.rosters import earlier_sums, foresee_roster
 from p2pfl.study.screen import Past, Screen, make_screen
-from p2pfl.study.settings import configure, has_roster_file, with_reading_options
+from p2pfl.study.settings import check_group, configure, has_roster_file, with_reading_options
 from p2pfl.study.study import Study, parse_study
 from p2pfl.tables.sums.listed import is_affordable
 
@@ -168,6 +168,7 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
     if study.spec is not None:
         config = with_reading_options(study, config, earlier, approved)
         fit = check_data(study.spec, config, is_resumed=not is_new)
+        check_group(study, config, fit.table)
     if budgets := find_budgets(study, config, fit):
         config = budgets.named_in(config)
         if is_new:

@@ -178,6 +178,8 @@ def _your_data(study: Study, config: DeviceConfig, fit: Fit) -> Iterator[str]:
         yield f"These count as missing values too: {', '.join(config.table.missing)}."
     if config.table.group:
         yield f"Rows with the same {config.table.group} are held out together. No id leaves."
+        if study.group and name_key(study.group) != name_key(config.table.group):
+            yield f"That column stands for the study's {study.group}."
     if study.holdout == 0:
         yield "No row is held out, so the model gets no score."
     elif study.holdout is not None:
@@ -222,6 +224,8 @@ def _warnings(study: Study, spec: Spec, fit: Fit, config: DeviceConfig) -> Itera
     table = fit.table
     for warning in table.warnings:
         yield f"{warning}."
+    if config.table.group is not None and not any(len(one.sizes) for one in table.groups):
+        yield "No row is in a group. If a person has several rows, the score may be too high."
     if study.is_pinned:
         yield from (f"{sentence}." for _, sentence in outside_sentences(table, spec))
     elif not config.table.share_stats:

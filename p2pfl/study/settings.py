@@ -7,11 +7,13 @@ setting must be the study's, so that a new key of the configuration is refused u
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 from p2pfl.build import config_from_options
 from p2pfl.config import DeviceConfig, TableConfig
+from p2pfl.config.auto import AUTO
 from p2pfl.config.configuring import put
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage import state_files
@@ -20,9 +22,10 @@ from p2pfl.node.training.privacy import study_hours
 from p2pfl.study.approval import SPEC_FILE, TASK_FOLDER, state_dir_for
 from p2pfl.study.own_choices import OwnChoices
 from p2pfl.study.study import Study
+from p2pfl.support import shell
 from p2pfl.support.text import nfc
 from p2pfl.support.units import list_text
-from p2pfl.tables.columns.table import name_key
+from p2pfl.tables.columns.table import Table, name_key
 from p2pfl.tables.spec.spec import ClassLabel
 from p2pfl.tables.task.resuming import with_earlier_options
 
@@ -68,12 +71,11 @@ def configure(study: Study, data: Path | None, own: Mapping[str, Any]) -> Device
     agreed = _config(fixed | {"name": site})
     values = dict(fixed)
     for key, value in given.items():
-        if _is_own(study, key):
-            values[key] = value
-        else:
+        if not _is_own(study, key):
             _check_agrees(study, agreed, key, value)
-            if key not in _OF_THE_STUDY:  # those keep the study's own spelling
-                values[key] = value
+        # an equal value keeps the study's own spelling
+        if _is_own(study, key) or key in _SMALLER_IS_STRICTER:
+            values[key] = value
     return _config(values)
 
 
@@ -134,7 +136,10 @@ def _check_agrees(study: Study, agreed: DeviceConfig, key: str, value: Any) -> N
     for part in key.split("."):
         if part not in getattr(type(theirs), "model_fields", ()):
             _config({"task": "any", key: value})  # it names the nearest known key
-        theirs = getattr(theirs, part, None)
+        table, theirs = theirs, getattr(theirs, part, None)
+    # A number that is given is no longer adapted, even if it equals the default.
+    if part in getattr(table, "AUTO_KEYS", ()) and (value == AUTO or type(theirs) in (int, float)):
+        theirs = AUTO
     if key == "table.kind" and study.spec is not None:
         described = (study.spec.label, *study.spec.columns)
         theirs = tuple(f"{one.name}={one.kind}" for one in described)
@@ -168,7 +173,7 @@ def with_reading_options(
         approved: the site's choices at its last approval.
 
     Raises:
-        ConfigError: an option takes a column away from the study.
+        ConfigError: an option takes a column or a missing value away from the study.
     """
     assert study.spec is not None and config.state_dir is not None
     path = Path(config.state_dir)
@@ -192,7 +197,37 @@ def with_reading_options(
     for option, names in (("--ignore", ignored), ("--group", [table.group or ""])):
         if used := [needed[key] for key in map(name_key, names) if key in needed]:
             raise ConfigError(f"{option} names '{used[0]}', but the study uses it; leave that out")
+    for kept_value, gap in product(table.not_missing, study.missing):
+        if _name_same_cells(kept_value, gap):
+            raise ConfigError(
+                f"--not-missing names '{kept_value}', but the study counts '{gap}' as missing; "
+                "give --set table.not_missing=[] in its place"
+            )
     return config.model_copy(update={"table": table})
+
+
+def check_group(study: Study, config: DeviceConfig, table: Table) -> None:
+    """Raise `ConfigError` unless the site holds its rows out by the study's groups.
+
+    Their column stays at the site, so a table that lacks it may have it under another name.
+    """
+    if study.group is None:
+        return
+    group, key = config.table.group or "", name_key(study.group)
+    rule = f"the study holds out rows with the same '{study.group}' together"
+    if name_key(group) != key and (not group or key in map(name_key, table.left_out)):
+        raise ConfigError(
+            f"{rule}, but this site has --group '{group}'; give --group {shell.quote(study.group)}"
+        )
+    if config.table.layout and not any(len(one.sizes) for one in table.groups):
+        raise ConfigError(f"{rule}, but --layout {config.table.layout} has no patient; name one")
+
+
+def _name_same_cells(first: str, second: str) -> bool:
+    """Whether two values of the form [COLUMN=]TEXT apply to some cell both."""
+    (column, _, text), (other_column, _, other) = first.rpartition("="), second.rpartition("=")
+    is_apart = column and other_column and name_key(column) != name_key(other_column)
+    return not is_apart and text.strip().casefold() == other.strip().casefold()
 
 
 def _config(values: Mapping[str, Any]) -> DeviceConfig:
@@ -224,8 +259,10 @@ def _comparable(value: Any) -> list[str]:
 
 
 def _shown(value: Any) -> str:
-    if value is None or value == ():
+    if value in (None, (), []):
         return "none"
+    if value == "":
+        return "empty"
     if isinstance(value, list | tuple):
         return list_text([str(one) for one in value], 8)
     return f"{value:g}" if isinstance(value, float) else str(value)

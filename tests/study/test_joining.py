@@ -2,12 +2,15 @@
 
 import select
 import socket
+from contextlib import suppress
+from operator import attrgetter
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from p2pfl.build import run_node, start_node
+from p2pfl.config.configuring import put
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.media import Embedder, known
 from p2pfl.media.cache import Cache
@@ -55,6 +58,7 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
         ({}, {"table": {"kind": ["age=category"]}}, "table.kind is age=category, but"),
         ({}, {"table": {"ignore": ["pulse,Age"]}}, "--ignore names 'age', but the study uses"),
         ({}, {"table": {"subgroup": ["ward"]}}, "table.subgroup is ward"),
+        ({"missing": ["-9"]}, {"table": {"not_missing": ["age=-9"]}}, "counts '-9' as missing"),
         ({}, {"swarm": "other"}, "swarm is other"),
         ({}, {"no_data": True}, "no_data is True"),
         ({}, {"roster": "r.toml"}, "roster is r.toml"),
@@ -75,6 +79,52 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
 def test_a_setting_that_disagrees_with_the_study_is_refused(tmp_path, study, own, expected):
     with pytest.raises(ConfigError, match=expected):
         checked(tmp_path, invitation_to(**study), **own)
+
+
+def visits():
+    return [row | {"visit": at // 2, "line": at} for at, row in enumerate(patients(80))]
+
+
+@pytest.mark.parametrize("study", [{}, PRIVATE | {"fault_model": "byzantine"}], ids=str)
+def test_no_empty_or_respelled_value_changes_what_a_study_fixes(tmp_path, study):
+    fixed = {"group": "visit", "missing": ["-9"], "holdout": 0.3, "minutes": 5}
+    label = {"name": "state", "kind": "category", "negative": ["well"]}
+    more = study or {"subgroups": ["ward"]}
+    invitation, rows = invitation_to(label=label, **fixed, **more), visits()
+    agreed = checked(tmp_path, invitation, rows=rows).config
+    keys = """
+        swarm study task fault_model seal privacy privacy.epsilon privacy.members stop stop.minutes
+        stop.members stop.sites table table.label table.negative table.kind table.spec table.outline
+        table.holdout table.subgroup table.group train.momentum train.cycle_target_s
+    """
+    for key in keys.split():
+        usual = attrgetter(key)(agreed)
+        same = [] if key == "table.group" else [usual.upper() if isinstance(usual, str) else usual]
+        for value in ("", " ", [], [""], None, "none", 0, False, *same):
+            put(own := {}, key, value)
+            with suppress(ConfigError):
+                assert checked(tmp_path, invitation, rows=rows, **own).config == agreed, own
+    for empty in ("", []):
+        site = checked(tmp_path, invitation, rows=rows, table={"missing": empty})
+        assert "-9" in site.config.table.missing
+
+
+def test_a_site_names_its_own_group_only_if_its_table_lacks_the_studys(tmp_path):
+    def site(of_study, **table):
+        return checked(tmp_path, invitation_to(group=of_study), rows=visits(), table=table)
+
+    for table in ({"group": "line"}, {"group": "line", "ignore": ["visit"]}):
+        with pytest.raises(ConfigError, match="give --group visit"):
+            site("visit", **table)
+    assert "stands for the study's stay" in said(site("stay", group="visit"), "Your data")
+    ignoring = site("visit", ignore=["visit"])
+    assert "No row is in a group" not in said(ignoring, "Warnings")
+    ungrouped = site(None, group="")
+    assert "No row is in a group" in said(ungrouped, "Warnings")
+    ungrouped.approve()
+    with pytest.raises(ConfigError, match="has --group ''; give --group visit"):
+        site("visit")  # an amendment, which finds the option of the earlier approval
+    assert site("visit", group="visit").config.table.group == "visit"
 
 
 def test_what_the_node_would_refuse_is_refused_before_the_approval(tmp_path):
@@ -435,6 +485,10 @@ def test_a_folder_is_checked_by_the_studys_classes_without_embedding_it(tmp_path
     assert not site.state_dir.exists()
     with pytest.raises(ConfigError, match="the study needs a table with age, ward"):
         check(invitation_to(), tmp_path / "notes", own)
+    grouped = invitation_to(columns=columns, group="subject"), tmp_path / "notes"
+    assert check(*grouped, own | {"table": {"layout": "patient/class"}}).config.table.group
+    with pytest.raises(ConfigError, match="--layout other/class has no patient"):
+        check(*grouped, own | {"table": {"layout": "other/class"}})
 
 
 def test_visits_that_the_authors_node_would_hold_out_together_are_so_at_every_site(tmp_path):
