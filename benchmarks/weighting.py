@@ -57,7 +57,7 @@ def accuracy(rule: str, seed: int) -> float:
             world.start(host)
         while fmean(host.node.state.own_steps for host in world.hosts) < STEPS:
             await asyncio.sleep(0.03)
-        return [host.node.state.swarm_model().copy() for host in world.hosts]
+        return [host.node.result().weights.copy() for host in world.hosts]
 
     return 100 * fmean(learners[0].evaluate(x).accuracy for x in world.play(script))
 

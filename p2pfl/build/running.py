@@ -52,17 +52,12 @@ class RunningNode:
         return describe(self.node)
 
     def weights(self) -> dict[str, NDArray[np.float32]]:
-        """A copy of the swarm's model as this node estimates it: float32 arrays by their names.
+        """A copy of the node's result: float32 arrays by their names.
 
-        Once the node has stopped, they are the swarm's result, as `p2pfl export` would give it.
+        A seal counts only once the node has stopped; then they are what `p2pfl export` gives.
         """
-        node = self.node
-        x = (
-            node.keeper.final_weights()
-            if node.keeper and self._task.done()
-            else node.state.swarm_model()
-        )
-        return node.layout.arrays(x.copy())
+        result = self.node.result(sealed=self._task.done())
+        return self.node.layout.arrays(result.weights.copy())
 
     async def sum(self, name: str, array: ArrayLike) -> NDArray[np.float64]:
         """The total of an array over all sites of the roster, none of which sees another's.

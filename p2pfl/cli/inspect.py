@@ -13,6 +13,7 @@ import click
 import p2pfl
 from p2pfl.cli.access import observer, observer_options
 from p2pfl.cli.completion import swarms, tasks
+from p2pfl.cli.node_news import kept_model_text
 from p2pfl.cli.options import (
     F,
     FloatRange,
@@ -245,6 +246,7 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     initiated, answered = status["exchanges"]["initiator"], status["exchanges"]["responder"]
     accuracy = "" if status["accuracy"] is None else f"accuracy {status['accuracy']:.3f}, "
     accuracy += f"{status['test']}, " if status.get("test") else ""
+    accuracy = accuracy and f"{accuracy.removesuffix(', ')}{kept_model_text(status)}, "
     unknown = "not trained yet" if status["state"] == "starting" else "loss not reported"
     loss = unknown if status["loss"] is None else f"loss {status['loss']:.4g}"
     access = "only members, over TLS" if status["is_keyed"] else "open: anybody may join"

@@ -82,14 +82,12 @@ def models(state_dir: Path, as_json: bool) -> None:
         return
     for line in table_lines([row for model in listing.models for row in _rows(model, listing)]):
         echo(line)
-    scores = [model.provenance.score for model in listing.models if model.provenance.score]
-    if not all(score.is_exact for score in scores):
-        echo("~ measured at the evaluation before")
     for name, model in listing.results().items():
         if model.provenance.sealed and (shortfall := model.provenance.sealed.shortfall):
             echo(one_line(f"the result of {name} is partial, as {shortfall}"))
     nbytes = size_text(sum(model.nbytes for model in listing.models))
-    echo(f"{nbytes} in all; export takes '{listing.default}' unless --model names another")
+    name, reason = listing.choose()
+    echo(f"{nbytes} in all; export takes '{name}', as {reason}")
 
 
 def _names(model: Listed, listing: Listing) -> list[str]:
@@ -146,9 +144,16 @@ def _row(model: Listed, names: list[str], listing: Listing) -> dict[str, str]:
         "run": str(provenance.run),
         "time": f"{datetime.fromtimestamp(provenance.at, UTC).astimezone():%Y-%m-%d %H:%M:%S}",
         "age": f"{steps_of(provenance.age):,}",
-        "score here": str(provenance.score or "-"),
+        "score here": _score_text(provenance),
         "trained by": _trained_by(provenance),
     }
+
+
+def _score_text(provenance: Provenance) -> str:
+    score = provenance.score
+    if score is None:
+        return "-"
+    return str(score) if score.is_exact else f"- ({score})"
 
 
 def _trained_by(provenance: Provenance) -> str:

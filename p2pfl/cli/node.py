@@ -387,7 +387,7 @@ def _own_status(started: RunningNode) -> dict[str, Any]:
 
     found = started.node.progress.own_evaluation
     own = {} if found is None else {"accuracy": found.accuracy, "test": format_metrics(found)}
-    return started.status() | own
+    return started.status() | own | {"scored_model": started.node.progress.scored_model}
 
 
 def _tell(lines: Sequence[str]) -> None:

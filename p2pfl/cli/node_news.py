@@ -148,10 +148,18 @@ def _figures(status: Status) -> dict[str, str]:
     }
 
 
+def kept_model_text(status: Status) -> str:
+    """Return what follows a score that is not of the present model."""
+    name = status.get("scored_model")
+    return "" if name in (None, "", "mean", "latest") else f" (of the earlier model '{name}')"
+
+
 def _score_text(status: Status) -> str:
     score = "" if status["accuracy"] is None else f"accuracy {status['accuracy']:.3f}"
     score = f"{score}  {status['test']}".strip()
-    if not score and status["loss"] is not None:
+    if score:
+        score += kept_model_text(status)
+    elif status["loss"] is not None:
         score = f"training loss {status['loss']:.3g}"
     peers = sum(member["status"] == "alive" for member in status["members"])
     return f"{score or status['state']}  peers {peers}"

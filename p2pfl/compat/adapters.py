@@ -40,6 +40,11 @@ def no_spending(_: object) -> None:
     """`Node.trainer.spending` in a lockstep, which is never private."""
 
 
+def final_weights(keeper: Any) -> Callable[[], Vector]:
+    """`Keeper.final_weights`."""
+    return lambda: keeper.choose().weights
+
+
 def round_links(node: Any) -> Any:
     """`Node.rounds`: the handler of a lockstep's requests, if the node has one."""
     from p2pfl.core.wire.messages import RoundSync

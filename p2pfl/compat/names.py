@@ -297,6 +297,7 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
     "node.exchange.responder:Responder": _SERVICE,
     "node.node:Node": {"rounds": "compat.adapters:round_links"},
     "results.keeper:Keeper": {
+        "final_weights": "compat.adapters:final_weights",
         "keep": "results.keep",
         "keep_sealed": "results.keep_sealed",
         "today": "results.today",

@@ -74,6 +74,7 @@ FIELDS = (
     Field("state", "state", "current activity or membership status", "text"),
     Field("reach", "reach", "how it is reached, if not both ways", "text"),
     Field("accuracy", "accuracy", "of the swarm's model, on the node's test data", "ratio"),
+    Field("scored_model", "of", "the model that the node has scored", "text"),
     Field("own_accuracy", "own", "accuracy of the node's own model", "ratio"),
     Field("loss", "loss", "mean training loss of its latest cycle", "number"),
     Field("test", "test", "other figures on its own test data", "text"),
@@ -102,6 +103,7 @@ FIELDS = (
 OPTIONAL = frozenset(
     {
         "reach",
+        "scored_model",
         "own_accuracy",
         "test",
         "epsilon_spent",

@@ -109,13 +109,13 @@ class NodeThread:
         """
 
         async def record() -> None:
-            age = self.state.age
-            self.node.progress.record_evaluation(found, age)
+            name = self.keeper.name_of(kept)
+            age = self.state.age if kept is None else kept.age
+            self.node.progress.record_evaluation(found, age, name)
             if kept is None:
                 self.node.progress.record_own(found)
-                self.keeper.on_own_evaluation(found)
             if kept is None or kept.provenance.has_mean:
-                self.keeper.on_evaluation(found, age, lambda: cast(Vector, weights))
+                self.keeper.on_evaluation(name, found, age, lambda: cast(Vector, weights))
             else:
                 self.keeper.shared.on_evaluation(kept, found)
 

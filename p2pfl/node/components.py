@@ -20,6 +20,7 @@ from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.result import Result
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.node.training.progress import Progress
@@ -62,3 +63,6 @@ class Components(Protocol):
     @property
     def keeper(self) -> Keeping | None:
         """None if the node keeps no models."""
+
+    def result(self) -> Result:
+        """Return the model that users get now."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfl.core.results.provenance import UNKNOWN, Provenance
+from p2pfl.core.results.provenance import Provenance
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.hooks import Run, Service
@@ -114,7 +114,7 @@ class GossipMode:
     async def provenance(self) -> Provenance:
         """Tell who has trained the model, and when they last did so together."""
         keeper = self._node.keeper
-        provenance = UNKNOWN if keeper is None else await keeper.before_checkpoint()
+        provenance = await keeper.before_checkpoint() if keeper else self._node.result().provenance
         if self._run is None:
             return provenance
         return replace(provenance, trained_by=self._run.trained_by())

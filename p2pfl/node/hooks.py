@@ -82,16 +82,15 @@ class Keeping(Protocol):
     def present(self) -> Vector:
         """Return the weights that stand for the swarm now."""
 
-    def on_evaluation(self, found: Evaluation, age: int, weights: Callable[[], Vector]) -> None:
-        """Take an evaluation of those; `weights` returns a copy of what was measured."""
-
-    def on_own_evaluation(self, found: Evaluation) -> None:
-        """Take an evaluation of the node's own model."""
+    def on_evaluation(
+        self, name: str, found: Evaluation, age: int, weights: Callable[[], Vector] | None = None
+    ) -> None:
+        """Take an evaluation of the mean or the latest model; `weights` returns a copy to keep."""
 
     async def score_kept(
         self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
-    ) -> Evaluation | None:
-        """Return the evaluation of a kept model that users get in place of the present one."""
+    ) -> tuple[Evaluation, int, str] | None:
+        """Return the evaluation, age and name of a kept model that users get instead."""
 
     async def before_checkpoint(self) -> Provenance:
         """Describe the model that is about to be saved."""

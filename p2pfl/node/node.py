@@ -39,6 +39,7 @@ from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import ProofQueue, Trust
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.result import Result, without_kept_models
 from p2pfl.node.status import describe, read_fields
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
@@ -512,6 +513,16 @@ class Node:
             NetworkError: the address cannot be bound.
         """
         return await self._lifetime.run()
+
+    def result(self, *, sealed: bool = True) -> Result:
+        """Return the model that users get now, with its name, age and score, and the reason.
+
+        Args:
+            sealed: False passes over seals, which are too rare to follow the training by.
+        """
+        if self.keeper is None:
+            return without_kept_models(self.state)
+        return self.keeper.choose(sealed=sealed)
 
     def documents_of_run(self) -> list[Document]:
         """Return the swarm's documents, but none of sites whose run has ended without this node."""

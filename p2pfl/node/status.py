@@ -87,6 +87,7 @@ FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "cycle_s": lambda node: node.state.cycle_s,
     "loss": lambda node: node.progress.loss,
     "accuracy": lambda node: node.progress.accuracy,
+    "scored_model": lambda node: node.progress.scored_model if node.progress.evaluation else "",
     "own_accuracy": lambda node: node.progress.own_accuracy,
     "test": lambda node: format_metrics(node.progress.evaluation),
     "epsilon_spent": lambda node: _privacy(node).get("spent"),
@@ -114,6 +115,7 @@ def describe(node: Components) -> dict[str, Any]:
     now, state, counters = node.clock(), node.state, node.recorder.counters
     measured, shared = node.progress.evaluation, node.status
     of_score = node.keeper.public_warnings() if node.keeper else {}
+    result = node.result()
     return {
         **read_fields(node),
         "node": node.id,
@@ -131,6 +133,7 @@ def describe(node: Components) -> dict[str, Any]:
         "metrics": dict(measured.metrics) if measured else {},
         "test_loss": measured.loss if measured and math.isfinite(measured.loss) else None,
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
+        "result": {"model": result.name, "reason": result.reason, "age": steps_of(result.age)},
         "update_rule": node.mode.update_rule,
         "update_share": state.rule.factors.share,
         "privacy": _privacy(node) or None,

@@ -9,12 +9,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import PART_VALUES
+from p2pfl.core.results.listing import Listing, model_id
 from p2pfl.core.results.provenance import (
     BEST,
     HISTORY,
@@ -24,11 +26,11 @@ from p2pfl.core.results.provenance import (
     SHARED,
     Provenance,
     Score,
-    default_choice,
+    choose,
     is_negligible,
 )
-from p2pfl.core.results.seal import model_digest
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.result import Result
 from p2pfl.node.work import copy_of
 from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelStore
 from p2pfl.results.model_writer import ModelWriter
@@ -103,7 +105,8 @@ class Keeper:
             model=shared,
             on_new_company=self._make_history_due,
         )
-        self._evaluated: tuple[Provenance, Evaluation] | None = None
+        self._evaluated: dict[str, tuple[float, Evaluation]] = {}
+        self._listed: tuple[Provenance, Listing] | None = None
         self._history_age = state.age
         self._started_at = clock()
         self._history_due = clock() + config.checkpoint_every_s
@@ -127,26 +130,40 @@ class Keeper:
         """Whether the sealed model is from before most of the learning."""
         return self.sealed is not None and is_negligible(self.sealed.provenance, self.latest())
 
-    def default(self) -> str:
-        """Name the swarm's result."""
+    def choose(self, *, sealed: bool = True) -> Result:
+        """Return the node's result; see `Node.result`."""
+        latest = self.latest()
         if not self._store.is_enabled:
-            return self.latest().present
-        shared = self.shared.described()
-        sealed = self._fitting_sealed()
-        of_sealed = sealed.provenance if sealed else None
-        if of_sealed and of_sealed.sealed and of_sealed.sealed.is_interim:
-            listing = self._store.listing()
-            if listing.default in listing.results():  # an earlier run's result still stands
-                return listing.default
-        return default_choice(self.latest(), shared, self._best, of_sealed)
+            return Result(*choose(latest), latest, self.present)
+        is_lockstep = self._learner.is_loop and bool(self._config.stop.members)
+        seal = None
+        if sealed and self.sealed and (is_lockstep or not self._learner.is_loop):
+            listing = self._listing_at(self.sealed.provenance)
+            name, reason = listing.choose()
+            if earlier := listing.results().get(name):
+                return Result(name, reason, earlier.provenance, partial(self._read, name))
+            if listing.find(model_id(self.sealed.provenance)):  # or it has another layout
+                seal = self.sealed.provenance
+        shared = None if is_lockstep else self.shared.described()
+        kept = {SHARED: shared, BEST: self._best, SEALED: seal}
+        name, reason = choose(latest, *kept.values())
+        return Result(name, reason, kept.get(name) or latest, partial(self._read, name))
 
-    def _fitting_sealed(self) -> Checkpoint | None:
-        """The sealed model, if this node could hand it out as its own; a loop takes none."""
-        sealed = self.sealed
-        if sealed is None or sealed.provenance.sealed is None or self._learner.is_loop:
-            return None
-        digest = model_digest(self._learner.layout.digest, sealed.weights)
-        return sealed if digest.hex().startswith(sealed.provenance.sealed.model_id) else None
+    def default(self) -> str:
+        """Name the node's result."""
+        return self.choose().name
+
+    def _read(self, name: str) -> Vector:
+        if name in (MEAN, LATEST):
+            return self.present()
+        in_memory = {SEALED: self.sealed, SHARED: self.shared.model, **self._writer.pending}
+        return (in_memory.get(name) or self._store.load(name)).weights
+
+    def _listing_at(self, seal: Provenance) -> Listing:
+        """List the disk once for each seal, since every status asks for the result."""
+        if self._listed is None or self._listed[0] is not seal:
+            self._listed = seal, self._store.listing()
+        return self._listed[1]
 
     def has(self, choice: str | None) -> bool:
         """Whether there is a model of this name yet."""
@@ -173,45 +190,57 @@ class Keeper:
         await self.flush()
         return await self._executor(self._store.load, choice)
 
-    def final_weights(self) -> Vector:
-        """Return the weights of the swarm's result, once the node has stopped; may read a file."""
-        choice = self.default()
-        if model := {SEALED: self.sealed, SHARED: self.shared.model}.get(choice):
-            return model.weights
-        return self.present() if choice in (MEAN, LATEST) else self._store.load(choice).weights
+    def name_of(self, model: Checkpoint | None) -> str:
+        """Return the name of what `result` has returned, or else its id."""
+        if model is None or model.provenance.has_mean:
+            return LATEST if model is None else MEAN
+        kept = {SHARED: self.shared.described(), BEST: self._best}
+        names = (name for name, one in kept.items() if one and one.at == model.provenance.at)
+        return next(names, model_id(model.provenance))
 
     # --- scores -----------------------------------------------------------------------------------
 
-    def on_evaluation(self, found: Evaluation, age: int, weights: Callable[[], Vector]) -> None:
-        """Take a score of the present model; `weights` returns what was measured, to keep."""
+    def on_evaluation(
+        self, name: str, found: Evaluation, age: int, weights: Callable[[], Vector] | None = None
+    ) -> None:
+        """Take a score of the mean or of the latest model, as it was at this age.
+
+        Args:
+            weights: returns what was measured, to keep it if it is the best; None for a score that
+                is only shown.
+        """
         score = self.results.score_of(found)
         if score is None:
             return
-        self.shared.score = score
+        self.shared.scores[name] = replace(score, is_exact=False, age=age)
+        if weights is None:
+            return
         self.shared.observe()
         self._warn(score, found, age)
         if self.is_best(found):
             self._best = replace(self.latest().of_model(MEAN), age=age, score=score)
             self._writer.pending[BEST] = self.results.model(weights(), self._best)
-
-    def on_own_evaluation(self, found: Evaluation) -> None:
-        """Take an evaluation of the node's own model."""
-        self.shared.own_score = self.results.score_of(found)
+            self._evaluated[BEST] = self._best.at, found
 
     async def score_kept(
         self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
-    ) -> Evaluation | None:
-        """Evaluate the shared model once the swarm has parted; return that while users get it."""
-        can_score = self.has(SHARED) and not self._learner.has_private
-        if not can_score or self.latest().is_shared or (shared := self.shared.lend()) is None:
+    ) -> tuple[Evaluation, int, str] | None:
+        """Return the evaluation, age and name of a kept model that is the result, but for seals."""
+        if not self.has(SHARED) or self._learner.has_private or self.latest().is_shared:
             return None
-        if self._evaluated is None or self._evaluated[0].at != shared.provenance.at:
+        shared = self.shared.lend()  # the choice may depend on its score
+        if shared is not None and self._evaluation_of(SHARED, shared.provenance) is None:
             if (found := await evaluate(shared.weights)) is None:
                 return None
-            self._evaluated = shared.provenance, found
+            self._evaluated[SHARED] = shared.provenance.at, found
             self.shared.on_evaluation(shared, found)
-        is_result = default_choice(self.latest(), self.shared.described(), self._best) == SHARED
-        return self._evaluated[1] if is_result else None
+        result = self.choose(sealed=False)
+        found = self._evaluation_of(result.name, result.provenance)
+        return None if found is None else (found, result.age, result.name)
+
+    def _evaluation_of(self, name: str, model: Provenance) -> Evaluation | None:
+        at, found = self._evaluated.get(name, (None, None))
+        return found if at == model.at else None
 
     def is_best(self, found: Evaluation) -> bool:
         """Whether a model with this evaluation is to be kept as the best; any thread may ask."""

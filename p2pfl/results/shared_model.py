@@ -25,6 +25,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import (
     DAY_S,
     HISTORY,
+    LATEST,
     MEAN,
     SHARED,
     Provenance,
@@ -61,7 +62,7 @@ class SharedModel:
         model: None until the swarm has trained together. It has no weights if no models are kept.
         outdated: describes the shared model that this process has given up, if any.
         contributors: follows which members train.
-        score, own_score: the newest of the `present` weights, and of the node's own.
+        scores: the newest of the mean and of the latest model, by those names.
         run_number: goes into the provenance of the node's models.
     """
 
@@ -96,8 +97,9 @@ class SharedModel:
         self.model = model
         self.outdated: Provenance | None = None
         self.contributors = Contributors(me, model.provenance.contributors if model else {})
-        self.score = saved.provenance.score
-        self.own_score = saved.provenance.own_score
+        before = saved.provenance
+        score = before.score and replace(before.score, is_exact=False)
+        self.scores = {LATEST: before.own_score, before.present: score}
         self.run_number = saved.provenance.run
         self._is_written = False
         self._is_lent = False
@@ -174,7 +176,6 @@ class SharedModel:
 
     def latest(self) -> Provenance:
         """Describe the `present` weights."""
-        score, own = (one and replace(one, is_exact=False) for one in (self.score, self.own_score))
         has_mean = self._has_mean()
         names = self.model.provenance.contributors if self.model else self.contributors.last
         return Provenance(
@@ -182,10 +183,10 @@ class SharedModel:
             self._state.age,
             names,
             self._steps_apart(),
-            score,
+            self.scores.get(MEAN if has_mean else LATEST),
             run=self.run_number,
             has_mean=has_mean,
-            own_score=own if has_mean else None,
+            own_score=self.scores[LATEST] if has_mean else None,
             is_churning=has_mean and self._activity.come_and_go(names, self._clock()),
         )
 

@@ -21,6 +21,7 @@ from p2pfl.lan.storage.restore import restore
 from p2pfl.learning.task import find_task, prepare
 from p2pfl.node.status import describe
 from p2pfl.node.training.kept_models import KeptModels
+from p2pfl.testing import Swarm
 from tests.node.swarm import NAMES, Quadratic, targets, virtual
 
 PACE = {"cycle_min_s": 0.25, "evaluate_every_s": 1.0}
@@ -93,10 +94,10 @@ async def test_the_result_stays_the_mean_if_a_peer_leaves_after_the_last_update(
         await asyncio.sleep(0.6)
     keeper = swarm.nodes["a1"].keeper
     assert keeper.default() == "mean"
-    together = keeper.final_weights().copy()
+    together = keeper.choose().weights.copy()
     await swarm.stop("b2")
     await asyncio.sleep(2)
-    assert keeper.final_weights() == pytest.approx(together, abs=0.05)
+    assert keeper.choose().weights == pytest.approx(together, abs=0.05)
 
 
 @pytest.mark.slow
@@ -314,7 +315,7 @@ async def test_the_mean_is_shown_and_exported_and_survives_a_restart(swarm, tmp_
         assert (choose_model(tmp_path / "a1", name).saved.weights == mean).all()
     own = choose_model(tmp_path / "a1", "latest").saved
     assert (own.weights == node.state.x).all()
-    assert own.provenance.score.accuracy == describe(node)["own_accuracy"]
+    assert own.provenance.score is None
     assert (start(swarm, tmp_path, "a1", learner(range(5)), 2).state.swarm_model() == mean).all()
 
 
@@ -326,7 +327,9 @@ async def test_a_node_that_is_left_alone_shows_the_accuracy_of_what_it_exports(s
     await swarm.stop("b2")
     await asyncio.sleep(6)
     await swarm.stop("a1")
-    assert describe(node)["accuracy"] == accuracy(tmp_path / "a1")
+    assert describe(node)["accuracy"] == accuracy(tmp_path / "a1") == node.result().score.accuracy
+    assert describe(node)["scored_model"] == describe(node)["result"]["model"] == "shared"
+    assert node.progress.evaluation.age == node.result().age < node.state.age
     assert describe(node)["own_accuracy"] < describe(node)["accuracy"] - 0.05
 
 
@@ -425,3 +428,15 @@ async def test_the_shared_model_has_all_parts_of_a_members_last_update(swarm, tm
         await asyncio.sleep(0.6)
         node.trainer.after_half()
     assert node.keeper.shared.model.weights.mean() > 1.7
+
+
+@pytest.mark.slow
+def test_a_simulation_scores_and_returns_the_model_that_nodes_hand_out():
+    nodes = Swarm("digits-numpy", 2, partition="classes:5")
+    nodes.run(4)
+    together = nodes.accuracy
+    nodes.kill("n2")
+    nodes.run(12)
+    assert nodes.accuracy > together - 0.02 > nodes.trace.latest_accuracy + 0.05
+    weights = np.concatenate([array.ravel() for array in nodes.models["n1"].values()])
+    assert learner().evaluate(weights).accuracy == pytest.approx(nodes.accuracy)

@@ -15,8 +15,9 @@ from p2pfl.core.results.provenance import (
     MEAN,
     SEALED,
     SHARED,
+    Choice,
     Provenance,
-    default_choice,
+    choose,
     name_of_run,
 )
 
@@ -73,13 +74,16 @@ class Listing:
     @property
     def default(self) -> str:
         """The name of the swarm's result."""
+        return self.choose().name
+
+    def choose(self, *, sealed: bool = True) -> Choice:
+        """Say which model is the result, as `Node.result` does for a running node."""
         if self.latest is None:
-            return LATEST
-        named = self.shared, self.best, self.sealed
-        shared, best, sealed = (model.provenance if model else None for model in named)
-        choice = default_choice(self.latest.provenance, shared, best, sealed)
-        if (standing := self._standing_result(choice)) is not None:
-            return name_of_run(standing.provenance.run)
+            return Choice(LATEST, "there is no other")
+        kept = self.shared, self.best, self.sealed if sealed else None
+        choice = choose(self.latest.provenance, *(one.provenance if one else None for one in kept))
+        if sealed and (standing := self._standing_result(choice.name)) is not None:
+            return Choice(name_of_run(standing.provenance.run), "the newest run has not ended")
         return choice
 
     def results(self) -> dict[str, Listed]:

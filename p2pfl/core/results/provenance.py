@@ -12,6 +12,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from typing import NamedTuple
 
 from p2pfl.core.generations import NEGLIGIBLE_AGE, generation_of, is_behind, steps_of
 from p2pfl.core.results.seal import Seal, pack, unpack_seal
@@ -47,6 +48,7 @@ class Score:
         is_exact: measured on these very weights; else on those of the evaluation before them.
         has_all_classes: the test data hold every class in a fair share, so they show forgetting.
         is_private: it must not leave the device, nor decide anything that does.
+        age: of the weights that were measured, unless `is_exact`; p2pfl 0.6 did not store it.
     """
 
     accuracy: float | None
@@ -55,12 +57,14 @@ class Score:
     is_exact: bool = True
     has_all_classes: bool = False
     is_private: bool = False
+    age: int | None = None
 
     def __str__(self) -> str:
-        about = "" if self.is_exact else "~"
-        if self.accuracy is not None:
-            return f"accuracy {about}{self.accuracy:.3f}"
-        return f"loss {about}{self.loss:.3g}"
+        text = f"loss {self.loss:.3g}" if self.accuracy is None else f"accuracy {self.accuracy:.3f}"
+        if self.is_exact:
+            return text
+        when = "an earlier age" if self.age is None else f"age {steps_of(self.age):,}"
+        return f"{text} at {when}"
 
     def is_comparable(self, other: Score) -> bool:
         """Whether both are the same figure on, as far as is known, the same test data."""
@@ -167,7 +171,9 @@ class Provenance:
 
     def of_model(self, name: str) -> Provenance:
         """Describe one of a checkpoint's models: the own for `LATEST`, else the `present` one."""
-        score = self.own_score if self.has_mean and name == LATEST else self.score
+        score = self.score
+        if self.has_mean and name == LATEST:
+            score = None  # each exchange moves the own model by points, so `own_score` is not its
         return replace(self, score=score, has_mean=False, own_score=None, is_churning=False)
 
     @property
@@ -199,24 +205,33 @@ def name_of_run(number: int) -> str:
     return f"run-{number}"
 
 
-def default_choice(
+class Choice(NamedTuple):
+    """The name of the model that is the result, and why."""
+
+    name: str
+    reason: str
+
+
+def choose(
     latest: Provenance,
-    shared: Provenance | None,
-    best: Provenance | None,
+    shared: Provenance | None = None,
+    best: Provenance | None = None,
     sealed: Provenance | None = None,
-) -> str:
-    """Say which model is the swarm's result: `SEALED`, `MEAN`, `LATEST`, `SHARED` or `BEST`."""
+) -> Choice:
+    """Say which of a node's models is the result, whether they are in memory or on its disk."""
     if sealed is not None and _is_current(sealed, latest, shared):
-        return SEALED
+        return Choice(SEALED, "the sites have signed it")
     if shared is None or latest.is_churning or supersedes(latest, shared):
-        return latest.present
+        if latest.has_mean:
+            return Choice(MEAN, "it is the swarm's present model")
+        return Choice(LATEST, "this node has no other current model")
     if best is not None and best.at > shared.at and _is_proven_better(best, shared):
         has_fallen = (gain(best, latest) or 0.0) > TOLERANCE
         if has_fallen or not _is_proven_better(latest, shared):
-            return BEST
+            return Choice(BEST, "it scores better than the last model of all members")
     if _is_proven_better(latest, shared) or is_negligible(shared, latest):
-        return latest.present
-    return SHARED
+        return Choice(latest.present, "it has outgrown the last model of all members")
+    return Choice(SHARED, "members have stopped, and later models may forget what they knew")
 
 
 def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | None) -> bool:

@@ -9,6 +9,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core import events
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.generations import steps_of
+from p2pfl.core.results.provenance import LATEST
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, Evaluation, Learner
 
@@ -26,6 +27,7 @@ class Progress:
         loss: the mean loss of the newest cycle.
         evaluation: the newest evaluation that may be published.
         own_evaluation: the newest evaluation of all, which only this device's terminal shows.
+        scored_model: the name of the model that these two are of.
         own_accuracy: of the node's own model, while evaluations are of the one that users get.
         data_change: describes the latest change of the training data.
     """
@@ -41,6 +43,7 @@ class Progress:
     loss: float | None = None
     evaluation: events.Evaluated | None = None
     own_evaluation: Evaluation | None = None
+    scored_model: str = ""
     own_accuracy: float | None = None
     data_change: str = ""
 
@@ -62,9 +65,9 @@ class Progress:
         if not self.config.hides_test_results:
             self.own_accuracy = found.accuracy
 
-    def record_evaluation(self, found: Evaluation, age: int) -> None:
-        """Publish an evaluation of the model at this age, unless its data are private."""
-        self.own_evaluation = found
+    def record_evaluation(self, found: Evaluation, age: int, name: str = LATEST) -> None:
+        """Publish an evaluation of the model of this age and name, unless its data are private."""
+        self.own_evaluation, self.scored_model = found, name
         if self.config.hides_test_results:
             return
         figures = found.loss, found.accuracy, found.samples, found.metrics

@@ -32,6 +32,7 @@ from p2pfl.core.limits import UPDATE_STEPS, StepController
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, chunks, is_finite, read_only, squared
 from p2pfl.core.parameters.parts import PART_VALUES
+from p2pfl.core.results.provenance import LATEST, MEAN
 from p2pfl.core.update.rest import Rest
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.node.hooks import Keeping
@@ -433,16 +434,16 @@ class Trainer:
         """Score the model that users get, and now and then the node's own."""
         state, keeper, age = self.state, self.keeper, self.state.age
         present = keeper.present() if keeper else state.swarm_model()
-        is_own = present is state.x
+        name = LATEST if present is state.x else MEAN
         weights = await copy_of(present)
         if (found := await self._measure(weights)) is None:
             return
         of_kept = None
         if keeper is not None:
-            keeper.on_evaluation(found, age, weights.view)
+            keeper.on_evaluation(name, found, age, weights.view)
             of_kept = await keeper.score_kept(self._measure)
-        self.progress.record_evaluation(of_kept or found, age)
-        if not is_own:
+        self.progress.record_evaluation(*(of_kept or (found, age, name)))
+        if name == MEAN:
             is_due = is_last or self._evaluations % _OWN_EVERY == 0
             self._evaluations += 1
             del weights
@@ -450,7 +451,7 @@ class Trainer:
         if found is not None:
             self.progress.record_own(found)
             if keeper is not None:
-                keeper.on_own_evaluation(found)
+                keeper.on_evaluation(LATEST, found, age)
 
     async def _measure(self, weights: Vector) -> Evaluation | None:
         try:

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from p2pfl.core.results.provenance import LATEST, MEAN
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.identity import node_key
 from p2pfl.lan.storage.kept_models import choose_model, list_models
@@ -34,6 +33,6 @@ def final_models(state_dirs: Iterable[Path]) -> ByName[State]:
     models = ByName[State]()
     for path in state_dirs:
         with suppress(ConfigError, StateError):
-            found = choose_model(path, MEAN if list_models(path).find(MEAN) else LATEST)
+            found = choose_model(path, list_models(path).choose(sealed=False).name)
             models[path.name] = named_arrays(found.layout, found.saved.weights, found.saved.learner)
     return models

@@ -349,7 +349,7 @@ class SimulatedStage(Stage):
         nodes = [None if h.place in self._byzantine else h.node for h in hosts]
         up = self._honest_up()
         models = _stacked([node.state.x for node in up.values()])
-        handed_out = _stacked([node.state.swarm_model() for node in up.values()])
+        handed_out = _stacked([node.result(sealed=False).weights for node in up.values()])
         scored = dict(zip(up, self._learners.evaluate_all(handed_out, list(up)), strict=False))
         scores = [scored.get(host.place) for host in hosts]
         optimum = self._learners.optimum
@@ -395,9 +395,12 @@ class SimulatedStage(Stage):
         found = {}
         for host in self._world.hosts:
             if host.node is not None:
-                found[host.place] = host.node.state.swarm_model()
-            elif saved := host.disk.newest or host.disk.previous:
-                found[host.place] = saved.weights if saved.mean is None else saved.mean
+                found[host.place] = host.node.result(sealed=False).weights
+            elif (listing := host.disk.listing()).models:
+                name = listing.choose(sealed=False).name
+                found[host.place] = host.disk.choose(name).saved.weights
+            elif initial := host.disk.newest:
+                found[host.place] = initial.weights
         return {at: model for at, model in found.items() if at not in self._byzantine}
 
     def _honest_up(self) -> dict[int, Node]:

@@ -219,7 +219,7 @@ class Analyst:
             for _ in range(math.ceil(min(missing, STEPS_MIN) / _BLOCK_STEPS)):
                 steps = alone.steps + _BLOCK_STEPS
                 alone = await asyncio.to_thread(self._train_alone, learner, steps)
-            weights = node.state.swarm_model().copy()
+            weights = node.result(sealed=False).weights.copy()
             scores = await asyncio.to_thread(alone.score, weights, is_interim=True)
         except (TaskError, LearnerError) as error:
             self._warn("alone", "", f"the swarm cannot be compared with training alone: {error}")

@@ -175,7 +175,8 @@ def test_the_model_alone_follows_the_node_at_a_fifth_until_its_rows_are_learnt(m
     found = with_analyst(one, monkeypatch, steps=500)
     taken = []
     for own_steps in (20, 3750, 50_000, 90_000):
-        node = SimpleNamespace(state=SimpleNamespace(own_steps=own_steps, swarm_model=one.initial))
+        node = SimpleNamespace(state=SimpleNamespace(own_steps=own_steps))
+        node.result = lambda sealed, x=one.initial: SimpleNamespace(weights=x())
         asyncio.run(found._score(node, one))
         taken.append(found._alone.steps)
     assert taken == [500, 750, 1000, 1000]
