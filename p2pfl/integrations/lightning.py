@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import StochasticWeightAveraging
 
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.copies import check_options, state_for_copy
@@ -65,15 +66,21 @@ class SwarmCallback(Callback):
         if options.get("members"):
             options.setdefault("samples", rows_of(trainer.train_dataloader))
         self.swarm = join(self._name, module, trainer.optimizers, **options)
-        if any(
-            kind.__name__ in _AVERAGING for one in trainer.callbacks for kind in type(one).mro()
-        ):
+        if any(map(_is_averaging, trainer.callbacks)):
+            # they go after this callback, or the swarm's result would overwrite their average
+            at = trainer.callbacks.index(self) + 1
+            ahead, behind = trainer.callbacks[:at], trainer.callbacks[at:]
+            trainer.callbacks = sorted(ahead, key=_is_averaging) + behind
             log.warning(
                 "an average of the weights stays with this trainer and is not the swarm's result; "
                 "`p2pfl export` gives that"
             )
         # Lightning calls no hook before it saves only the weights
         trainer.save_checkpoint = partial(self._mix_and_save, trainer, trainer.save_checkpoint)
+
+    def on_train_epoch_start(self, trainer: Any, *_: Any) -> None:
+        if self.swarm and trainer.current_epoch == _training_epochs(trainer):
+            self.swarm.close()
 
     def on_train_batch_start(self, *_: Any) -> None:
         put_back(self.swarm)
@@ -91,7 +98,7 @@ class SwarmCallback(Callback):
                     "more; give SwarmCallback steps=, the number of all of them",
                     trainer.global_step,
                 )
-            trainer.should_stop |= self.swarm.is_over
+                trainer.should_stop = True
 
     def on_validation_start(self, trainer: Any, *_: Any) -> None:
         self._validated = None
@@ -104,7 +111,8 @@ class SwarmCallback(Callback):
     def on_validation_end(self, trainer: Any, module: Any) -> None:
         if not self.swarm or trainer.sanity_checking or self._validated is None:
             return
-        if self._validated != _fingerprint(module):
+        is_of_average = _training_epochs(trainer) <= trainer.current_epoch < trainer.max_epochs
+        if is_of_average or self._validated != _fingerprint(module):
             if not self._has_told_of_swap:
                 log.warning(
                     "the trainer validates other weights than the swarm's, such as an average, "
@@ -150,6 +158,18 @@ class SwarmCallback(Callback):
             show_mean(self.swarm)
 
 
+def _is_averaging(callback: Any) -> bool:
+    return any(kind.__name__ in _AVERAGING for kind in type(callback).mro())
+
+
+def _training_epochs(trainer: Any) -> float:
+    """The epochs without the one that SWA adds to measure BatchNorm's statistics of its average."""
+    for callback in trainer.callbacks:
+        if isinstance(callback, StochasticWeightAveraging):
+            return callback.swa_end + 1
+    return math.inf if trainer.max_epochs in (None, -1) else int(trainer.max_epochs)
+
+
 def _fingerprint(module: Any) -> bytes:
     """Return the norms of the trained weights, which show whether others were swapped in."""
     norms = (float(one.detach().float().norm()) for one in module.parameters() if one.requires_grad)
@@ -168,16 +188,20 @@ def _steps_left(trainer: Any, module: Any) -> int:
             "members= needs the number of steps, which Lightning cannot tell here; give the "
             "trainer max_steps, or SwarmCallback steps=, the batches with an optimizer step"
         )
+    if (epochs := _training_epochs(trainer)) < trainer.max_epochs:
+        batches = trainer.num_training_batches
+        steps = min(steps, epochs * math.ceil(batches / trainer.accumulate_grad_batches))
     return int(steps - trainer.global_step)
 
 
 def _is_finished(trainer: Any) -> bool:
     """Whether the last training step has been taken."""
     has_all_steps = 0 <= trainer.max_steps <= trainer.global_step
-    is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+    is_last_epoch = trainer.current_epoch + 1 >= _training_epochs(trainer)
     has_all_batches = trainer.fit_loop.epoch_loop.batch_idx + 1 >= trainer.num_training_batches
     is_epoch_over = trainer.is_last_batch or has_all_batches
     may_stop = trainer.current_epoch + 1 >= (trainer.min_epochs or 0)
+    may_stop &= trainer.global_step >= (trainer.min_steps or 0)
     return bool(
         has_all_steps or (is_last_epoch and is_epoch_over) or (trainer.should_stop and may_stop)
     )

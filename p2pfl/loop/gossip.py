@@ -1,4 +1,7 @@
-"""The loop's side of gossip: it hands its steps over without waiting, and chooses a result."""
+"""The loop's side of gossip: it hands its steps over without waiting, and chooses a result.
+
+It keeps the contract in docs/training-loop.md, "What the node writes into your model".
+"""
 
 from __future__ import annotations
 
@@ -58,6 +61,8 @@ class GossipLoop:
         self._keeper = thread.keeper
         self._shown: Checkpoint | None = None  # a kept model, while it stands in for the latest
         self._last_shown: Checkpoint | None = None  # a report after `mixed` is still of that one
+        self._is_shown_to_trainer = False
+        self._edits: dict[str, Any] = {}  # the program's, while other weights are in its module
         self._synced: Vector | None = None
         self._told_of_age = -1
         self._may_wait = False
@@ -116,17 +121,9 @@ class GossipLoop:
 
     def sync(self) -> Any:
         """See `Loop`."""
-        thread, self._last_shown = self._thread, None
-        if thread.is_running:
-            self.put_back()
-        if thread.is_running and self._learner.flush(self._state, SYNC_TIMEOUT_S):
-            thread.call(thread.exchange)
-            if isinstance(self._weights, ArrayWeights) and not self._is_closed:
-                self._synced = self._state.x.copy()
-                return self._weights.tree(self._synced)
-            if not self._learner.is_current(self._state):
-                self._learner.load(self._state)
-        return self._held()
+        latest = self._load_latest()
+        self._redo_edits()
+        return latest
 
     def result(self, model: str | None, *, is_urgent: bool) -> Any:
         """See `Loop`."""
@@ -136,11 +133,11 @@ class GossipLoop:
 
     def show(self, model: str | None) -> Any:
         """See `Loop`."""
-        latest = self.sync()
         if model is not None and not self._thread.is_running:
             raise ConfigError(
                 f"the node has stopped; `p2pfl export --model {model}` gives that one"
             )
+        latest = self._load_latest()
         choice = model or self._choice
         kept = None
         if not self._learner.has_steps and (model or self._keeper.has(choice)):
@@ -148,6 +145,7 @@ class GossipLoop:
         if kept is None:
             if choice is None:
                 self._tell_of_outdated()
+            self._redo_edits()
             return latest
         if choice is None and not kept.provenance.has_mean:
             self._tell_of(kept)
@@ -155,18 +153,32 @@ class GossipLoop:
         if isinstance(self._weights, ArrayWeights) and not self._is_closed:
             return self._weights.tree(kept.weights)
         self._weights.write(kept.weights)
-        self._weights.restore(kept.learner)
+        if not kept.provenance.has_mean:  # an earlier model fits only the local values of its time
+            self._weights.restore(kept.learner)
         return self._held()
+
+    def show_to_trainer(self) -> None:
+        """Show the mean until `put_back`, which keeps what the trainer's hooks write meanwhile."""
+        if not self._is_shown_to_trainer:  # a checkpoint gets the model that was just validated
+            self.show(MEAN)
+            self._is_shown_to_trainer = self._shown is not None
 
     def put_back(self) -> None:
         """See `Loop`."""
-        if self._shown is not None and not isinstance(self._weights, ArrayWeights):
-            self.discard_changes()
-        self._shown = None
+        shown, weights = self._shown, self._weights
+        if shown is not None and not isinstance(weights, ArrayWeights):
+            of_hooks = weights.edits(shown.weights) if self._is_shown_to_trainer else {}
+            if not shown.provenance.has_mean:
+                weights.restore(self._learner.state_without_moments())
+            self._learner.load(self._state)
+            if of_hooks:
+                weights.redo(of_hooks)
+        self._shown, self._is_shown_to_trainer = None, False
+        self._redo_edits()
 
     def discard_changes(self) -> None:
         """See `Loop`."""
-        self._shown = None
+        self._shown, self._is_shown_to_trainer, self._edits = None, False, {}
         self._weights.restore(self._learner.state_without_moments())
         self._learner.load(self._state)
 
@@ -192,6 +204,7 @@ class GossipLoop:
                         "the node was too busy to take the last steps; the swarm lacks them"
                     )
         finally:
+            self._edits = {}
             self._thread.stop()
         if not sync or self._learner.has_steps or not self._state.mixes:
             return
@@ -200,6 +213,28 @@ class GossipLoop:
             self._weights.write(self._state.x)
         elif self._shown.provenance.has_mean:
             self._weights.write(self._state.swarm_model())
+
+    def _load_latest(self) -> Any:
+        """Hand over, exchange, and return the node's own model; edits are set aside."""
+        thread, self._last_shown = self._thread, None
+        if not thread.is_running:
+            return self._held()
+        self.put_back()
+        edits = self._learner.edits()
+        if self._learner.flush(self._state, SYNC_TIMEOUT_S):
+            thread.call(thread.exchange)
+            if isinstance(self._weights, ArrayWeights) and not self._is_closed:
+                self._synced = self._state.x.copy()
+                return self._weights.tree(self._synced)
+            if edits or not self._learner.is_current(self._state):
+                self._learner.load(self._state)
+                self._edits = edits
+        return self._held()
+
+    def _redo_edits(self) -> None:
+        if self._edits and not isinstance(self._weights, ArrayWeights):
+            self._weights.redo(self._edits)
+            self._edits = {}
 
     def _held(self) -> Any:
         """Return the program's model, in the form in which it has joined."""

@@ -244,6 +244,12 @@ class LoopLearner(Learner):
         """Whether the loop's model has steps that the node lacks."""
         return self._steps > 0
 
+    def edits(self) -> dict[str, Any]:
+        """What the program has written into shared parameters, if no step will hand that over."""
+        if self._steps or self._x is None or isinstance(self.weights, ArrayWeights):
+            return {}
+        return self.weights.edits(self._start)
+
     def is_current(self, mixed: GossipState) -> bool:
         """Whether nothing was mixed into the node's weights since the loop last took them."""
         return mixed.x is self._x and mixed.mixes == self._mixes and not self.has_peers

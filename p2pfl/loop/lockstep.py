@@ -202,11 +202,11 @@ class LockstepLoop:
         if self._is_closed:
             return self._model
         moved = None
-        if self._steps:
+        if not self.is_over:  # also without a step, since the program may have edited its weights
             moved = self._weights.read()
             moved -= self._thread.state.x if self._start is None else self._start
         self._load()
-        if moved is not None:
+        if moved is not None and moved.any():
             self._start = self._weights.read(self._start)
             self._start -= moved
         return self._model

@@ -77,7 +77,8 @@ class PrivateLoop(LoopLearner):
         self._hand_over(mixed)
 
     def flush(self, mixed: GossipState, timeout_s: float) -> bool:
-        """Nothing is left to hand over."""
+        """Note the private values; no step is left to hand over."""
+        self._capture(is_thorough=True)
         return True
 
     def close(self) -> None:

@@ -94,8 +94,9 @@ def join(
         swarm: nodes of one swarm find each other and mix; "default" if None.
         model: a torch module, on any device; or the initial arrays for `Swarm.mix`. If None, the
             node starts with the first call of `Swarm.mix`.
-        optimizer: the module's torch optimizer, or a list of all; their moments are saved, and
-            never sent.
+        optimizer: the module's torch optimizer, or a list of all; their state is saved. Adam's
+            second moments are sent to peers, except with privacy or
+            `train={"share_moments": False}`.
         shared: (name) -> whether that parameter is sent; by default all trained ones do.
         classes, preprocessing: names and a description that must be equal on all nodes.
         samples: size of the training data, for weighting by data; 0 applies updates in full.
@@ -498,7 +499,7 @@ def show_mean(swarm: Swarm) -> None:
     It is never an earlier model, since the trainer may resume from what it saves.
     """
     if swarm._share is None and swarm._choice != LATEST and swarm.is_running:
-        swarm._started_loop().show(MEAN)
+        cast(GossipLoop, swarm._started_loop()).show_to_trainer()
     else:
         swarm.sync()
 

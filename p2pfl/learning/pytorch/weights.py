@@ -26,6 +26,7 @@ from p2pfl.core.parameters.settings import Settings
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.loader import as_tensor
 from p2pfl.learning.outputs import saved_settings, settings_entry
+from p2pfl.learning.pytorch.adapters import may_merge, unmerged
 from p2pfl.learning.pytorch.arrays import bytes_of, is_dense, overwrite, to_arrays
 from p2pfl.learning.pytorch.distributed import check_single_process
 from p2pfl.learning.pytorch.frozen import FrozenWatch
@@ -78,6 +79,7 @@ class ModuleWeights:
             module = module.module
         self._module = module
         self._tensors = NamedTensors(module)
+        self._adapters = list(filter(may_merge, module.modules()))
         groups: dict[str, list[str]] = {"trained": [], "measured": [], "private": [], "frozen": []}
         for name, (layer, attribute) in self._tensors.places.items():
             group = _group(layer, attribute, buffers, keeps_modes)
@@ -163,12 +165,27 @@ class ModuleWeights:
     @torch.no_grad()
     def write(self, vector: Vector, *, read_back: bool = False) -> None:
         """Set the shared values from (d,) float32; `read_back` rounds it to what the module has."""
-        for name, view in self._views(vector).items():
-            tensor = self[name.removesuffix(SQRT)]
-            stored = _stored(name, view, tensor.dtype)
-            overwrite(tensor, stored)
-            if read_back and tensor.dtype != view.dtype and not name.endswith(SQRT):
-                view.copy_(stored)
+        with unmerged(self._adapters):
+            for name, view in self._views(vector).items():
+                tensor = self[name.removesuffix(SQRT)]
+                stored = _stored(name, view, tensor.dtype)
+                overwrite(tensor, stored)
+                if read_back and tensor.dtype != view.dtype and not name.endswith(SQRT):
+                    view.copy_(stored)
+
+    @torch.no_grad()
+    def edits(self, written: Vector) -> dict[str, Tensor]:
+        """The shared parameters that have moved since `write`, each with its move."""
+        views = self._views(written)
+        moves = ((name, self[name] - views[name].to(self[name])) for name in self._trained)
+        return {name: move for name, move in moves if move.any()}
+
+    @torch.no_grad()
+    def redo(self, edits: Mapping[str, Tensor]) -> None:
+        """Add `edits` to the shared parameters."""
+        with unmerged(self._adapters):
+            for name, move in edits.items():
+                self[name].add_(move.to(self[name]))
 
     def load(self, vector: Vector) -> Vector:
         """As `write` and then `read`, but nothing is copied back from the device."""
@@ -236,7 +253,8 @@ class ModuleWeights:
         Raises:
             TaskError: a layer was replaced.
         """
-        state = self._local.state(is_thorough=is_thorough)
+        with unmerged(self._adapters):
+            state = self._local.state(is_thorough=is_thorough)
         self._release_moving_layers()
         return {**state, **settings_entry(self.settings)}
 
@@ -248,7 +266,8 @@ class ModuleWeights:
         """
         saved = saved_settings(state)
         self._settings.check(saved)
-        self._local.restore(state)
+        with unmerged(self._adapters):
+            self._local.restore(state)
         self._settings.resume(saved)
 
     def frozen(self) -> State:
