@@ -1,12 +1,14 @@
-"""Throughput and memory of exchanges of large models between two processes on loopback.
+"""Throughput, CPU time and memory of exchanges of large models between two processes on loopback.
 
-    python benchmarks/exchange.py [--sizes 1M 10M 100M] [--json]
+    python benchmarks/exchange.py [--sizes 1M 10M 20M 100M] [--json]
 
 Both ends are complete nodes, with HTTP, validation, arithmetic and bookkeeping. Each size runs in
 an open swarm, and in one with a key, where mutual TLS carries signed snapshots.
 
     mb_per_s      throughput in float32 bytes, both directions added
     ratio         relative to an echo of the model over a plain socket, timed after each exchange
+    cpu_ms        the CPU time of one exchange, both ends added
+    cpu_ratio     relative to that of the echo and of one axpy over the model, in cache-sized chunks
     extra_mb      peak growth of memory since before the first exchange, at the end that needs more
 """
 
@@ -22,6 +24,8 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +33,7 @@ import numpy as np
 from _report import finish, progress, table
 
 from p2pfl.config import LimitsConfig, NodeConfig, TrainConfig
-from p2pfl.core.parameters import Entry, Layout
+from p2pfl.core.parameters import Entry, Layout, chunks
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
@@ -38,8 +42,8 @@ from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
 from p2pfl.ports import Evaluation, Learner, Update
 
-SIZES = {"1M": 1_000_000, "10M": 10_000_000, "100M": 100_000_000}
-REPEATS = {"1M": 40, "10M": 10, "100M": 3}
+SIZES = {"1M": 1_000_000, "10M": 10_000_000, "20M": 20_000_000, "100M": 100_000_000}
+REPEATS = {"1M": 40, "10M": 10, "20M": 10, "100M": 3}
 
 
 class IdleLearner(Learner):
@@ -81,6 +85,33 @@ class Memory:
 
     def extra_bytes(self) -> int:
         return _status("VmHWM") - self.before_bytes
+
+
+class Stopwatch:
+    """The median time of laps but the first, and the CPU time of this process and another."""
+
+    def __init__(self, other_pid: int) -> None:
+        self._others_clock = ~other_pid << 3 | 2  # as clock_getcpuclockid(3)
+        self._laps: list[tuple[float, float]] = []
+
+    @asynccontextmanager
+    async def lap(self) -> AsyncIterator[None]:
+        began, used_s = time.perf_counter(), self._used_s()
+        yield
+        seconds = time.perf_counter() - began
+        await asyncio.sleep(0.01)  # for the acknowledgement; and only an idle clock is exact
+        self._laps.append((seconds, self._used_s() - used_s))
+
+    @property
+    def seconds(self) -> float:
+        return statistics.median(seconds for seconds, _ in self._laps[1:])
+
+    @property
+    def cpu_s(self) -> float:
+        return statistics.median(cpu_s for _, cpu_s in self._laps[1:])
+
+    def _used_s(self) -> float:
+        return time.process_time() + time.clock_gettime(self._others_clock)
 
 
 def _status(key: str) -> int:
@@ -150,7 +181,7 @@ async def initiator(size: int, key: str, repeats: int) -> None:
 
     node, memory = _node(size, 1, key, (hello["address"],)), Memory()
     echo = socket.create_connection(("127.0.0.1", hello["echo"]))
-    sent, back = np.ones(4 * size, np.uint8), bytearray(4 * size)
+    sent, back = np.ones(size, np.float32), bytearray(4 * size)
     await asyncio.to_thread(_round, echo, sent, back)  # so that its buffers count as memory before
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(node.run())
@@ -158,22 +189,25 @@ async def initiator(size: int, key: str, repeats: int) -> None:
             await asyncio.sleep(0.01)
         # let the node take its training snapshot first, so that it is not measured
         await asyncio.sleep(2)
-        exchanges, echoes, extra_bytes = [], [], 0
+        exchanges, echoes, extra_bytes = Stopwatch(other.pid), Stopwatch(other.pid), 0
+        axpys = []
         for _ in range(1 + repeats):
             await ask("reset")
             memory.reset()
-            started = time.perf_counter()
-            assert await _exchange_whole(node, peer), node.recorder.counters
-            exchanges.append(time.perf_counter() - started)
+            async with exchanges.lap():
+                assert await _exchange_whole(node, peer), node.recorder.counters
             extra_bytes = max(extra_bytes, memory.extra_bytes(), await ask("read"))
-            echoes.append(await asyncio.to_thread(_round, echo, sent, back))
-        seconds = statistics.median(exchanges[1:])
+            async with echoes.lap():
+                _round(echo, sent, back)
+            axpys.append(_axpy(np.frombuffer(back, np.float32), sent))
         _print_json(
             {
                 "weights": size,
                 "swarm": "with a key" if key else "open",
-                "mb_per_s": 2 * sent.nbytes / 1e6 / seconds,
-                "ratio": statistics.median(echoes) / seconds,
+                "mb_per_s": 2 * sent.nbytes / 1e6 / exchanges.seconds,
+                "ratio": echoes.seconds / exchanges.seconds,
+                "cpu_ms": 1000 * exchanges.cpu_s,
+                "cpu_ratio": exchanges.cpu_s / (echoes.cpu_s + statistics.median(axpys)),
                 "extra_mb": extra_bytes / 1e6,
             }
         )
@@ -193,12 +227,17 @@ def _echo(listener: socket.socket, nbytes: int) -> None:
         connection.sendall(buffer)
 
 
-def _round(connection: socket.socket, sent: np.ndarray, back: bytearray) -> float:
-    started = time.perf_counter()
+def _round(connection: socket.socket, sent: np.ndarray, back: bytearray) -> None:
     connection.sendall(b"!")
     connection.sendall(sent.data)
     _receive(connection, back)
-    return time.perf_counter() - started
+
+
+def _axpy(x: np.ndarray, y: np.ndarray) -> float:
+    began = time.thread_time()
+    for at in chunks(x.size):
+        x[at] += np.float32(0.5) * y[at]
+    return time.thread_time() - began
 
 
 def _receive(connection: socket.socket, buffer: bytearray) -> None:
@@ -219,7 +258,7 @@ def _exit() -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--sizes", nargs="+", choices=SIZES, default=list(SIZES))
+    parser.add_argument("--sizes", nargs="+", choices=SIZES, default=["1M", "20M", "100M"])
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     parser.add_argument("--role", choices=["initiator", "responder"], help=argparse.SUPPRESS)
     parser.add_argument("--size", type=int, help=argparse.SUPPRESS)
