@@ -283,16 +283,27 @@ def _print_result(
     from rich.text import Text
 
     from p2pfl.scenario.sweep.sweep_curves import PICTURE as CURVES
-    from p2pfl.scenario.sweep.sweep_table import PICTURE, RUNS, TABLE, cells, notes
+    from p2pfl.scenario.sweep.sweep_table import (
+        PICTURE,
+        RUNS,
+        TABLE,
+        cells,
+        lines_of,
+        main_figures,
+        notes,
+    )
 
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
-    heads, *lines = cells(plan, found)
+    heads, names = cells(plan, found)[0], main_figures(plan, found)
     for index, head in enumerate(heads):
         side: Literal["left", "right"] = "left" if index < len(plan.axes) else "right"
         table.add_column(Text(head), justify=side, overflow="fold")
-    for row, line in zip(found, lines, strict=True):
+    for row in found:
+        line, *baselines = lines_of(row, names)
         is_ok = row.held == row.runs and not row.failed
         table.add_row(*map(Text, line), style="" if is_ok else "red")
+        for line in baselines:
+            table.add_row(*map(Text, line), style="dim")
     console.print()
     console.print(table)
     console.print()

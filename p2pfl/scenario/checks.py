@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.scenario.spec import Bound
-from p2pfl.scenario.spec.measures import METRIC
+from p2pfl.scenario.spec.measures import BASELINES, METRIC
 from p2pfl.scenario.trace import Floats, Presence, Trace
 
 
@@ -64,8 +64,9 @@ def figures(trace: Trace) -> dict[str, float | None]:
         "mean_loss": None,
         **{name: known_mean(curve[last]) for name, curve in score_curves(trace).items()},
         "alone_accuracy": None if math.isnan(trace.alone) else trace.alone,
-        "pooled_accuracy": _baseline(trace, "pooled"),
-        "fedavg_accuracy": _baseline(trace, "fedavg"),
+        "pooled_accuracy": _baseline(trace, trace.baselines.get("pooled")),
+        "fedavg_accuracy": _baseline(trace, trace.baselines.get("fedavg")),
+        **{f"{name}_loss": _baseline(trace, trace.baseline_losses.get(name)) for name in BASELINES},
         "std_accuracy": known_mean(nodewise(np.nanstd, accuracy)),
         "consensus_distance": known_mean(trace.distance[last]),
         "optimum_distance": known_mean(trace.optimum[last]),
@@ -83,9 +84,8 @@ def figures(trace: Trace) -> dict[str, float | None]:
     }
 
 
-def _baseline(trace: Trace, name: str) -> float | None:
-    """A baseline's accuracy in the final samples; None unless it lasted to the end."""
-    curve = trace.baselines.get(name)
+def _baseline(trace: Trace, curve: Floats | None) -> float | None:
+    """A baseline's score in the final samples; None unless it lasted to the end."""
     return None if curve is None or np.isnan(curve[-1]) else known_mean(curve[_final_mask(trace)])
 
 
@@ -102,6 +102,14 @@ def score_curves(trace: Trace) -> dict[str, Floats]:
         for name, values in scores.items()
         if not np.isnan(values).all()
     }
+
+
+def baseline_series(trace: Trace) -> dict[str, Floats]:
+    """(T,) accuracy and loss of the baselines, as far as known, by the names of their figures."""
+    accuracies = {**trace.baselines, "alone": np.full(len(trace.times), trace.alone)}
+    curves = {f"{name}_accuracy": curve for name, curve in accuracies.items()}
+    curves |= {f"{name}_loss": curve for name, curve in trace.baseline_losses.items()}
+    return {name: curve for name, curve in curves.items() if not np.isnan(curve).all()}
 
 
 def worst_tenth(accuracy: Floats) -> Floats:

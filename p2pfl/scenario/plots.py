@@ -72,6 +72,11 @@ def plot_run(trace: Trace, path: Path) -> None:
         _accuracy(trace, columns, upper[0])
     for axes, (name, curve) in zip(upper[has_accuracy:], scores.items(), strict=True):
         axes.plot(trace.times, curve, color=_INK, lw=1.5)
+        for label, baseline in baseline_curves(trace, name).items():
+            _, colour, style = _BASELINES[label]
+            axes.plot(trace.times, baseline, color=colour, ls=style, lw=1.3, label=label)
+        if len(axes.lines) > 1 and not has_accuracy:
+            axes.legend(loc="upper right", ncols=3, frameon=False, fontsize=9)
         axes.set_ylabel(_escape(figure_title(name), 20))
     _distance(columns, distance)
     up.fill_between(trace.times, columns["up"], step="post", color=BLUE, alpha=0.35, lw=0)

@@ -83,6 +83,7 @@ class Trace:
         byzantine: indices of the byzantine nodes, which count in no figure but `deaths`.
         alone: mean accuracy of the local-only baseline; NaN unless `measure.alone` is set.
         baselines: (T,) accuracy of "pooled" and "fedavg", if `measure` asks for them.
+        baseline_losses: (T,) their test loss, and the final one of "alone" at every sample.
         node_steps: local steps taken by each node.
         final_accuracy, latest_accuracy, records_read, epsilon: as in `spec.Expect`; None where they
             do not apply.
@@ -122,6 +123,7 @@ class Trace:
     suspended: Floats = field(default_factory=lambda: np.zeros(0))
     alone: float = math.nan
     baselines: Mapping[str, Floats] = field(default_factory=dict)
+    baseline_losses: Mapping[str, Floats] = field(default_factory=dict)
     node_steps: tuple[int, ...] = ()
     final_accuracy: float | None = None
     latest_accuracy: float | None = None

@@ -59,7 +59,7 @@ def test_every_table_of_a_scenario_has_its_place_on_the_page() -> None:
 def test_every_figure_that_can_be_expected_is_explained() -> None:
     page = (ROOT / "docs/scenarios.md").read_text(encoding="utf-8")
     for name in spec.Expect.model_fields:
-        assert re.search(rf"^\| `{name}` \| ", page, re.M), name
+        assert re.search(rf"^\| (`\w+`, )*`{name}`(, `\w+`)* \| ", page, re.M), name
     for kind in spec.FAULTS:
         assert f"`{kind}`" in page, kind
 

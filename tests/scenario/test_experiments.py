@@ -20,6 +20,7 @@ from p2pfl.scenario.play import play
 from p2pfl.scenario.replay import read_manifest, write_manifest
 from p2pfl.scenario.sweep.sweep import outdated, plan_sweep, read_summaries
 from p2pfl.scenario.sweep.sweep_curves import over_seeds
+from p2pfl.scenario.sweep.sweep_table import estimate
 from p2pfl.support.toml import shipped_dir
 from p2pfl.testing import Swarm
 
@@ -206,6 +207,34 @@ def test_what_a_script_sets_on_the_tasks_module_holds_for_its_scenario_only(capl
 def test_a_sweep_refuses_an_unknown_rule_before_any_run():
     with pytest.raises(ConfigError, match="did you mean 'never'"):
         plan_sweep("apart.py", ["gossip.mixing_rule=staleness,nevr"])
+
+
+@pytest.mark.slow
+def test_a_sweep_shows_a_baseline_in_the_cells_that_ask_for_it():
+    words = "sweep apart.py --over measure.fedavg=false,true --seeds 1 --jobs 1 --out out".split()
+    printed = subprocess.check_output([sys.executable, "-m", "p2pfl", *words], text=True)
+    lines = csv.DictReader(Path("out/curves.csv").read_text().splitlines())
+    last = {line["measure.fedavg"]: line for line in lines}
+    assert last["False"]["fedavg_loss"] == ""
+    loss = float(last["True"]["fedavg_loss"])
+    assert loss < float(last["True"]["mean_loss"]), "these nodes never mix"
+    for table in (printed, Path("out/table.md").read_text("utf-8")):
+        (line,) = (line for line in table.splitlines() if "vs FedAvg" in line)
+        assert f"{loss:.4g}" in line
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "expected"),
+    [
+        ("fedavg_accuracy", [0.7, 0.9], (0, 1)),
+        ("mean_loss", [0.7, 0.9], (0, 2.07)),
+        ("mean_loss", [-0.1, 0.1], (-1.27, 1.27)),
+        ("metrics.r2", [0.7, 0.9], (-0.47, 2.07)),
+        ("up", [6, 8], (0, 8)),
+    ],
+)
+def test_a_band_stays_within_what_its_figure_can_be(name, values, expected):
+    assert estimate(values).interval(name, nodes=8) == pytest.approx(expected, abs=0.01)
 
 
 def test_curves_are_averaged_at_the_times_of_the_shortest_run():

@@ -42,6 +42,7 @@ def test_a_file_per_node_learns_like_pooled_rows_and_replays(scenario):
     trace = with_baselines(first)
     assert trace.accuracy[-1].min() > 0.85
     assert trace.baselines["pooled"][-1] > 0.85
+    assert trace.baseline_losses["pooled"][0] == pytest.approx(trace.loss[0, 0])
     assert first.metrics["auc"][-1].mean() > 0.95
     assert (simulate(first.scenario).accuracy[-1] == first.accuracy[-1]).all()
 

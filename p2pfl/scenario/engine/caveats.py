@@ -47,8 +47,6 @@ def caveats_of_run(trace: Trace) -> Iterator[str]:
         yield f'churn.mode is "{churn.mode}", but no node came or went during the run'
     for name in sorted(scenario.expect.metrics.keys() - trace.metrics.keys()):
         yield f"expect.metrics.{name}: the task's metrics are {', '.join(trace.metrics) or 'none'}"
-    if trace.baselines and np.isnan(trace.accuracy).all():
-        yield "baselines are compared by accuracy, and this task has none"
     yield from idle_warnings(scenario.node, _idle_node_keys(trace))
     if trace.engine != "virtual":
         if scenario.lean:

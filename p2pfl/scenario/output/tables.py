@@ -24,6 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.scenario.checks import (
+    baseline_series,
     check_expectations,
     figures,
     mean_accuracy,
@@ -90,6 +91,7 @@ def series(trace: Trace) -> dict[str, Floats]:
         **({"backdoor_success": trace.backdoor} if len(trace.backdoor) else {}),
         **({"suspended": trace.suspended} if len(trace.suspended) else {}),
         **score_curves(trace),
+        **baseline_series(trace),
     }
 
 

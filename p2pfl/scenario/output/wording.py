@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import math
 
-import numpy as np
-
-from p2pfl.scenario.checks import figures
+from p2pfl.scenario.checks import baseline_series, figures
 from p2pfl.scenario.spec import Bound
-from p2pfl.scenario.spec.measures import METRIC
+from p2pfl.scenario.spec.measures import BASELINES, METRIC, Measure
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.support.units import count_text, size_text
 
@@ -22,6 +20,9 @@ _TITLES = {
     "alone_accuracy": "accuracy alone",
     "pooled_accuracy": "accuracy pooled",
     "fedavg_accuracy": "accuracy of FedAvg",
+    "alone_loss": "loss alone",
+    "pooled_loss": "loss pooled",
+    "fedavg_loss": "loss of FedAvg",
     "std_accuracy": "spread of accuracy",
     "worst_tenth_accuracy": "worst tenth's accuracy",
     "consensus_distance": "mean consensus distance",
@@ -46,13 +47,18 @@ def title(name: str) -> str:
     return _TITLES.get(name, name.removeprefix(METRIC).replace("_", " "))
 
 
-def baseline_curves(trace: Trace) -> dict[str, Floats]:
-    """The accuracy, (T,), of each baseline that was measured, by its name in a legend."""
-    names = {"fedavg": "FedProx" if trace.scenario.measure.fedprox_mu else "FedAvg"}
-    curves = {names.get(name, name): curve for name, curve in trace.baselines.items()}
-    if math.isfinite(trace.alone):
-        curves["alone"] = np.full(len(trace.times), trace.alone)
-    return curves
+def baselines_of(figure: str, measure: Measure) -> dict[str, str]:
+    """The baselines' figures that compare with one of the swarm, by their names in a legend."""
+    if figure not in ("mean_accuracy", "mean_loss"):
+        return {}
+    names = {"fedavg": "FedProx" if measure.fedprox_mu else "FedAvg"}
+    return {names.get(name, name): figure.replace("mean", name) for name in BASELINES}
+
+
+def baseline_curves(trace: Trace, figure: str = "mean_accuracy") -> dict[str, Floats]:
+    """The accuracy or loss, (T,), of each baseline that was measured, by its name in a legend."""
+    curves, keys = baseline_series(trace), baselines_of(figure, trace.scenario.measure)
+    return {name: curves[key] for name, key in keys.items() if key in curves}
 
 
 def figure_text(name: str, value: float | None) -> str:

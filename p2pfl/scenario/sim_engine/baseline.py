@@ -5,17 +5,17 @@ They use the run's learners, shards and test set, and no more steps than the run
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
-from statistics import fmean
 
 import numpy as np
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
-from p2pfl.ports import Clock, Learner
+from p2pfl.ports import Clock, Evaluation, Learner
 from p2pfl.scenario.load import common_config
 from p2pfl.scenario.sim_engine import central
 from p2pfl.scenario.sim_engine.learners import Learners
@@ -85,26 +85,30 @@ def _with_curve(
     clock: Clock,
 ) -> Trace:
     """Evaluate a baseline's models, one for each sample; the curve ends where training does."""
-    curve = np.full(len(trace.times), np.nan)
-    every = -(-len(curve) // _EVALUATIONS)
+    accuracy, loss = np.full((2, len(trace.times)), np.nan)
+    every = -(-len(trace.times) // _EVALUATIONS)
     limit_s = max(CENTRAL_LIMIT_S, CENTRAL_LIMIT_RUNS * trace.wall_s)
     deadline = clock() + limit_s
     try:
         for sample, weights in enumerate(models):
-            is_last = sample == len(curve) - 1
+            is_last = sample == len(trace.times) - 1
             if is_last or sample % every == 0:
-                curve[sample] = central.accuracy_of(learners, weights)
+                accuracy[sample], loss[sample] = central.scores_of(learners, weights)
             if clock() > deadline and not is_last:
                 how = f"the {name} baseline was given up after {limit_s:.0f} s of computing"
                 break
     except LearnerError as error:
         how = f"the {name} baseline diverged: {error}"
-    baselines = {**trace.baselines, name: central.filled(curve)}
-    return replace(trace, baselines=baselines, notes=(*trace.notes, how))
+    return replace(
+        trace,
+        baselines={**trace.baselines, name: central.filled(accuracy)},
+        baseline_losses={**trace.baseline_losses, name: central.filled(loss)},
+        notes=(*trace.notes, how),
+    )
 
 
 def with_baseline(trace: Trace) -> Trace:
-    """Return the trace with `alone_accuracy` and a note on how it was measured.
+    """Return the trace with the scores of training alone, and a note on how they were measured.
 
     Raises:
         TaskError: the task cannot be used.
@@ -113,25 +117,27 @@ def with_baseline(trace: Trace) -> Trace:
     with closing(Learners(scenario)) as learners:
         training = [at for at in range(scenario.nodes) if at not in scenario.without_data]
         honest = [index for index in training if index not in scenario.byzantine]
-        steps, accuracy = train_alone(
+        steps, found = train_alone(
             [learners.create(index, 0) for index in honest],
             min(trace.steps // len(training), STEPS_MAX),
         )
-    if accuracy is None:
+    accuracy, loss = central.mean_scores(found)
+    if math.isnan(accuracy) and math.isnan(loss):
         return replace(trace, notes=(*trace.notes, "accuracy alone could not be measured"))
     note = f"alone: each node learnt from its own data for {steps:,} steps, same test set"
-    return replace(trace, alone=accuracy, notes=(*trace.notes, note))
+    losses = {**trace.baseline_losses, "alone": np.full(len(trace.times), loss)}
+    return replace(trace, alone=accuracy, baseline_losses=losses, notes=(*trace.notes, note))
 
 
-def train_alone(learners: Sequence[Learner], steps: int) -> tuple[int, float | None]:
-    """Train each learner separately; return the steps taken and the mean accuracy.
+def train_alone(learners: Sequence[Learner], steps: int) -> tuple[int, list[Evaluation]]:
+    """Train each learner separately; return the steps taken and each one's scores.
 
     Args:
         learners: they advance in lockstep, so that all take the same number of steps.
         steps: per learner.
 
     Returns:
-        The accuracy is None if the task has none, or if a learner failed.
+        No scores if a learner failed.
     """
     weights, done = [learner.initial() for learner in learners], 0
     try:
@@ -143,10 +149,6 @@ def train_alone(learners: Sequence[Learner], steps: int) -> tuple[int, float | N
             for index, learner in enumerate(learners):
                 weights[index] = weights[index] + learner.step(weights[index], block, None).delta
             done += block
-        found = [
-            learner.evaluate(own).accuracy for learner, own in zip(learners, weights, strict=True)
-        ]
+        return done, [learner.evaluate(own) for learner, own in zip(learners, weights, strict=True)]
     except LearnerError:
-        return done, None
-    known = [accuracy for accuracy in found if accuracy is not None]
-    return done, fmean(known) if known else None
+        return done, []

@@ -15,13 +15,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from statistics import fmean
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector, read_only
-from p2pfl.ports import Learner
+from p2pfl.ports import Evaluation, Learner
+from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.sim.host import Batchable
 
@@ -111,11 +111,17 @@ def _delta(learner: Learner, weights: Vector, steps: int, mu: float) -> Vector:
     return delta
 
 
-def accuracy_of(learners: Sequence[Learner], weights: Vector) -> float:
-    """The test accuracy of shared weights with each learner's private values; NaN if unknown."""
+def scores_of(learners: Sequence[Learner], weights: Vector) -> tuple[float, float]:
+    """The `mean_scores` of shared weights with each learner's private values."""
     judges = learners if learners[0].has_private else learners[:1]
-    found = (learner.evaluate(weights).accuracy for learner in judges)
-    return fmean(math.nan if accuracy is None else accuracy for accuracy in found)
+    return mean_scores([learner.evaluate(weights) for learner in judges])
+
+
+def mean_scores(found: Sequence[Evaluation]) -> tuple[float, float]:
+    """The mean test accuracy and loss; NaN for one that is unknown."""
+    scores = np.array([(one.accuracy, one.loss) for one in found], np.float64).reshape(-1, 2)
+    accuracy, loss = (math.nan if mean is None else mean for mean in map(known_mean, scores.T))
+    return accuracy, loss
 
 
 def filled(curve: Floats) -> Floats:

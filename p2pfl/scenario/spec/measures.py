@@ -18,6 +18,8 @@ from p2pfl.scenario.spec.base import Table
 
 METRIC = "metrics."
 """Begins the name of a figure that is one of the task's metrics."""
+BASELINES = ("pooled", "fedavg", "alone")
+"""The keys of `Measure` that ask for one; each has the figures NAME_accuracy and NAME_loss."""
 
 
 class Measure(Table):
@@ -106,6 +108,9 @@ class Expect(Table):
     )
     pooled_accuracy: Bound | None = _figure("measure.pooled: of one model trained on all data")
     fedavg_accuracy: Bound | None = _figure("measure.fedavg: of the server's model in FedAvg")
+    alone_loss: Bound | None = _figure("test loss of that baseline")
+    pooled_loss: Bound | None = _figure("likewise")
+    fedavg_loss: Bound | None = _figure("likewise")
     std_accuracy: Bound | None = _figure("standard deviation over nodes")
     consensus_distance: Bound | None = _figure("Ξ of the models that are up")
     optimum_distance: Bound | None = _figure(

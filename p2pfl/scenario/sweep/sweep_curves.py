@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,16 +17,27 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from p2pfl.scenario.output.wording import baselines_of
 from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.sweep.sweep import Cell, Sweep
-from p2pfl.scenario.sweep.sweep_table import COLOURS, Estimate, bounds, estimate, title, write_csv
+from p2pfl.scenario.sweep.sweep_table import (
+    BASELINE_STYLES,
+    COLOURS,
+    Estimate,
+    baseline_handles,
+    bounds,
+    estimate,
+    title,
+    write_csv,
+)
 from p2pfl.scenario.sweep.workers import Summary
 from p2pfl.scenario.trace import Floats
 
 TABLE, PICTURE = "curves.csv", "curves.png"
 
 _DRAWN = ("mean_accuracy", "mean_loss", "consensus_distance", "optimum_distance")
-_STYLES = ("-", "--", ":", "-.")
+_MARKS = ("", "o", "s", "^")
+"""For more cells than colours."""
 _UNKNOWN = Estimate((), math.nan, None)
 
 
@@ -36,6 +48,11 @@ class Curves(NamedTuple):
     runs: int
     seconds: Floats
     figures: Mapping[str, Sequence[Estimate]]
+
+    def baselines(self, name: str) -> dict[str, str]:
+        """Those of `baselines_of` that were measured."""
+        keys = baselines_of(name, self.cell.scenario.measure)
+        return {label: key for label, key in keys.items() if key in self.figures}
 
 
 def write(sweep: Sweep, done: Mapping[str, Summary], path: Path) -> None:
@@ -90,8 +107,11 @@ def _draw(sweep: Sweep, found: Sequence[Curves], path: Path) -> None:
     figure = Figure(figsize=(4.8 * columns, 3.1 * height + 0.9), dpi=150, layout="constrained")
     for index, name in enumerate(names, 1):
         _panel(figure.add_subplot(height, columns, index), found, name)
-    handles = figure.axes[-1].get_legend_handles_labels()
-    figure.legend(*handles, loc="outside lower center", ncols=2, frameon=False, fontsize=9)
+    handles = figure.axes[-1].get_legend_handles_labels()[0]
+    handles += baseline_handles(
+        label for curves in found for name in names for label in curves.baselines(name)
+    )
+    figure.legend(handles=handles, loc="outside lower center", ncols=2, frameon=False, fontsize=9)
     words = f"p2pfl sweep: {sweep.name}, means over n seeds with 95 % confidence bands"
     figure.suptitle(words, x=0.012, ha="left", fontsize=10)
     figure.savefig(path)
@@ -101,11 +121,17 @@ def _panel(axes: Axes, found: Sequence[Curves], name: str) -> None:
     for index, curves in enumerate(found):
         if name not in curves.figures:
             continue
-        mean, half = np.array([(one.mean, one.half or 0.0) for one in curves.figures[name]]).T
-        colour, style = COLOURS[index % len(COLOURS)], _STYLES[index // len(COLOURS) % len(_STYLES)]
+        colour, mark = COLOURS[index % len(COLOURS)], _MARKS[index // len(COLOURS) % len(_MARKS)]
         label = f"{curves.cell!s:.70} (n={curves.runs})".replace("$", r"\$")
-        axes.plot(curves.seconds, mean, style, color=colour, label=label)
-        axes.fill_between(curves.seconds, mean - half, mean + half, color=colour, alpha=0.2, lw=0)
+        plot = partial(axes.plot, curves.seconds, marker=mark, markevery=0.15, markersize=4)
+        estimates, nodes = curves.figures[name], curves.cell.scenario.nodes
+        plot([one.mean for one in estimates], color=colour, label=label)
+        low, high = np.transpose([one.interval(name, nodes) for one in estimates])
+        axes.fill_between(curves.seconds, low, high, color=colour, alpha=0.2, lw=0)
+        for baseline, key in curves.baselines(name).items():  # their bands would hide the cells'
+            is_common = all(other.figures.get(key) == curves.figures[key] for other in found)
+            means = [one.mean for one in curves.figures[key]]
+            plot(means, color="grey" if is_common else colour, ls=BASELINE_STYLES[baseline], lw=1.2)
     axes.set_title(title(name), fontsize=10, loc="left", parse_math=False)
     axes.set_xlabel("seconds")
     axes.grid(axis="y", alpha=0.3)

@@ -20,15 +20,17 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
 
+import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
 from matplotlib.transforms import ScaledTranslation
 from scipy.special import stdtrit
 
 from p2pfl.scenario.output import wording
 from p2pfl.scenario.output.tables import json_number
 from p2pfl.scenario.spec import Bound
-from p2pfl.scenario.spec.measures import METRIC
+from p2pfl.scenario.spec.measures import BASELINES, METRIC
 from p2pfl.scenario.sweep.sweep import Axis, Cell, Sweep, is_before_0_6, version_of
 from p2pfl.scenario.sweep.workers import Summary
 from p2pfl.support.units import count_text
@@ -46,6 +48,9 @@ DEFAULT_FIGURES = (
 
 COLOURS = ("#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377")
 """Tol's bright scheme."""
+BASELINE_STYLES = {"FedAvg": "--", "FedProx": "--", "pooled": ":", "alone": "-."}
+_SHARES = ("accuracy", "backdoor_success", "suspended")
+"""The endings of the figures that cannot exceed 1."""
 _MARKS = "osD^vP"
 _LOG_FROM = 8.0
 _LOG_HEIGHT_FROM = 50.0
@@ -75,6 +80,16 @@ class Estimate:
         if self.half is None or self.half <= 1e-12 * abs(self.mean):
             return mean
         return f"{mean} ±{_short(self.half, 2)}"
+
+    def interval(self, name: str, nodes: int) -> tuple[float, float]:
+        """The ends of the confidence interval, within what the figure with this name can be."""
+        low, high = self.mean - (self.half or 0.0), self.mean + (self.half or 0.0)
+        if name.startswith(METRIC):  # only the task knows its range
+            return low, high
+        if all(value >= 0 for value in self.values):  # a task's own loss may be negative
+            low = max(low, 0.0)
+        most = 1.0 if name.endswith(_SHARES) else nodes if name == "up" else math.inf
+        return low, min(high, max(most, self.mean))
 
 
 def _short(value: float, digits: int) -> str:
@@ -113,6 +128,11 @@ class Row:
         """The share of completed runs whose expectations all held."""
         return self.held / self.runs if self.runs else None
 
+    def baselines(self, name: str) -> dict[str, str]:
+        """Those of `wording.baselines_of` that were measured."""
+        keys = wording.baselines_of(name, self.cell.scenario.measure)
+        return {label: key for label, key in keys.items() if key in self.figures}
+
     def text(self, name: str) -> str:
         """Format a figure, with its n if some runs did not measure it."""
         one = self.figures.get(name)
@@ -145,6 +165,10 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
                 "runs from before 0.6 score the nodes' own models and lack later corrections; a "
                 "new --out computes them anew"
             )
+        if any(map(_lacks_baseline_curves, summaries)):
+            said.append(
+                "baselines from before 0.7 have no curves and no loss; a new --out computes them"
+            )
         hashes = tuple(summary.get("event_hash", "") for summary in summaries)
         if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
             said.append(f"its nodes did exactly the same as with {twin}")
@@ -159,6 +183,11 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
             )
         )
     return found
+
+
+def _lacks_baseline_curves(summary: Summary) -> bool:
+    asked = summary.get("config", {}).get("measure", {})
+    return any(asked.get(name) and f"{name}_loss" not in summary["figures"] for name in BASELINES)
 
 
 def _notes_of(summaries: Iterable[Summary]) -> list[str]:
@@ -194,12 +223,17 @@ def bounds(sweep: Sweep) -> dict[str, Bound | None]:
 
 
 def main_figures(sweep: Sweep, found: Sequence[Row]) -> list[str]:
-    """The figures to show: those with an expectation, or else the defaults and the metrics."""
+    """The figures to show: those with an expectation, or else the defaults and the metrics.
+
+    A figure for which a baseline was measured is always among them.
+    """
     metrics = sorted({name for row in found for name in row.figures if name.startswith(METRIC)})
     defaults = [*DEFAULT_FIGURES[:3], *metrics, *DEFAULT_FIGURES[3:]]
     expected = list(bounds(sweep))
     wanted = [name for name in expected if name != "deaths"] or expected or defaults
-    return [name for name in wanted if any(name in row.figures for row in found)]
+    compared = [name for name in defaults if any(row.baselines(name) for row in found)]
+    shown = dict.fromkeys([*wanted, *compared])
+    return [name for name in shown if any(name in row.figures for row in found)]
 
 
 def title(name: str) -> str:
@@ -273,14 +307,24 @@ def _by_run(
 
 
 def cells(sweep: Sweep, found: Sequence[Row]) -> list[list[str]]:
-    """Format the main figures as a header row and one row per cell."""
+    """Format the main figures as a header row and one row per cell and per baseline."""
     names, expected = main_figures(sweep, found), bounds(sweep)
     heads = [_heading(name, expected.get(name)) for name in names]
     lines = [[*(one.key for one in sweep.axes), "runs", "held", *heads]]
     for row in found:
-        tried = f"{row.runs} ({row.failed} failed)" if row.failed else f"{row.runs}"
-        values = (f"{value}" for value in row.cell.values.values())
-        lines.append([*values, tried, f"{row.held}/{row.runs}", *map(row.text, names)])
+        lines += lines_of(row, names)
+    return lines
+
+
+def lines_of(row: Row, names: Sequence[str]) -> list[list[str]]:
+    """Format these figures of a cell, and below them those of each of its baselines."""
+    tried = f"{row.runs} ({row.failed} failed)" if row.failed else f"{row.runs}"
+    front = [*(f"{value}" for value in row.cell.values.values()), tried, f"{row.held}/{row.runs}"]
+    lines = [[*front, *map(row.text, names)]]
+    columns = [row.baselines(name) for name in names]
+    for label in dict.fromkeys(itertools.chain(*columns)):
+        texts = [row.text(keys[label]) if label in keys else "" for keys in columns]
+        lines.append([f"vs {label}", *[""] * (len(front) - 1), *texts])
     return lines
 
 
@@ -349,14 +393,25 @@ def draw(sweep: Sweep, found: Sequence[Row], path: Path) -> None:
     for index, name in enumerate(names, 1):
         axes = figure.add_subplot(height, columns, index)
         _panel(axes, across, lines, name, expected.get(name))
-    if names and len(lines) > 1:
-        handles = figure.axes[0].get_legend_handles_labels()
-        figure.legend(*handles, loc="outside lower center", ncols=4, frameon=False, fontsize=9)
+    handles = figure.axes[0].get_legend_handles_labels()[0] if names and len(lines) > 1 else []
+    labels = (label for row in found for name in names for label in row.baselines(name))
+    if handles := [*handles, *baseline_handles(labels)]:
+        figure.legend(
+            handles=handles, loc="outside lower center", ncols=4, frameon=False, fontsize=9
+        )
     n = len(sweep.seeds)
     words = f"{count_text(n, 'seed')}: means with 95 % confidence intervals, faint dots are runs"
     title = f"p2pfl sweep: {sweep.name}, {words}"
     figure.suptitle(title, x=0.012, ha="left", fontsize=10)
     figure.savefig(path)
+
+
+def baseline_handles(labels: Iterable[str]) -> list[Line2D]:
+    """A legend's entries for baselines, which differ from their cells by the style of the line."""
+    return [
+        Line2D([], [], color="grey", ls=BASELINE_STYLES[label], label=label)
+        for label in dict.fromkeys(labels)
+    ]
 
 
 def _panel(
@@ -370,16 +425,18 @@ def _panel(
     is_scale = across is not None and across.is_numeric
     everything: list[float] = []
     for index, (label, line) in enumerate(lines.items()):
-        known = [(row.cell.values, row.figures[name]) for row in line if name in row.figures]
-        known = [(at, one) for at, one in known if math.isfinite(one.mean)]
-        x = [at[across.key] if across else 0 for at, _ in known]
+        known = [(row, row.figures[name]) for row in line if name in row.figures]
+        known = [(row, one) for row, one in known if math.isfinite(one.mean)]
+        x = [row.cell.values[across.key] if across else 0 for row, _ in known]
         x = x if is_scale else [values.index(value) for value in x]
         dots = [(at, value) for at, (_, one) in zip(x, known, strict=True) for value in one.values]
         everything += [value for _, value in dots]
         colour = COLOURS[index % len(COLOURS)]
         ends = [at for at, _ in dots], [value for _, value in dots]
         singles = axes.plot(*ends, "o", color=colour, alpha=0.22)
-        means, halves = [one.mean for _, one in known], [one.half or 0.0 for _, one in known]
+        means = [one.mean for _, one in known]
+        spans = [one.interval(name, row.cell.scenario.nodes) for row, one in known]
+        halves = np.abs(np.reshape(spans, (-1, 2)).T - means)
         # when the colours are used up, other marks begin
         mark = _MARKS[index // len(COLOURS) % len(_MARKS)] + "-" * is_scale
         intervals = axes.errorbar(
@@ -390,6 +447,10 @@ def _panel(
         shift = ScaledTranslation(aside, 0, axes.figure.dpi_scale_trans)
         for artist in (*singles, *intervals):
             artist.set_transform(axes.transData + shift)
+        for at, (row, _) in zip(x, known, strict=True):
+            for baseline, key in row.baselines(name).items():
+                everything.append(row.figures[key].mean)
+                _level(axes, (at, row.figures[key].mean), colour, BASELINE_STYLES[baseline])
     if everything and min(everything) > 0 and max(everything) > _LOG_HEIGHT_FROM * min(everything):
         axes.set_yscale("log")
     if is_scale and min(values) > 0 and max(values) >= _LOG_FROM * min(values):
@@ -401,7 +462,14 @@ def _panel(
     if not is_scale:
         axes.set_xlim(-0.5, len(values) - 0.5)
     if bound is not None:
-        axes.axhline(bound.value, color="grey", ls="--", zorder=0)
+        axes.axhline(bound.value, color="grey", lw=0.8, zorder=0)
         axes.set_title(f"expected {bound}", fontsize=8, color="grey", loc="right")
     axes.set_title(title(name), fontsize=10, loc="left")
     axes.grid(axis="y", alpha=0.3)
+
+
+def _level(axes: Axes, point: tuple[float, float], colour: str, style: str) -> None:
+    """Draw a short horizontal line through a point, equally long on any scale."""
+    axes.plot(*point, alpha=0)  # so that the axes include it
+    place = axes.figure.dpi_scale_trans + ScaledTranslation(*point, axes.transData)
+    axes.add_artist(Line2D([-0.25, 0.25], [0, 0], color=colour, ls=style, transform=place))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from itertools import count
-from statistics import fmean
 
 import numpy as np
 import pytest
@@ -38,8 +37,8 @@ def test_the_baseline_is_plain_local_training() -> None:
     expected = []
     for learner in learners(3):
         weights = learner.initial()
-        expected.append(learner.evaluate(weights + learner.step(weights, 40, None).delta).accuracy)
-    assert train_alone(learners(3), 40) == (40, fmean(expected))
+        expected.append(learner.evaluate(weights + learner.step(weights, 40, None).delta))
+    assert train_alone(learners(3), 40) == (40, expected)
 
 
 def test_a_run_is_compared_with_no_more_steps_than_its_nodes_took() -> None:
@@ -60,7 +59,7 @@ def test_a_model_that_breaks_has_no_figure() -> None:
     initial = np.full_like(broken[0].initial(), np.nan)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(broken[0], "initial", lambda: initial)
-        assert train_alone(broken, 100)[1] is None
+        assert train_alone(broken, 100)[1] == []
 
 
 def quadratic(target, samples):
@@ -102,6 +101,8 @@ def test_a_run_reports_and_draws_its_baselines_unless_they_are_given_up():
     trace = with_baselines(run)
     found = figures(trace)
     assert found["pooled_accuracy"] > found["fedavg_accuracy"] > 0.7
+    assert found["pooled_loss"] < found["fedavg_loss"] < 1.5
+    assert trace.baseline_losses["fedavg"][0] == pytest.approx(np.nanmean(run.loss[0]))
     assert f"{run.steps:,} steps" in trace.notes[-2]
     drawn = recording(trace, "")["baselines"]
     assert list(drawn) == ["pooled", "FedAvg"]
