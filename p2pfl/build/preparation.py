@@ -30,7 +30,7 @@ from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import check_config
-from p2pfl.node.config_checks import overruled
+from p2pfl.node.config_checks import overruled, unused_by
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Learner
 from p2pfl.tables.reading.paths import has_table_ending, is_folder
@@ -134,6 +134,8 @@ def prepare(
             on_error.callback(budget.close)
             mechanism = Mechanism(budget.budget, recognise=budget.recognise)
         learner = role.make_learner(mechanism)
+        for warning in unused_by(learner, config):
+            log.warning("%s", warning)
         if invitation is not None and role.has_fixed_model:
             invitation.check_model(learner.layout)
         swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)

@@ -13,7 +13,7 @@ from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.topology import parse_rule
 from p2pfl.errors import ConfigError
-from p2pfl.ports import DeviceMonitor
+from p2pfl.ports import DeviceMonitor, Learner
 
 
 def check_config(config: NodeConfig) -> None:
@@ -57,6 +57,13 @@ def overruled(config: NodeConfig) -> Iterator[str]:
     if gossip.mixing_weight > 0.5:  # see `MixingBudget.request_weight`
         yield f"gossip.mixing_weight is {gossip.mixing_weight:g}, but no exchange gets over 0.5"
     yield from idle_warnings(config, _idle_keys(config))
+
+
+def unused_by(learner: Learner, config: NodeConfig) -> Iterator[str]:
+    """Yield a warning for each key that asks for something that this learner lacks."""
+    if config.shares_moments and learner.moments is None:
+        without = "without an Adam optimizer of torch" + ", given to join()" * learner.is_loop
+        yield from idle_warnings(config, [("train.share_moments", without)])
 
 
 def idle_warnings(config: NodeConfig, idle: Iterable[tuple[str, str]]) -> Iterator[str]:

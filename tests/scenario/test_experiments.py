@@ -210,8 +210,10 @@ def test_a_sweep_refuses_an_unknown_rule_before_any_run():
 
 
 @pytest.mark.slow
-def test_a_sweep_shows_a_baseline_in_the_cells_that_ask_for_it():
-    words = "sweep apart.py --over measure.fedavg=false,true --seeds 1 --jobs 1 --out out".split()
+def test_a_sweep_shows_a_baseline_in_the_cells_that_ask_for_it(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "200")
+    over = "measure.fedavg=false,true"
+    words = ["sweep", "apart.py", "--over", over, "--seeds", "1", "--jobs", "1", "--out", "out"]
     printed = subprocess.check_output([sys.executable, "-m", "p2pfl", *words], text=True)
     lines = csv.DictReader(Path("out/curves.csv").read_text().splitlines())
     last = {line["measure.fedavg"]: line for line in lines}
@@ -250,3 +252,23 @@ def test_the_manuals_study_learns_with_its_own_rule():
     trace = play(load(str(shipped_dir("scenarios") / "own_rule.py"), changes))
     assert figures(trace)["mean_accuracy"] > 0.45
     assert trace.notes == ()
+
+
+@pytest.mark.slow
+def test_real_processes_play_a_regression_with_the_simulators_partition_and_notes():
+    pytest.importorskip("sklearn")
+    Path("slope.py").write_text(
+        "import numpy as np\nfrom sklearn.linear_model import SGDRegressor\n"
+        "x = np.linspace(-1, 1, 60)[:, None]\n"
+        "def model(): return SGDRegressor()\n"
+        "def train_data(): return x, 3 * x[:, 0]\n"
+        "def test_data(): return x + 0.01, 3 * x[:, 0] + 0.03\n"
+    )
+    own = {"node": {"train": {"share_moments": True}}, "measure": {"pooled": True}}
+    scenario = Scenario(nodes=2, task="slope.py", duration={"cycles": 5}, **own)
+    idle = "train.share_moments does nothing without an Adam optimizer of torch"
+    for engine in ("virtual", "processes"):
+        trace = play(scenario, engine=engine)
+        assert {idle, "task.partition is iid, since the task has no classes"} <= set(trace.notes)
+        assert figures(trace)["pooled_loss"] < 3, "the variance of the targets"
+    assert idle in Path("run/n1.log").read_text("utf-8")

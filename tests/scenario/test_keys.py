@@ -116,6 +116,7 @@ NODE_TOLD = {
     """,
     PRIVATE: "train.steps_max=3 train.cycle_target_s=0.01 train.weighting=sqrt privacy.data=a",
     "gossip.staleness_exponent=0": "gossip.fresh_cycles=0.001 gossip.missed_cycles=1",
+    DATA: "train.share_moments=true",
     "train.steps_max=1": "train.cycle_target_s=0.5",
     "stop.cycles=3": "train.rest_s=1",
     "status.enabled=false": "status.reports_per_message=0",

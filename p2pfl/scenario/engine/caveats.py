@@ -101,7 +101,7 @@ def _idle_node_keys(trace: Trace) -> Iterator[tuple[str, str]]:
     yield "gossip.last_mix_s", "any more"
     yield "privacy.directory", "in a scenario, whose budgets end with it"
     if scenario.task.name in MODELLED:
-        yield "train.share_moments train.weighting", f"for the task {scenario.task.name}"
+        yield "train.weighting", f"for the task {scenario.task.name}"
     model = next(iter(trace.models.values()), None) if node.gossip.part < 1 else None
     if model and sum(values.size for values in model.values()) <= BLOCK:
         yield "gossip.part", f"for a model of up to {BLOCK} values"

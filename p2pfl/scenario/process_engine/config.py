@@ -1,18 +1,23 @@
 """Translates a scenario into node configuration, and rejects what real processes cannot run.
 
-These functions have no side effects, and are called before any process starts.
+These functions are called before any process starts.
 """
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Any
 
 import numpy as np
 
 from p2pfl.errors import ConfigError
+from p2pfl.learning.data.data import labels
+from p2pfl.learning.task import BUILT_IN, find_task, read_data
+from p2pfl.node.config_checks import unused_by
 from p2pfl.scenario.engine.churn import initially_absent
 from p2pfl.scenario.load import common_config, topology_rule
 from p2pfl.scenario.process_engine.faulty_transport import HOST
+from p2pfl.scenario.sim_engine.learners import NO_CLASSES, Learners
 from p2pfl.scenario.spec import FAULTS, MODELLED, Scenario
 
 LOOPBACK_S = 0.002
@@ -64,6 +69,28 @@ def check_supported(scenario: Scenario) -> None:
     initially_absent(scenario)
     topology_rule(scenario)
     scenario.task.split()
+
+
+def as_simulated(scenario: Scenario) -> tuple[Scenario, list[str]]:
+    """Return the scenario with the partition that the simulator would choose, and its notes.
+
+    Only the task can tell whether it has classes, or Adam's moments. So it is loaded here too, but
+    only if the scenario depends on that.
+
+    Raises:
+        TaskError: the task cannot be used.
+    """
+    spec, notes = scenario.task, list[str]()
+    if not scenario.node.train.is_auto("share_moments"):
+        with closing(Learners(scenario)) as learners:
+            notes += unused_by(learners.create(0, 0), scenario.node)
+    if spec.has_usual_partition and not (spec.has_tables or spec.name in BUILT_IN):
+        task = find_task(spec.name, allow_code=True, seed=scenario.seed)  # `load` has allowed it
+        partition = spec.split(labels(read_data(task, "train_data")[0], spec.split()))
+        if partition != spec.split():
+            notes.append(NO_CLASSES)
+            spec = spec.model_copy(update={"partition": str(partition)})
+    return scenario.model_copy(update={"task": spec}), notes
 
 
 def needs_network(scenario: Scenario) -> bool:

@@ -41,6 +41,7 @@ from p2pfl.scenario.process_engine import with_code
 from p2pfl.scenario.process_engine.config import (
     LOOPBACK_S,
     STATUS_S,
+    as_simulated,
     check_supported,
     needs_network,
     node_config,
@@ -84,6 +85,7 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
         NetworkError: the nodes did not find each other.
     """
     check_supported(scenario)
+    played, notes = as_simulated(scenario)
     step_s = scenario_step_times(scenario)
     program: Sequence[str] = PROGRAM
     if scenario.code is not None:
@@ -95,7 +97,7 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
             aiohttp.ClientSession(timeout=timeout) as session,
             asyncio.TaskGroup() as tasks,
         ):
-            stage = ProcessStage(scenario, folder, step_s, guard, tasks, session, program)
+            stage = ProcessStage(played, folder, step_s, guard, tasks, session, program)
             run = Run(scenario, stage, step_s, show)
             try:
                 await run.play()
@@ -121,7 +123,7 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
         models=final_models(node.state_dir for node in stage.nodes),
         latest_accuracy=known_mean(np.array(own, np.float64)),
         epsilon=max(node.status.get("epsilon_spent") or 0 for node in stage.nodes) or None,
-        notes=(*stage.notes, *run.notes, *stage.device_notes(events)),
+        notes=(*notes, *stage.notes, *run.notes, *stage.device_notes(events)),
     )
 
 

@@ -32,6 +32,7 @@ from p2pfl.learning.simulated.batched import TEST_ROWS, BatchedTrainer
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.task import find_task, prepare, with_hyperparameters
 from p2pfl.learning.task.loading import owners_of
+from p2pfl.node.config_checks import unused_by
 from p2pfl.ports import Checkpoint, Evaluation, Learner, State
 from p2pfl.scenario.engine.observe import named_arrays
 from p2pfl.scenario.sim_engine.curious import Curious
@@ -39,6 +40,8 @@ from p2pfl.scenario.sim_engine.table_learners import TableLearners
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
 from p2pfl.scenario.spec.scenario import SWARM
 from p2pfl.sim.world import World
+
+NO_CLASSES = "task.partition is iid, since the task has no classes"
 
 _RATE = 0.02
 _INITIAL_AGE = 1000
@@ -71,6 +74,7 @@ class Learners:
         self._privacy, self.budgets = scenario.node.privacy, dict[int, Budget]()
         self._personal: dict[int, Learner] = {}
         self._notes: list[str] = []
+        self._config = scenario.node
         self._faults: set[str] = set()
         self._without_data = scenario.without_data
         self.has_data = spec.name not in MODELLED
@@ -115,7 +119,7 @@ class Learners:
         owners = owners_of(task, partition)
         self._rows = shards(y[:samples], count, partition, self._seed, owners)
         if partition != spec.split():
-            self._notes.append("task.partition is iid, since the task has no classes")
+            self._notes.append(NO_CLASSES)
         if owners is None and callable(task.owners):
             self._notes.append(f'owners() is used only with task.partition = "{OWNERS}"')
         if owners is not None and (found := len(np.unique(owners))) > count:
@@ -148,6 +152,7 @@ class Learners:
         else:
             start = self._points[index] if self.initial is not None else self._zero
             learner = Quadratic(self._points[index], start.copy(), self._rate)
+        self._notes += [one for one in unused_by(learner, self._config) if one not in self._notes]
         if learner.has_private:
             self._personal[index] = learner
         is_idle = index in self._byzantine and self._trains == "idle"
@@ -211,7 +216,7 @@ class Learners:
     def notes(self, models: Mapping[int, Vector]) -> list[str]:
         """What a trace does not show of the task, given these nodes' final models."""
         if self._tables is not None:
-            return self._tables.notes(models)
+            return [*self._tables.notes(models), *self._notes]
         return [*sorted(self._faults)[:1], *self._notes]
 
     def arrays(self, index: int, model: Vector) -> State:

@@ -75,14 +75,18 @@ class TaskSpec(Table):
         """Whether the nodes learn from tables."""
         return bool(self.tables) or self.name == CLINICS or names_table(self.name)
 
+    @property
+    def has_usual_partition(self) -> bool:
+        """Whether it is the default one, which gives way to iid where there are no classes."""
+        return bool(self.partition == TaskSpec.model_fields["partition"].default)
+
     def split(self, y: Labels | None = None) -> Partition:
         """The partition with its minimum; the default one is iid for targets `y` without classes.
 
         Raises:
             ConfigError: it cannot be read, or states another minimum than `minimum`.
         """
-        is_default = self.partition == TaskSpec.model_fields["partition"].default
-        is_iid = is_default and y is not None and not has_classes(y)
+        is_iid = self.has_usual_partition and y is not None and not has_classes(y)
         partition = parse_partition("iid" if is_iid else self.partition)
         if ":min=" not in self.partition:
             return replace(partition, minimum=self.minimum)
