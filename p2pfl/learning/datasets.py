@@ -172,9 +172,10 @@ def _read_npz(file: BinaryIO, path: str, x: str, y: str) -> Arrays:
             if name not in arrays.files:
                 raise TaskError(f"{path}: has no array '{name}', it has {', '.join(arrays.files)}")
         try:
-            return checked_data(arrays[x], arrays[y], path, (x, y))
+            inputs, targets = arrays[x], arrays[y]
         except _UNREADABLE as error:
             raise TaskError(f"{path}: an array cannot be read: {error}") from None
+    return checked_data(inputs, targets, path, (x, y))
 
 
 def _table(path: Any, skip_rows: int = 0) -> NDArray[np.float32]:

@@ -5,7 +5,7 @@ is not in the cache. It knows nothing of tables.
 """
 
 from p2pfl.media.backbones.pin import WIDTH_MAX, Backbone, Kind
-from p2pfl.media.choice import Places, at_commit_of, check_pinned, known, named, pinned
+from p2pfl.media.choice import Places, at_commit_of, check_pinned, download_of, known, named, pinned
 from p2pfl.media.embedder import Embedded, Embedder
 from p2pfl.media.images.content import is_image
 from p2pfl.media.images.folder import (
@@ -40,6 +40,7 @@ __all__ = [
     "Sifted",
     "at_commit_of",
     "check_pinned",
+    "download_of",
     "file_beside",
     "folder_stamp",
     "has_images",

@@ -115,6 +115,15 @@ def check_pinned(backbone: Backbone, name: str | None, brought: Path | None) -> 
         pinned(backbone, name)
 
 
+def download_of(backbone: Backbone, name: str | None, brought: Path | None) -> str | None:
+    """The name of what `pinned` would have to download; None if it is on this computer."""
+    entry = known_by_digest(backbone.digest)
+    source = at_commit_of(name, backbone.name) if name else entry.repository if entry else ""
+    if brought or backbone == HASHED or os.path.isdir(source) or not hub.is_hub_name(source):
+        return None
+    return None if hub.is_cached(backbone.kind, source) else source
+
+
 def at_commit_of(name: str, pinned_name: str) -> str:
     """The user's `owner/model` at the commit of a pin of that repository; else the name itself."""
     repository, _, commit = pinned_name.partition("@")

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
-from p2pfl.config import DeviceConfig
-from p2pfl.core.privacy.budget import NO_HASHES, Hashes
+from p2pfl.config import DeviceConfig, PrivacyConfig
+from p2pfl.core.privacy.budget import NO_HASHES, Budget, Hashes, SharedNoise
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.budget_file import Spending, check_overlaps, spending, spendings
 from p2pfl.learning.data.data import fingerprints
@@ -18,6 +19,8 @@ from p2pfl.study.dry_check import Fit, dry_embedders
 from p2pfl.study.study import Study
 from p2pfl.support.units import list_text
 from p2pfl.tables.model.site import Site
+from p2pfl.tables.sums.arguments import Train
+from p2pfl.tables.sums.private_descent import Noise
 
 _SPENT_SHARE = 0.99
 """The last step leaves a little of a budget, which pays for no further one."""
@@ -33,6 +36,7 @@ class Budgets:
         is_spent: nothing of the study's epsilon is left in it.
         is_of_task: the study has a task file, after which a budget is named.
         is_named: the site has given `privacy.data`.
+        share_left: of the planned steps of gossip, for the rows that have spent most.
     """
 
     own: Spending
@@ -41,6 +45,7 @@ class Budgets:
     is_spent: bool
     is_of_task: bool
     is_named: bool
+    share_left: float | None = None
 
     @property
     def renewal(self) -> str:
@@ -74,6 +79,8 @@ class Budgets:
                 f"spent epsilon {own.epsilon:.3g} of it ({_uses(own)}). New rows do not renew "
                 f"it{unless}."
             )
+            if self.share_left is not None:
+                yield f"The rest pays for at most {self.share_left:.0%} of a run's training steps."
         else:
             yield f"The study begins a budget, which is named '{own.label}'."
         if self.is_of_task and self.others:
@@ -115,7 +122,27 @@ def find_budgets(study: Study, config: DeviceConfig, fit: Fit | None) -> Budgets
     check_overlaps(prints, own.prints, others, is_named=is_named)
     is_spent = own.epsilon >= _SPENT_SHARE * privacy.epsilon
     used = tuple(one for one in others if one.epsilon)
-    return Budgets(own, used, is_renamed, is_spent, is_of_task=fit is None, is_named=is_named)
+    left = _share_left(own, privacy) if own.epsilon and study.method == "model" else None
+    return Budgets(
+        own, used, is_renamed, is_spent, is_of_task=fit is None, is_named=is_named, share_left=left
+    )
+
+
+def pays_for_questions(budget: Spending, study: Study, privacy: PrivacyConfig) -> bool:
+    """Whether the rest of a budget covers all that a study lists, which must all have noise."""
+    sums = Counter[tuple[float, float]]()
+    for listed in study.listed():
+        asked = Train.of(listed.question)
+        assert asked.epsilon is not None
+        sums.update(Noise(asked.epsilon, asked.delta, asked.steps).releases)
+    noise = SharedNoise(b"", sums, len(study.sites) - study.colluding, study.colluding)
+    return Budget(privacy, budget.ledger).can_share(noise)
+
+
+def _share_left(budget: Spending, privacy: PrivacyConfig) -> float:
+    trial = Budget(privacy, budget.ledger)  # it saves nothing
+    trial.admit(0, lambda count, _: count)
+    return trial.share_left
 
 
 def _fingerprints(study: Study, config: DeviceConfig) -> Hashes:

@@ -24,7 +24,7 @@ from p2pfl.lan.storage.identity import LOCK, check_usable, is_in_use
 from p2pfl.lan.storage.protection import foresee
 from p2pfl.node import check_config
 from p2pfl.study import approval
-from p2pfl.study.budget import Budgets, find_budgets
+from p2pfl.study.budget import Budgets, find_budgets, pays_for_questions
 from p2pfl.study.dry_check import check_data
 from p2pfl.study.own_choices import OwnChoices
 from p2pfl.study.rosters import earlier_sums, foresee_roster
@@ -172,7 +172,7 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
     if budgets := find_budgets(study, config, fit):
         config = budgets.named_in(config)
         if is_new:
-            _check_left(config, budgets)
+            _check_left(study, config, budgets)
     roster = foresee_roster(study, config, fit) if fit and study.method == "sums" else None
     losses = foresee(
         state_dir,
@@ -252,11 +252,15 @@ def _check_budget(study: Study, config: DeviceConfig) -> None:
         )
 
 
-def _check_left(config: DeviceConfig, budgets: Budgets) -> None:
+def _check_left(study: Study, config: DeviceConfig, budgets: Budgets) -> None:
     """Refuse a study for which the site could neither train nor answer."""
     if budgets.is_spent:
-        raise ConfigError(
-            f"'{budgets.own.label}' has spent epsilon {budgets.own.epsilon:.3g} already, so "
-            f"nothing of {config.privacy.epsilon:g} is left to train with; the study needs a "
-            f"larger epsilon, or {budgets.renewal}"
-        )
+        lack = f"nothing of {config.privacy.epsilon:g} is left to train with"
+    elif study.questions and not pays_for_questions(budgets.own, study, config.privacy):
+        lack = f"the rest of {config.privacy.epsilon:g} does not pay for the study's questions"
+    else:
+        return
+    raise ConfigError(
+        f"'{budgets.own.label}' has spent epsilon {budgets.own.epsilon:.3g} already, so {lack}; "
+        f"the study needs a larger epsilon, or {budgets.renewal}"
+    )

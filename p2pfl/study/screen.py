@@ -16,7 +16,7 @@ from p2pfl import media
 from p2pfl.config import DeviceConfig
 from p2pfl.config.sections import StopConfig
 from p2pfl.node.training.privacy import study_hours
-from p2pfl.study.dry_check import Fit
+from p2pfl.study.dry_check import Fit, dry_embedders
 from p2pfl.study.settings import has_roster_file
 from p2pfl.study.study import Study
 from p2pfl.study.task_file import foreseen_faults
@@ -208,8 +208,6 @@ def _used(spec: Spec) -> Iterator[str]:
         how = f"the model {backbone.name}"
         if backbone == media.known("text", "hashed"):
             how = "hashing their words"
-        elif backbone == media.known(backbone.kind, backbone.name):
-            how += ", which is downloaded if it is not here yet"
         plural = KINDS[backbone.kind].plural
         yield f"The {plural} were checked. After your approval, they are embedded here by {how}."
 
@@ -224,6 +222,13 @@ def _warnings(study: Study, spec: Spec, fit: Fit, config: DeviceConfig) -> Itera
     table = fit.table
     for warning in table.warnings:
         yield f"{warning}."
+    for backbone in dict.fromkeys(spec.backbones.values()):
+        if name := dry_embedders(config).download_of(backbone):
+            yield (
+                f"{name} is not on this computer, and is downloaded from the Hugging Face Hub "
+                f"after your approval. Without internet, run `p2pfl backbones --{backbone.kind}"
+                f"-model {name} --out DIR` elsewhere, copy DIR here, and give --backbones DIR."
+            )
     if config.table.group is not None and not any(len(one.sizes) for one in table.groups):
         yield "No row is in a group. If a person has several rows, the score may be too high."
     if study.is_pinned:
@@ -326,8 +331,8 @@ def _of_code(study: Study, data: Path | None) -> Iterator[str]:
     if data is not None:
         yield f"It finds {data} beside itself, as {study.data or data.name}."
     yield (
-        "Only the program can read your data. Whether they fit shows after your approval, "
-        "but before p2pfl connects to anybody."
+        "Only the program can tell whether your data fit its model. That shows after your "
+        "approval, but before p2pfl connects to anybody."
     )
 
 

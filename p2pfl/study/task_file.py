@@ -10,7 +10,8 @@ from collections.abc import Iterable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, TaskError
+from p2pfl.learning.datasets import load_npz
 
 log = logging.getLogger(__name__)
 
@@ -32,15 +33,16 @@ def check_stands_alone(code: str, path: Path) -> None:
 
 
 def foreseen_faults(code: str, data_name: str | None, data: Path | None) -> Iterator[str]:
-    """Say what is likely to stop the program at this site, without running or importing anything.
+    """Say what is likely to stop the program at this site, without running any of it.
 
     They refuse nothing, since a program can extend its path, and read a file whatever its name.
     """
     try:
-        modules = _imported(ast.parse(code).body)  # a nested import may be optional
+        program = ast.parse(code)
     except (SyntaxError, ValueError, RecursionError):
-        modules = set()
+        program = ast.parse("")
         yield "The program is not valid in this computer's version of Python."
+    modules = _imported(program.body)  # a nested import may be optional
     for name in sorted(modules - sys.modules.keys()):
         if find_spec(name) is None:
             yield f"The program imports {name}, which is not installed here."
@@ -48,8 +50,24 @@ def foreseen_faults(code: str, data_name: str | None, data: Path | None) -> Iter
         return
     if not (any(data.iterdir()) if data.is_dir() else data.stat().st_size):
         yield f"{data.name} is empty."
-    if (ending := Path(data_name or "").suffix.lower()) not in ("", data.suffix.lower()):
+    elif (ending := Path(data_name or "").suffix.lower()) not in ("", data.suffix.lower()):
         yield f"The program expects a {ending} file, but you gave {data.name}."
+    elif data.suffix.lower() == ".npz":
+        yield from _npz_faults(program, data)
+
+
+def _npz_faults(program: ast.Module, data: Path) -> Iterator[str]:
+    """Read the file as the program's calls of `load_npz` do, if they spell their arrays out."""
+    for call in ast.walk(program):
+        if isinstance(call, ast.Call) and ast.unparse(call.func).split(".")[-1] == "load_npz":
+            given = dict(zip("xy", call.args[1:], strict=False))
+            given |= {one.arg: one.value for one in call.keywords if one.arg in ("x", "y")}
+            names = {key: one.value for key, one in given.items() if isinstance(one, ast.Constant)}
+            if names.keys() == given.keys():
+                try:
+                    load_npz(data, str(names.get("x", "x")), str(names.get("y", "y")))
+                except TaskError as error:
+                    yield f"Line {call.lineno} of the program would fail on {error}."
 
 
 def _imported(nodes: Iterable[ast.AST]) -> set[str]:

@@ -1,5 +1,6 @@
 """What a site may set, whether its data fit, and that nothing happens before it approves."""
 
+import re
 import select
 import socket
 from contextlib import suppress
@@ -13,6 +14,7 @@ from p2pfl.build import run_node, start_node
 from p2pfl.config.configuring import put
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.media import Embedder, known
+from p2pfl.media.backbones.catalog import DEFAULTS
 from p2pfl.media.cache import Cache
 from p2pfl.media.extra import missing_packages
 from p2pfl.study import check, parse_study, read_invitation
@@ -506,6 +508,7 @@ def test_images_are_decoded_before_the_approval_without_their_backbone(tmp_path,
     if missing := missing_packages("image"):
         pytest.skip(f"needs {missing}")
     monkeypatch.delattr("p2pfl.media.backbones.hub.fetch_known")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
     files = [tmp_path / "scans" / LABEL["classes"][at % 2] / f"{at}.png" for at in range(12)]
     for at, file in enumerate(files):
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -517,6 +520,14 @@ def test_images_are_decoded_before_the_approval_without_their_backbone(tmp_path,
     assert "left out 1 broken file: well/0.png" in said(site, "Warnings")
     assert "nearly equal" not in said(site, "Warnings")
     assert not site.state_dir.exists()
+    assert "dinov2-small is not on this computer" in said(site, "Warnings")
+    model = DEFAULTS["image"]
+    (cached := tmp_path / "hub/models--facebook--dinov2-small/snapshots" / model.commit).mkdir(
+        parents=True
+    )
+    for name in model.hashes:
+        (cached / name).touch()
+    assert "not on this computer" not in said(check(*study, {"name": "north"}), "Warnings")
     with pytest.raises(ConfigError, match="has no intact copy"):
         check(*study, {"name": "north", "table": {"backbones": str(tmp_path)}})
     files[1].write_bytes(b"no image")
@@ -546,3 +557,40 @@ def test_what_would_stop_a_task_is_shown_without_running_it(tmp_path):
         "The program expects a .npz file, but you gave north.csv."
     )
     assert not Path("ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("arrays", "expected"),
+    [
+        ({}, "^$"),
+        ({"y": np.arange(3)}, "Line 5 of the program would fail"),
+        ({"x": np.full((4, 2), np.nan)}, "Line 5 of the program would fail"),
+        ({"held": None}, "^Line 8 .* has no array 'held', it has x, y"),
+    ],
+)
+def test_arrays_that_a_task_could_not_load_are_named_before_it_runs(tmp_path, arrays, expected):
+    arrays = {"x": np.zeros((4, 2)), "y": np.arange(4), "held": np.ones((4, 2))} | arrays
+    np.savez("ours.npz", **{name: one for name, one in arrays.items() if one is not None})
+    code = f"{TASK}load_npz('d.npz', x='held')\nload_npz('d.npz', Path('ran').touch())\n"
+    site = check(
+        invitation_to(**task_keys(code, data="d.npz")), Path("ours.npz"), {"name": "north"}
+    )
+    assert re.search(expected, said(site, "Warnings"))
+    assert not Path("ran").exists()
+
+
+async def test_what_a_partly_spent_budget_pays_for_is_known_before_the_approval(tmp_path):
+    first = checked(tmp_path, invitation_to(**PRIVATE))
+    first.approve()
+    ready = first.prepare()
+    async with run_node(ready):
+        for _ in range(100):
+            ready.learner.budget.take()
+    left = ready.learner.budget.share_left
+    assert 0.4 < left < 2 / 3
+    second = checked(tmp_path, invitation_to(purpose="Again.", **PRIVATE))
+    assert f"at most {left:.0%} of a run's training steps" in said(second, "Budget")
+    with pytest.raises(ConfigError, match="the rest of 3 does not pay for the study's questions"):
+        checked(tmp_path, invitation_to(**SUMS, epsilon=3, questions=["train"]))
+    fitting = invitation_to(**SUMS, epsilon=3, questions=["train --epsilon 1.8"])
+    assert checked(tmp_path, fitting).budgets.own.epsilon + 1.8 > 3, "they add up in squares"

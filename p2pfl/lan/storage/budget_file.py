@@ -14,7 +14,7 @@ import logging
 import os
 import secrets
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from hashlib import blake2b
 from pathlib import Path
@@ -88,6 +88,7 @@ class Spending:
     epsilon: float = 0.0
     swarms: tuple[str, ...] = ()
     first_use: str = ""
+    ledger: Ledger = field(default_factory=Ledger)
 
     @property
     def is_in_use(self) -> bool:
@@ -146,6 +147,7 @@ def _spending(path: Path, config: PrivacyConfig) -> Spending:
         found.ledger.epsilon(config.delta),
         tuple(about["swarms"]),
         about["first_use"],
+        found.ledger,
     )
 
 

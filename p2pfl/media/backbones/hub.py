@@ -69,6 +69,20 @@ def fetch_named(kind: Kind, name: str) -> ModelFiles:
         return ModelFiles.in_folder(kind, _download(repository, revision, names, size_bytes))
 
 
+def is_cached(kind: Kind, name: str) -> bool:
+    """Whether a backbone of the catalog or of the hub needs no download; the hub is not asked."""
+    known = known_by_name(name)
+    repository, _, revision = name.partition("@")
+    with suppress(ConfigError), _hub_errors(kind, name):
+        if known is not None:
+            folder = _cached_folder(known.repository, known.commit)
+            return folder is not None and all((folder / file).is_file() for file in known.hashes)
+        if folder := _cached_folder(repository, revision or "main"):
+            ModelFiles.in_folder(kind, folder)  # raises after a download that was interrupted
+            return True
+    return False
+
+
 def _cached_folder(repository: str, revision: str) -> Path | None:
     from huggingface_hub import try_to_load_from_cache
 

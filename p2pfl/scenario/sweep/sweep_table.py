@@ -471,5 +471,6 @@ def _panel(
 def _level(axes: Axes, point: tuple[float, float], colour: str, style: str) -> None:
     """Draw a short horizontal line through a point, equally long on any scale."""
     axes.plot(*point, alpha=0)  # so that the axes include it
-    place = axes.figure.dpi_scale_trans + ScaledTranslation(*point, axes.transData)
+    shift = ScaledTranslation(*point, axes.transData)  # type: ignore[arg-type]
+    place = axes.figure.dpi_scale_trans + shift
     axes.add_artist(Line2D([-0.25, 0.25], [0, 0], color=colour, ls=style, transform=place))

@@ -58,6 +58,10 @@ class Embedders:
         """Raise as `pinned`, as far as that needs no download."""
         media.check_pinned(backbone, self._names[backbone.kind], self._places.backbones)
 
+    def download_of(self, backbone: Backbone) -> str | None:
+        """The name of what `pinned` would have to download, if anything."""
+        return media.download_of(backbone, self._names[backbone.kind], self._places.backbones)
+
 
 def _path(text: str | None) -> Path | None:
     return None if text is None else Path(text).expanduser()
