@@ -145,4 +145,4 @@ class Runtime:
 _REAL = Runtime()
 
 RUNTIME = ContextVar("runtime", default=_REAL)
-"""Set by `simulated.py` alone. It is no argument of `join`, so that programs run unchanged."""
+"""Set only by simulations. It is no argument of `join`, so that programs run unchanged."""

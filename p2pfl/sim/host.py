@@ -19,10 +19,9 @@ import numpy as np
 from p2pfl.core.events import Event
 from p2pfl.core.parameters import Vector
 from p2pfl.node import Node
-from p2pfl.ports import Learner
+from p2pfl.ports import Executor, Learner
 from p2pfl.sim.disk import Disk
 from p2pfl.sim.loop import HostContext
-from p2pfl.sim.threads import in_thread
 
 if TYPE_CHECKING:
     from p2pfl.sim.network import MemoryTransport
@@ -60,7 +59,7 @@ class Device:
         step_s: median time of a local step.
         jitter: sigma of the lognormal spread from job to job.
         rng: source of the jitter.
-        has_blocking_steps: see `Program`.
+        learner_executor: see `Program`.
 
     Attributes:
         is_off: the process was killed, so its remaining jobs take no virtual time.
@@ -73,9 +72,9 @@ class Device:
         jitter: float,
         rng: np.random.Generator,
         *,
-        has_blocking_steps: bool = False,
+        learner_executor: Executor | None = None,
     ) -> None:
-        self._has_blocking_steps = has_blocking_steps
+        self._learner_executor = learner_executor
         self.is_off = False
         self._learner = learner
         self._batchable = learner if isinstance(learner, Batchable) else None
@@ -83,8 +82,8 @@ class Device:
 
     async def __call__(self, function: Callable[..., T], /, *args: Any) -> T:
         """Wait for the job's modelled duration, then run it."""
-        if self._has_blocking_steps and args and args[0] is self._learner:
-            return await in_thread(function, *args)
+        if self._learner_executor and args and args[0] is self._learner:
+            return await self._learner_executor(function, *args)
         if self.is_off:
             return function(*args)
         batchable, steps = self._batchable, 0

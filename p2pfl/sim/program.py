@@ -11,7 +11,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.node import Node
 from p2pfl.node.model_change import Follower
 from p2pfl.node.training.kept_models import KeptModels
-from p2pfl.ports import Checkpoint, Learner
+from p2pfl.ports import Checkpoint, Executor, Learner
 
 Service: TypeAlias = Callable[[Node], Coroutine[Any, Any, None]]
 
@@ -25,7 +25,7 @@ class Program:
         follower: replaces the node when the swarm agrees on another model.
         choose_start: returns what the node starts from in place of its checkpoint.
         services: run beside each node until it stops, by name.
-        has_blocking_steps: the learner's `step` waits for a thread, see `threads.py`.
+        learner_executor: runs the jobs of a learner that blocks, as a joined loop's does.
         keeps_models: whether the node saves checkpoints and keeps models; a roster's site does not.
     """
 
@@ -34,7 +34,7 @@ class Program:
     follower: Follower | None = None
     choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
     services: Mapping[str, Service] = field(default_factory=dict)
-    has_blocking_steps: bool = False
+    learner_executor: Executor | None = None
     keeps_models: bool = True
 
 

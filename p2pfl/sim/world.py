@@ -242,7 +242,7 @@ class World:
             host.step_s,
             self._jitter,
             device_rng,
-            has_blocking_steps=program.has_blocking_steps,
+            learner_executor=program.learner_executor,
         )
         clock = self.clock(host)
         files = OpenDisk(disk, learner.layout, lambda: transport.is_unplugged)

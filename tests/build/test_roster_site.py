@@ -19,11 +19,11 @@ from p2pfl.build import banner, run_node
 from p2pfl.config import NodeConfig, StatusConfig
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.certificates import Credentials
-from p2pfl.sim.sums import start_site
 from p2pfl.sim.world import World
 from p2pfl.sums.rules.messages import ANSWERS, DOCUMENTS
 from p2pfl.sums.rules.question import Question, Roster
 from tests.build.roster import NAMES, Clinics, until
+from tests.sums.simulated import start_site
 from tests.tables.made_up import patients, write
 
 STATS = Question("stats")

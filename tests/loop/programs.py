@@ -7,10 +7,10 @@ from functools import partial, wraps
 import p2pfl
 from p2pfl.config import NodeConfig
 from p2pfl.loop.runtime import RUNTIME
-from p2pfl.loop.simulated import run_program, runtime_of
-from p2pfl.sim.threads import in_thread, sleep
 from p2pfl.sim.world import World
+from tests.loop.simulated import run_program, runtime_of
 from tests.sim.sites import Events
+from tests.sim.threads import in_thread, sleep
 
 STEP_S = 0.02
 

@@ -7,8 +7,8 @@ from torch import nn
 
 from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.core.update.gain import GAIN
-from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join, meet
+from tests.sim.threads import sleep
 
 RATE = 0.03
 

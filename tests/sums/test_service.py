@@ -15,12 +15,12 @@ from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import SumError
 from p2pfl.learning.no_data import NoData, opaque_layout
 from p2pfl.sim.faults import Conditions
-from p2pfl.sim.sums import QuestionFiles, start_site
 from p2pfl.sim.world import World
 from p2pfl.sums.rules import in_memory
 from p2pfl.sums.rules.archive import Archive
 from p2pfl.sums.rules.question import Roster
 from tests.sums.rules.sites import MEAN, plan_of, spread
+from tests.sums.simulated import QuestionFiles, start_site
 
 
 class Swarm:

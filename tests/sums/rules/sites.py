@@ -9,10 +9,10 @@ import numpy as np
 from p2pfl.core.replication.documents import Document
 from p2pfl.errors import SumError
 from p2pfl.sim.disk import Disk
-from p2pfl.sim.sums import QuestionFiles, accounts_in
 from p2pfl.sums.rules.archive import Archive
 from p2pfl.sums.rules.question import Noised, Plan, Question, Result, Roster
 from p2pfl.sums.rules.respondent import Respondent
+from tests.sums.simulated import QuestionFiles, accounts_in
 
 NAMES = ("north", "south", "east", "west")
 MEAN = Question("mean")

@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import SumError
-from p2pfl.sim.sums import QuestionFiles
 from p2pfl.sums.rules import in_memory, messages
 from p2pfl.sums.rules.accounts import Accounts
 from p2pfl.sums.rules.archive import Archive
@@ -23,6 +22,7 @@ from p2pfl.sums.rules.question import VALUES_MAX, Plan, Question, Result, Roster
 from p2pfl.sums.rules.respondent import PATIENCE_S
 from p2pfl.sums.rules.wording import standing
 from tests.sums.rules.sites import MEAN, NAMES, Sites, plan_of, spread
+from tests.sums.simulated import QuestionFiles
 
 NOISED = Question("noised")
 

@@ -21,8 +21,8 @@ from p2pfl.loop.learner import Timing
 from p2pfl.loop.runtime import RUNTIME, Attend, Runtime
 from p2pfl.sim.host import Host, Process
 from p2pfl.sim.program import Program
-from p2pfl.sim.threads import VirtualQueue, in_thread, sleep, wait
 from p2pfl.sim.world import World
+from tests.sim.threads import VirtualQueue, in_thread, sleep, wait
 
 T = TypeVar("T")
 
@@ -33,7 +33,7 @@ _PASS_S_PER_VALUE = 3e-9
 async def run_program(world: World, host: Host, program: Callable[[], T]) -> T | None:
     """Run a program until it ends; None if its host was killed while it was joined.
 
-    It may let further time pass with `p2pfl.sim.threads.sleep`. Its exception is raised here.
+    It may let further time pass with `tests.sim.threads.sleep`. Its exception is raised here.
     """
     task: asyncio.Task[T] = world.loop.create_task(
         in_thread(_main, world, host, program, lambda: task.cancel()),
@@ -58,7 +58,7 @@ def _main(world: World, host: Host, program: Callable[[], T], kill: Callable[[],
 def runtime_of(
     world: World, host: Host, exits: ExitStack, kill: Callable[[], object] = lambda: None
 ) -> Runtime:
-    """What `join` uses on a host, in a thread of `p2pfl.sim.threads`.
+    """What `join` uses on a host, in a thread of `tests.sim.threads`.
 
     Args:
         exits: is closed when the program ends.
@@ -117,7 +117,7 @@ class SimulatedRunner:
                 ready.config,
                 choose_start=ready.choose_start,
                 services={"attend": attend},
-                has_blocking_steps=True,
+                learner_executor=in_thread,
             )
             world.start(host, program)
             return host.process
