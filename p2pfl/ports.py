@@ -538,6 +538,15 @@ class DeviceMonitor(Protocol):
 # --- persistence ---------------------------------------------------------------------------------
 
 
+Scratch: TypeAlias = Callable[[int], Bytes]
+"""Returns so many uninitialised bytes for a model that is written once; they may lie in a file."""
+
+
+def in_memory(nbytes: int) -> Bytes:
+    """The `Scratch` of a node without a disk."""
+    return np.empty(nbytes, np.uint8)
+
+
 class Journal(Protocol):
     """A sink for events; must not block for long and must not raise."""
 

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -44,6 +44,7 @@ from p2pfl.lan.storage.identity import (
 )
 from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.lan.storage.kept_models import ModelDirectory
+from p2pfl.lan.storage.scratch import ScratchFiles
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import Worker, background
@@ -148,8 +149,6 @@ async def assemble(
         evidence = EvidenceFiles(path / EVIDENCE, config.swarm)
         if config.throttle.data_plan and lasting.plan is None:
             lasting.plan = state_files.load_plan(path, config.throttle.data_plan)
-        worker = Worker()
-        stack.callback(worker.close)
         node = Node(
             node_id=state.node,
             incarnation=state.incarnation,
@@ -160,7 +159,9 @@ async def assemble(
             journal=dashboard if scalars is None else scalars,
             store=disk.checkpoints if role.keeps_models else None,
             clock=time.monotonic,
-            executor=worker,
+            executor=stack.enter_context(closing(Worker())),
+            learner_executor=stack.enter_context(closing(Worker(threads=1))),
+            scratch=ScratchFiles(path, config.checkpoint_bytes_per_day),
             rng=np.random.default_rng([ready.seed, state.incarnation]),
             saved=disk.saved,
             models=disk.models if role.keeps_models else None,

@@ -1,8 +1,4 @@
-"""Background work: tasks beside a block, and a thread pool for what would block the event loop.
-
-The pool has two threads, so that a checkpoint can be written during a training step. The node never
-calls its learner concurrently.
-"""
+"""Background work: tasks beside a block, and threads for what would block the event loop."""
 
 from __future__ import annotations
 
@@ -28,10 +24,14 @@ async def background(**jobs: Coroutine[Any, Any, T]) -> AsyncIterator[list[async
 
 
 class Worker:
-    """The `Executor` of a real node."""
+    """An `Executor` of a real node.
 
-    def __init__(self) -> None:
-        self._pool = ThreadPoolExecutor(2, thread_name_prefix="p2pfl-worker")
+    The learner gets one with a single thread. glibc keeps a heap for each thread, so a learner that
+    moved between two would leave a model of freed gradients in each.
+    """
+
+    def __init__(self, threads: int = 2) -> None:
+        self._pool = ThreadPoolExecutor(threads, thread_name_prefix="p2pfl-worker")
 
     def __call__(self, function: Callable[..., T], /, *args: Any) -> Awaitable[T]:
         """Await `function(*args)`, run in a thread; its exception is raised here."""

@@ -24,7 +24,7 @@ from p2pfl.node.result import Result
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.node.training.progress import Progress
-from p2pfl.ports import Clock, Learner, Transport
+from p2pfl.ports import Clock, Learner, Scratch, Transport
 
 if TYPE_CHECKING:
     from p2pfl.node.mode import Mode
@@ -40,6 +40,7 @@ class Components(Protocol):
     clock: Clock
     started_at: float
     transport: Transport
+    scratch: Scratch
     state: GossipState
     members: Membership
     peers: PeerTable

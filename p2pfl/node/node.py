@@ -56,9 +56,11 @@ from p2pfl.ports import (
     Learner,
     ModelStore,
     RevocationList,
+    Scratch,
     Signer,
     Store,
     Transport,
+    in_memory,
     with_defaults,
 )
 
@@ -120,6 +122,8 @@ class Node:
         first_seq: number of the first exchange; see `OpenExchanges`.
         home: path of the node's identity file, for messages.
         queued_s: how long the calling thread has waited for a processor so far.
+        learner_executor: runs the learner in place of `executor`.
+        scratch: gives room for models that are written once.
 
     Raises:
         ConfigError: see `check_config`; or the rate limit is too low for one exchange, or the
@@ -164,6 +168,8 @@ class Node:
         first_seq: int = 0,
         home: str = "",
         queued_s: Clock = lambda: 0.0,
+        learner_executor: Executor | None = None,
+        scratch: Scratch = in_memory,
     ) -> None:
         check_config(config)
         config = with_draws(config)
@@ -180,6 +186,8 @@ class Node:
         self.transport, self.learner = transport, learner
         self._rng = rng
         self._executor = executor
+        self._learner_executor = learner_executor or executor
+        self.scratch = scratch
         is_resumed = saved is not None
         if saved is None:
             saved = Checkpoint(learner.initial(), None, None, 0, 0, 0)
@@ -442,7 +450,7 @@ class Node:
         self.rpc.announced |= self.mode.capabilities
 
     def _build_gossip(self, saved: Checkpoint, queued_s: Clock, *, can_seal: bool) -> None:
-        serial = Serial(self._executor)
+        serial = Serial(self._learner_executor)
         self.mode = gossip = GossipMode(
             self, executor=serial, rng=self._rng, spawn=self._spawn, queued_s=queued_s
         )

@@ -10,7 +10,8 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.ports import Executor
+from p2pfl.ports import Executor, Scratch
+from p2pfl.support.pages import page_out
 
 T = TypeVar("T")
 
@@ -67,7 +68,13 @@ async def copy_of(weights: Vector, out: Vector | None = None) -> Vector:
     def by_chunks() -> Iterator[None]:
         for at in chunks(weights.size):
             copy[at] = weights[at]
+            page_out(copy)
             yield
 
     await drive(by_chunks())
     return copy
+
+
+async def frozen_copy(weights: Vector, scratch: Scratch) -> Vector:
+    """As `copy_of`, for a model that nobody will change; a large one then lives in a file."""
+    return await copy_of(weights, scratch(weights.nbytes).view(np.float32))

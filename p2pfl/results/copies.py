@@ -25,6 +25,8 @@ from p2pfl.errors import WireError
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.work import Spawn
+from p2pfl.ports import Scratch, in_memory
+from p2pfl.support.pages import page_out
 
 _FIRST_VALUES, _LEAST_VALUES = 1 << 16, 1 << 12
 _PART_S = 0.5
@@ -49,6 +51,7 @@ class Copies:
     rpc: Rpc
     throttle: Throttle
     spawn: Spawn
+    scratch: Scratch = in_memory
     received_values: int = 0
     may_have: Callable[[str], bool] = field(default_factory=lambda: lambda peer: True)
     _blobs: Blobs = field(init=False)
@@ -57,12 +60,15 @@ class Copies:
     _offered: set[tuple[bytes, str, int]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self._blobs = Blobs(self.layout.digest)
+        self._blobs = Blobs(self.layout.digest, self.scratch)
 
     def get(self, digest: bytes) -> Vector | None:
         """The weights with this digest, (d,) float32 read-only, if they are here."""
         data = self._blobs.get(digest)
-        return None if data is None else read_only(data.view(np.float32))
+        if data is None:
+            return None
+        page_out(data)  # what the previous caller has read
+        return read_only(data.view(np.float32))
 
     def add(self, weights: Vector) -> bytes:
         """Hold weights that nobody changes any more; return their digest."""

@@ -43,7 +43,12 @@ class SealedRun:
         spawn: Spawn,
     ) -> None:
         copies = Copies(
-            layout=node.layout, peers=node.peers, rpc=node.rpc, throttle=node.throttle, spawn=spawn
+            layout=node.layout,
+            peers=node.peers,
+            rpc=node.rpc,
+            throttle=node.throttle,
+            spawn=spawn,
+            scratch=node.scratch,
         )
         credit = Credit(
             me=node.id,

@@ -25,7 +25,7 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, WireError
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.stop import Finished
-from p2pfl.node.work import Serial
+from p2pfl.node.work import Serial, frozen_copy
 from p2pfl.ports import Clock, Evaluation, Learner, Signer, Traffic
 from p2pfl.results.answers import Answers
 from p2pfl.results.copies import Copies
@@ -39,6 +39,7 @@ from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.proposer import Proposer, Step
 from p2pfl.results.rules.sealing import Sealing, Situation, Terms
 from p2pfl.results.rules.statement import STATEMENT, Proposal, Statement, shifted
+from p2pfl.support.pages import page_out
 from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
@@ -267,7 +268,7 @@ class Sealer:
                 self._withdraw()
             self._move_models()
             await self._adopt()
-            self._propose()
+            await self._propose()
             await self._answer()
             self._publish()
             if reason := self.departure.reason(self.copies.received_values, self.clock()):
@@ -398,30 +399,32 @@ class Sealer:
 
     # --- proposing and answering -----------------------------------------------------------------
 
-    def _propose(self) -> None:
+    async def _propose(self) -> None:
         step = self._proposer.to_propose()
         own = self.sealing.ledger.own
         if step is Step.FRESH:
-            self.sealing.state(proposal=self._fresh())
+            self.sealing.state(proposal=await self._fresh())
         elif step is Step.NEXT_DRAFT and own.proposal is not None:
             self.sealing.state(proposal=self._next_draft(own.proposal))
         elif step is Step.FINAL:
             candidate = self._proposer.final_candidate()
             self.sealing.state(proposal=Proposal(candidate, candidate.model))
 
-    def _fresh(self) -> Proposal:
+    async def _fresh(self) -> Proposal:
         sealing, state = self.sealing, self.state
         # the mean moves only with flows, so it lacks what a site has learnt alone
         is_in_company = len(sealing.roster.sites) > 1 and state.mean.is_current(state.age)
         has_all = self.credit.of_mean >= self.credit.keys()
-        frozen = (state.swarm_model() if is_in_company and has_all else state.x).copy()
+        weights = state.swarm_model() if is_in_company and has_all else state.x
+        trained_by = self.trained_by()  # a flow during the copy is only in a part of it
+        frozen = await frozen_copy(weights, self.copies.scratch)
         model = self.copies.add(frozen)
         overhead = _ROUND_BYTES + _STATEMENTS_PER_ROUND * self._statements.nbytes
         if sealing.members:  # or a tiny model would wait for minutes for each seal that it needs
             overhead = min(overhead, 2 * frozen.nbytes)
         cost = 2 * frozen.nbytes + overhead
         sealing.pace.on_proposal(state.own_steps, self._situation().traffic_bytes, cost)
-        candidate = self._proposer.fresh_candidate(model, self.trained_by())
+        candidate = self._proposer.fresh_candidate(model, trained_by)
         return Proposal(candidate, model, drafts=self._answers.drafts_among(candidate.sites))
 
     def _next_draft(self, draft: Proposal) -> Proposal:
@@ -455,6 +458,7 @@ class Sealer:
             began = self.clock()
             answer, evaluation = await executor(self._answers.answer, proposal, weights, facts)
             self.sealing.pace.on_work(began, self.clock())
+            page_out(weights)
         self._evaluated = candidate.model, evaluation
         self.sealing.on_answer(candidate, answer)
 

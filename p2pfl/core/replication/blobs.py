@@ -5,7 +5,7 @@ Parts of a blob may come from several peers. It is handed out only once its dige
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -14,6 +14,7 @@ from blake3 import blake3
 
 from p2pfl.core.codecs import Bytes
 from p2pfl.errors import WireError
+from p2pfl.support.pages import page_out, pieces
 
 
 class Need(NamedTuple):
@@ -35,12 +36,16 @@ class Blobs:
 
     Args:
         layout: its digest; it enters a blob's, so that a model's is its `seal.model_digest`.
+        room: returns so many bytes for a blob that arrives.
 
     Attributes:
         moved_bytes: grows whenever a blob gets further than before, on its way in or out.
     """
 
-    def __init__(self, layout: str) -> None:
+    def __init__(
+        self, layout: str, room: Callable[[int], Bytes] = lambda n: np.empty(n, np.uint8)
+    ) -> None:
+        self._room = room
         self.moved_bytes = 0
         self._layout = layout
         self._whole: dict[bytes, Bytes] = {}
@@ -58,7 +63,11 @@ class Blobs:
 
     def hold(self, data: Bytes, digest: bytes = b"") -> bytes:
         """Hold bytes, without a copy, and return their digest."""
-        digest = digest or self.hasher().update(data.data).digest()
+        if not digest:
+            hasher = self.hasher()
+            for piece in pieces(data):
+                hasher.update(piece)
+            digest = hasher.digest()
         self._whole[digest] = data
         self._arriving.pop(digest, None)
         return digest
@@ -103,11 +112,12 @@ class Blobs:
         if need is None or start != self.held(digest):
             return False
         arriving = self._arriving.pop(digest, None)
-        arriving = arriving or _Arriving(np.empty(need.nbytes, np.uint8), self.hasher())
+        arriving = arriving or _Arriving(self._room(need.nbytes), self.hasher())
         end = start + part.size
         if end > arriving.data.size:
             raise WireError(f"part ends at byte {end}, expected at most {arriving.data.size}")
         arriving.data[start:end] = part
+        page_out(arriving.data)
         arriving.hasher.update(part.data)
         arriving.held = end
         self._note_progress(digest, "", end)

@@ -35,6 +35,7 @@ from p2pfl.core.wire.fields import (
 from p2pfl.core.wire.messages import Age, Count, NodeId, Real
 from p2pfl.errors import WireError
 from p2pfl.support.frozen import frozen
+from p2pfl.support.pages import pieces
 from p2pfl.support.units import list_text
 
 T = TypeVar("T")
@@ -341,7 +342,8 @@ class Seal:
 def model_digest(layout: str, weights: Vector) -> bytes:
     """The hash of a layout's digest and of all bits of its weights, (d,) float32."""
     digest = blake3(layout.encode())
-    digest.update(np.ascontiguousarray(weights, "<f4").view(np.uint8).data)
+    for piece in pieces(np.ascontiguousarray(weights, "<f4")):
+        digest.update(piece)
     return digest.digest()
 
 

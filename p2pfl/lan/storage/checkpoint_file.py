@@ -44,6 +44,7 @@ from p2pfl.lan.storage import provenance_text
 from p2pfl.ports import OPTIMIZER, Checkpoint, State, StoredModel
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import open_nonblocking
+from p2pfl.support.pages import page_out
 
 log = logging.getLogger(__name__)
 
@@ -324,6 +325,7 @@ def _chunks(array: NDArray[Any], dtype: str) -> Iterator[bytes]:
     for at in chunks(flat.size):
         # copy the chunk, so that the hashed and the written bytes are the same
         yield np.asarray(flat[at], _DTYPES[dtype]).tobytes()
+        page_out(flat)
 
 
 def read(path: Path, *, training: bool = True) -> CheckpointFile:

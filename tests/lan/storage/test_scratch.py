@@ -1,0 +1,62 @@
+"""Models in files: they take no memory, and the disk's wear stays within its budget."""
+
+import mmap
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from p2pfl.core.replication.blobs import Blobs, Need
+from p2pfl.core.results.seal import model_digest
+from p2pfl.lan.storage.scratch import ScratchFiles
+from p2pfl.node.work import frozen_copy
+from p2pfl.support.pages import page_out
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+NBYTES = 17 << 20
+
+
+def resident_kb(folder):
+    """Of each file in the folder that this process has mapped."""
+    maps = Path("/proc/self/smaps").read_text().split(f"{folder}/")[1:]
+    return [int(one.split("Rss:")[1].split()[0]) for one in maps]
+
+
+async def test_a_model_is_copied_hashed_and_received_without_staying_in_memory(tmp_path):
+    scratch = ScratchFiles(tmp_path, 1e9)
+    weights = np.arange(NBYTES // 4, dtype=np.float32)
+    frozen = await frozen_copy(weights, scratch)
+    assert resident_kb(tmp_path) == [0]
+    digest = model_digest("layout", frozen)
+    blobs = Blobs("layout", scratch)
+    blobs.want({digest: Need(NBYTES, "")}, ())
+    assert blobs.take(digest, 0, weights.view(np.uint8))
+    assert resident_kb(tmp_path) == [0, 0]
+    assert np.array_equal(blobs.get(digest).view(np.float32), weights)
+    del frozen, blobs
+    assert resident_kb(tmp_path) == []
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("lifetime_s", "files"), [(5, 6), (60, 2), (50_000, 6)])
+def test_files_that_reach_the_disk_stay_within_the_budget(tmp_path, lifetime_s, files):
+    now = made = 0
+    scratch = ScratchFiles(tmp_path, 2 * NBYTES, lambda: now)
+    for _ in range(6):
+        buffer = scratch(NBYTES)
+        made += len(resident_kb(tmp_path))
+        now += lifetime_s
+        del buffer
+    assert made == files
+
+
+def test_memory_stands_in_for_a_disk_that_fails(tmp_path):
+    assert ScratchFiles(tmp_path / "gone", 1e9)(NBYTES).size == NBYTES
+
+
+def test_a_private_mapping_of_the_user_keeps_its_values():
+    values = np.frombuffer(mmap.mmap(-1, 4096, mmap.MAP_PRIVATE), np.uint8)
+    values[:] = 7
+    page_out(values)
+    assert (values == 7).all()
