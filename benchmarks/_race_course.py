@@ -1,20 +1,18 @@
-"""What all who run the race have in common: fleets of devices, models, data and the score."""
+"""What all who run the race have in common: fleets of devices, their shards and the score."""
 
 from __future__ import annotations
 
-import gzip
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+import _race_work
 import numpy as np
-from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
-from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.partition import parse_partition, shards
-from p2pfl.learning.task import Task, prepare
+from p2pfl.learning.task import prepare
 from p2pfl.ports import Learner
 
 DEBIAN_DATA = Path("/usr/share/datasets/fashion-mnist")
@@ -23,8 +21,7 @@ JITTER = 0.1
 SAMPLES = 60
 _TEST_ROWS = 2000
 _TEST_PARTS = 4
-
-Rows = tuple[NDArray[np.float32], NDArray[np.int64]]
+_LAN, _WIFI = (12.5e6, 12.5e6), (110e3, 110e3)
 
 
 class Fleet(NamedTuple):
@@ -35,6 +32,7 @@ class Fleet(NamedTuple):
         lines: bytes per second each way, of the slowest and of the fastest line.
         away: the share of the time for which a device sleeps.
         session_s: how long it is awake on average.
+        target: the accuracy to which the time is taken.
     """
 
     seconds: float
@@ -46,16 +44,26 @@ class Fleet(NamedTuple):
     devices: int = 16
     model: str = "perceptron"
     partition: str = "dirichlet:0.2"
+    optimizer: str = "SGD"
+    has_cosine: bool = False
+    target: float = 0.82
 
 
 FLEETS = {
-    "lan": Fleet(8, 1, (12.5e6, 12.5e6), 0.001),
-    "spread": Fleet(15, 10, (12.5e6, 12.5e6), 0.001),
-    "wifi": Fleet(45, 10, (110e3, 110e3), 0.01),
-    "churn": Fleet(45, 10, (110e3, 110e3), 0.01, away=0.4),
-    # No constant of the node is tuned on these two.
+    "lan": Fleet(8, 1, _LAN, 0.001),
+    "spread": Fleet(15, 10, _LAN, 0.001),
+    "wifi": Fleet(45, 10, _WIFI, 0.01),
+    "churn": Fleet(45, 10, _WIFI, 0.01, away=0.4),
     "mobile": Fleet(30, 20, (40e3, 1e6), 0.04, away=0.2, session_s=20, devices=24),
-    "convnet": Fleet(20, 10, (110e3, 110e3), 0.01, away=0.25, devices=8, model="convnet"),
+    "three": Fleet(20, 10, _LAN, 0.001, devices=3, partition="dirichlet:0.5"),
+    "iid": Fleet(20, 10, _WIFI, 0.01, partition="iid", target=0.85),
+    "skew": Fleet(45, 10, _WIFI, 0.01, partition="dirichlet:0.03", target=0.78),
+    "cosine": Fleet(30, 10, _WIFI, 0.01, has_cosine=True),
+    "heavy-ball": Fleet(8, 10, _LAN, 0.001, devices=8, optimizer="heavy ball"),
+    "convnet": Fleet(20, 10, _WIFI, 0.01, away=0.25, devices=8, model="convnet", optimizer="Adam"),
+    "text": Fleet(
+        12, 10, (500e3, 500e3), 0.01, devices=6, model="text", optimizer="AdamW", target=0.35
+    ),
 }
 
 
@@ -83,24 +91,26 @@ class Course:
     def __init__(self, fleet: Fleet, seed: int, learning_rate: float, data: Path) -> None:
         self.fleet, self.seed = fleet, seed
         self.moments = np.linspace(0, fleet.seconds, SAMPLES + 1)[1:]
-        (x, y), (test_x, test_y) = _read(data, "train"), _read(data, "t10k")
+        train, (test_x, test_y) = _shards(fleet, seed, data)
         quarters = np.split(np.arange(_TEST_ROWS), _TEST_PARTS)
-        tasks = [_task(fleet, learning_rate, (test_x[rows], test_y[rows])) for rows in quarters]
-        parts = [prepare(task, f"race {seed}") for task in tasks]
+        task = partial(_race_work.task, fleet.model, fleet.optimizer, learning_rate)
+        parts = [prepare(task((test_x[rows], test_y[rows])), f"race {seed}") for rows in quarters]
         self._judges = [part.learner(part.train, 0) for part in parts]
         count = fleet.devices
-        split = shards(y, count, replace(parse_partition(fleet.partition), minimum=10), seed)
+        learner = parts[0].learner
+        if fleet.has_cosine:
+            learner = partial(_race_work.Annealed, parts[0], seconds=fleet.seconds)
         rng = np.random.default_rng([seed, 1])
         steps_s = FASTEST_STEP_S * rng.permutation(np.geomspace(1, fleet.slowest, count))
         lines = rng.permutation(np.geomspace(*fleet.lines, count))
         self.devices = [
             Device(
-                parts[0].learner((x[rows], y[rows]), 100 * seed + at),
+                learner(rows, 100 * seed + at),
                 float(steps_s[at]),
                 float(lines[at]),
                 _sleeps(fleet, np.random.default_rng([seed, 2, at])),
             )
-            for at, rows in enumerate(split)
+            for at, rows in enumerate(train)
         ]
 
     def accuracy(self, models: list[Vector], turn: int) -> float:
@@ -125,33 +135,10 @@ def _sleeps(fleet: Fleet, rng: np.random.Generator) -> list[tuple[float, float]]
     return sleeps
 
 
-@cache
-def _read(folder: Path, split: str) -> Rows:
-    """Read a split of Fashion-MNIST, shrunk to 14 x 14 and standardised."""
-    images = gzip.decompress((folder / f"{split}-images-idx3-ubyte.gz").read_bytes())
-    labels = gzip.decompress((folder / f"{split}-labels-idx1-ubyte.gz").read_bytes())
-    pixels = np.frombuffer(images, np.uint8, offset=16).reshape(-1, 28, 28)
-    corners = [pixels[:, row::2, column::2] for row in (0, 1) for column in (0, 1)]
-    x = np.mean(corners, axis=0, dtype=np.float32).reshape(-1, 196)
-    return (x - 73) / 90, np.frombuffer(labels, np.uint8, offset=8).astype(np.int64)
-
-
-def _task(fleet: Fleet, learning_rate: float, test: Rows) -> Task:
-    """Its training data only tell the shapes; each learner gets its own."""
-    common = {"train_data": lambda: test, "test_data": lambda: test, "batch_size": 32}
-    if fleet.model == "perceptron":
-        return Task(
-            name="race", model=lambda: MLP(196, 64, 10), learning_rate=learning_rate, **common
-        )
-    from torch import nn, optim
-
-    def block(inputs: int, outputs: int) -> list[nn.Module]:
-        return [nn.Conv2d(inputs, outputs, 3, 2, 1), nn.BatchNorm2d(outputs), nn.ReLU()]
-
-    def convnet() -> nn.Module:
-        features = [nn.Unflatten(1, (1, 14, 14)), *block(1, 16), *block(16, 32)]
-        return nn.Sequential(*features, nn.Flatten(), nn.Linear(512, 10))
-
-    return Task(
-        name="race", model=convnet, optimizer=lambda own: optim.Adam(own, learning_rate), **common
-    )
+def _shards(fleet: Fleet, seed: int, data: Path) -> tuple[list[_race_work.Rows], _race_work.Rows]:
+    """Return each device's data, and the test data."""
+    if fleet.model == "text":
+        return _race_work.texts()
+    x, y = _race_work.images(data, "train")
+    split = shards(y, fleet.devices, replace(parse_partition(fleet.partition), minimum=10), seed)
+    return [(x[rows], y[rows]) for rows in split], _race_work.images(data, "t10k")

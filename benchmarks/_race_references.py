@@ -16,6 +16,7 @@ import numpy as np
 from _race_course import JITTER, Course, Sample
 
 from p2pfl.core.parameters import Vector
+from p2pfl.errors import LearnerError
 from p2pfl.sim.bandwidth import Bandwidth
 from p2pfl.sim.loop import VirtualLoop
 
@@ -66,7 +67,10 @@ class Field:
         device = self.devices[place]
         await asyncio.sleep(steps * device.step_s * self.rng.lognormal(0, JITTER))
         await asyncio.sleep(self.sleep_left_s(place))
-        return device.learner.step(start, steps, None).delta
+        try:
+            return device.learner.step(start, steps, None).delta
+        except LearnerError:  # it has diverged, and is dropped as a node would drop it
+            return np.zeros_like(start)
 
     async def transfer(self, **ends: int) -> None:
         """Wait for a model to pass the line of the device `up`, of the device `down`, or both."""

@@ -17,7 +17,7 @@ from p2pfl.sim.host import Presence
 from p2pfl.sim.world import World
 
 VIEWS: Mapping[str, Callable[[list[Node]], list[Vector]]] = {
-    "p2pfl": lambda nodes: [node.keeper.final_weights() for node in nodes],
+    "p2pfl": lambda nodes: [node.result().weights for node in nodes],
     "own models": lambda nodes: [node.state.x for node in nodes],
     "their mean": lambda nodes: [np.mean([node.state.x for node in nodes], axis=0)],
 }

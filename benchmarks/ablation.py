@@ -129,7 +129,8 @@ def race_figures(fleet: str, seed: int, tables: dict[str, Any], names: dict[str,
     with one_thread(), ExitStack() as patches:
         for name, value in names.items():
             patches.enter_context(patch(name, value))
-        return figures(_race_swarm.run(course, NodeConfig.model_validate(tables))[OURS])
+        curve = _race_swarm.run(course, NodeConfig.model_validate(tables))[OURS]
+    return figures(curve, shortened.target)
 
 
 def race() -> list[dict[str, Any]]:

@@ -1,12 +1,12 @@
 """Time to accuracy on unequal devices: p2pfl against a tuned server, and against plain gossip.
 
-    python benchmarks/race.py                       all fleets and seeds, about an hour of CPU
-    python benchmarks/race.py wifi --seeds 101      one of each
-    python benchmarks/race.py --plot race.png
+    python benchmarks/race.py                       four fleets on two seeds, in a few minutes
+    python benchmarks/race.py --whole               all fleets on ten seeds, over an hour of CPU
+    python benchmarks/race.py wifi --seeds 201      one of each
 
-All get the same devices, lines, absences and shards of Fashion-MNIST (Debian's package
-dataset-fashion-mnist), in virtual time. p2pfl is given only a learning rate. The references'
-settings in race.toml were tuned for each fleet on seed 0.
+All get the same devices, lines, absences and shards, in virtual time. The data are Debian's
+packages dataset-fashion-mnist and fortunes. p2pfl is given only a learning rate. The references'
+settings in race.toml were tuned for each fleet on seed 0 (race_tuning.py).
 """
 
 from __future__ import annotations
@@ -19,60 +19,88 @@ import tomllib
 from collections import defaultdict
 from itertools import product
 from pathlib import Path
+from statistics import fmean, median
 from typing import Any, NamedTuple
 
 import _race_references
 import _race_swarm
 import numpy as np
 from _race_course import DEBIAN_DATA, FLEETS, SAMPLES, Course, Sample
+from _race_work import FORTUNES, TOPICS
 from _report import progress, table
 
 from p2pfl.config import NodeConfig
 from p2pfl.learning.simulated.threads import one_thread
 
-TARGET = 0.82
-SEEDS = range(101, 106)
+SEEDS = range(201, 211)
+QUICK_FLEETS, QUICK_SEEDS = ("lan", "spread", "wifi", "churn"), SEEDS[:2]
 OURS = "p2pfl"
 RUNNERS = [OURS, *_race_references.METHODS]
 SETTINGS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
 
+Settings = dict[str, float]
 Curves = dict[str, list[list[Sample]]]
 """One fleet's curves by their names, one for each seed."""
 
 
 class Figures(NamedTuple):
-    """The cost of reaching `TARGET`, which may be infinite; the accuracy of the last fifth."""
+    """The cost of reaching the target, which may be infinite; the accuracy of the last fifth."""
 
     seconds: float
     megabytes: float
     final: float
 
 
-def figures(curve: list[Sample]) -> Figures:
+def figures(curve: list[Sample], target: float) -> Figures:
     """The target counts as reached when the mean of three samples reaches it."""
     seconds, sent, accuracy = np.array(curve).T
     final = float(accuracy[-SAMPLES // 5 :].mean())
     smooth = np.convolve(np.pad(accuracy, 1, "edge"), np.full(3, 1 / 3), "valid")
-    if smooth.max() < TARGET:
+    if smooth.max() < target:
         return Figures(math.inf, math.inf, final)
-    first = int(np.argmax(smooth >= TARGET))
+    first = int(np.argmax(smooth >= target))
     around = slice(max(first - 1, 0), first + 1)
-    costs = (np.interp(TARGET, smooth[around], cost[around]) for cost in (seconds, sent / 1e6))
+    costs = (np.interp(target, smooth[around], cost[around]) for cost in (seconds, sent / 1e6))
     return Figures(*map(float, costs), final)
 
 
-def run(fleet: str, runner: str, seed: int, data: Path) -> dict[str, list[Sample]]:
-    settings = dict(SETTINGS[fleet][runner])
-    course = Course(FLEETS[fleet], seed, settings.pop("learning_rate"), data)
+def run(
+    fleet: str, runner: str, settings: Settings, seed: int, data: Path
+) -> dict[str, list[Sample]]:
+    progress(f"{runner} on {fleet}, seed {seed}")
+    others = dict(settings)
+    course = Course(FLEETS[fleet], seed, others.pop("learning_rate"), data)
     with one_thread():
         if runner == OURS:
             return _race_swarm.run(course, NodeConfig())
-        return _race_references.run(course, runner, **settings)
+        return _race_references.run(course, runner, **others)
 
 
-def means(curves: Curves) -> dict[str, Figures]:
-    """Average over the seeds; one seed that misses the target makes the time infinite."""
-    return {name: Figures(*np.mean([*map(figures, seeds)], 0)) for name, seeds in curves.items()}
+def kept_run(
+    fleet: str, runner: str, settings: Settings, seed: int, data: Path, folder: Path | None
+) -> dict[str, list[Sample]]:
+    """As `run`, unless the folder has that run already."""
+    if folder is None:
+        return run(fleet, runner, settings, seed, data)
+    named = ",".join(f"{key}={value:g}" for key, value in settings.items())
+    file = folder / f"{fleet}-{runner}-{seed}-{named}.json"
+    if not file.exists():
+        folder.mkdir(parents=True, exist_ok=True)
+        file.write_text(json.dumps(run(fleet, runner, settings, seed, data)))
+    return json.loads(file.read_text())
+
+
+def by_seed(fleet: str, seeds: list[list[Sample]]) -> list[Figures]:
+    return [figures(curve, FLEETS[fleet].target) for curve in seeds]
+
+
+def typical(fleet: str, curves: Curves) -> dict[str, Figures]:
+    """Take the mean accuracy of the seeds, and their median costs, since some may be infinite."""
+    found = {}
+    for name, seeds in curves.items():
+        seconds, megabytes, final = zip(*by_seed(fleet, seeds), strict=True)
+        found[name] = Figures(median(seconds), median(megabytes), fmean(final))
+    return found
 
 
 def best_server(found: dict[str, Figures]) -> str:
@@ -80,13 +108,20 @@ def best_server(found: dict[str, Figures]) -> str:
     return min(servers, key=lambda name: (found[name].seconds, -found[name].final))
 
 
-def verdict(fleet: str, found: dict[str, Figures]) -> dict[str, Any]:
+def verdict(fleet: str, curves: Curves) -> dict[str, Any]:
+    found = typical(fleet, curves)
     ours, best = found[OURS], best_server(found)
     highest = max(one.final for name, one in found.items() if name.startswith("Fed"))
+    own, its = ([one.seconds for one in by_seed(fleet, curves[name])] for name in (OURS, best))
+    pairs = list(zip(own, its, strict=True))
+    ratios = [a / b for a, b in pairs if math.isfinite(a + b)]
     return {
         "fleet": fleet,
         "fastest server": best,
         "time over its": ours.seconds / found[best].seconds,
+        "by seed": f"{min(ratios):.2f} to {max(ratios):.2f}" if ratios else None,
+        "seeds won": f"{sum(a < b for a, b in pairs)} of {len(pairs)}",
+        "missed; its": f"{own.count(math.inf)}; {its.count(math.inf)}",
         "bytes over its": ours.megabytes / found[best].megabytes,
         "points over the most accurate": round(100 * (ours.final - highest), 1),
     }
@@ -103,19 +138,22 @@ def plot(fleets: dict[str, Curves], path: Path) -> None:
         for label, name, colour in (
             ("AD-PSGD", "AD-PSGD", "#999999"),
             ("FedAvg", "FedAvg", "#009e73"),
-            ("fastest server", best_server(means(curves)), "#d55e00"),
+            ("fastest server", best_server(typical(fleet, curves)), "#d55e00"),
             (OURS, OURS, "#0072b2"),
         ):
+            if name not in curves:
+                continue
             moments = np.linspace(0, FLEETS[fleet].seconds, SAMPLES + 1)[1:]
             seeds = np.array([np.interp(moments, *np.array(one).T[::2]) for one in curves[name]])
             axes.plot(moments, seeds.mean(0), color=colour, label=label)
             axes.fill_between(moments, seeds.min(0), seeds.max(0), color=colour, alpha=0.12, lw=0)
-        axes.axhline(TARGET, color="black", linestyle=":", linewidth=0.8)
-        axes.set(title=fleet, xlabel="seconds", xlim=0, ylim=(0.6, 0.88))
+        target = FLEETS[fleet].target
+        axes.axhline(target, color="black", linestyle=":", linewidth=0.8)
+        axes.set(title=fleet, xlabel="seconds", xlim=0, ylim=(target - 0.22, target + 0.06))
         axes.spines[["top", "right"]].set_visible(False)
     figure.supylabel("accuracy", fontsize="medium")
     figure.legend(
-        *axes.get_legend_handles_labels(),
+        *figure.axes[0].get_legend_handles_labels(),
         loc="outside upper center",
         ncols=4,
         reverse=True,
@@ -124,48 +162,55 @@ def plot(fleets: dict[str, Curves], path: Path) -> None:
     figure.savefig(path, dpi=110)
 
 
-def parse_arguments() -> argparse.Namespace:
+def parse_arguments(about: str, *, is_tuning: bool = False) -> argparse.Namespace:
+    logging.getLogger("p2pfl").setLevel(logging.ERROR)
     parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        description=about, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("fleets", nargs="*", metavar="FLEET", help=", ".join(FLEETS))
-    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
+    parser.add_argument("--whole", action="store_true", help="all fleets and seeds, unless named")
     parser.add_argument("--runners", nargs="+", choices=RUNNERS, default=RUNNERS)
     parser.add_argument("--data", type=Path, default=DEBIAN_DATA, help="folder of the .gz files")
     parser.add_argument(
-        "--resume", type=Path, help="keep runs in this folder, and reuse them as they are"
+        "--resume",
+        type=Path,
+        required=is_tuning,
+        help="keep runs in this folder, and reuse them as they are",
     )
-    parser.add_argument("--plot", type=Path, help="write a picture")
+    if not is_tuning:
+        parser.add_argument("--seeds", nargs="+", type=int)
+        parser.add_argument("--plot", type=Path, help="write a picture")
     arguments = parser.parse_args()
+    arguments.fleets = arguments.fleets or (FLEETS if arguments.whole else QUICK_FLEETS)
     if unknown := set(arguments.fleets) - FLEETS.keys():
         parser.error(f"no fleet '{min(unknown)}', there are {', '.join(FLEETS)}")
     if not (arguments.data / "train-images-idx3-ubyte.gz").exists():
         parser.error(f"no data in {arguments.data}; install dataset-fashion-mnist, or give --data")
-    if arguments.plot and set(arguments.runners) != set(RUNNERS):
-        parser.error("--plot needs all runners")
+    if "text" in arguments.fleets and not (FORTUNES / TOPICS[0]).exists():
+        parser.error(f"no texts in {FORTUNES}; install fortunes, or leave out the fleet 'text'")
+    if not is_tuning and arguments.plot and not has_verdict(arguments.runners):
+        parser.error("--plot needs p2pfl, FedAvgM and FedBuff among the runners")
     return arguments
 
 
+def has_verdict(runners: list[str]) -> bool:
+    return {OURS, "FedAvgM", "FedBuff"} <= set(runners)
+
+
 def main() -> None:
-    arguments = parse_arguments()
-    logging.getLogger("p2pfl").setLevel(logging.ERROR)
-    fleets: dict[str, Curves] = {name: defaultdict(list) for name in arguments.fleets or FLEETS}
-    for fleet, runner, seed in product(fleets, arguments.runners, arguments.seeds):
-        file = arguments.resume and arguments.resume / f"{fleet}-{runner}-{seed}.json"
-        if file and file.exists():
-            found = json.loads(file.read_text())
-        else:
-            progress(f"{runner} on {fleet}, seed {seed}")
-            found = run(fleet, runner, seed, arguments.data)
-            if file:
-                file.parent.mkdir(parents=True, exist_ok=True)
-                file.write_text(json.dumps(found))
-        for name, curve in found.items():
-            fleets[fleet][name].append(curve)
+    arguments = parse_arguments(__doc__)
+    seeds = arguments.seeds or (SEEDS if arguments.whole else QUICK_SEEDS)
+    fleets: dict[str, Curves] = {name: defaultdict(list) for name in arguments.fleets}
     for fleet, curves in fleets.items():
-        print(table([{fleet: name, **one._asdict()} for name, one in means(curves).items()]), "\n")
-    if set(arguments.runners) == set(RUNNERS):
-        print(table([verdict(fleet, means(curves)) for fleet, curves in fleets.items()]))
+        for runner, seed in product(filter(SETTINGS[fleet].get, arguments.runners), seeds):
+            settings = SETTINGS[fleet][runner]
+            found = kept_run(fleet, runner, settings, seed, arguments.data, arguments.resume)
+            for name, curve in found.items():
+                curves[name].append(curve)
+        rows = [{fleet: name, **one._asdict()} for name, one in typical(fleet, curves).items()]
+        print(table(rows) if rows else f"{fleet} has none of these runners", "\n", flush=True)
+    if has_verdict(arguments.runners):
+        print(table([verdict(fleet, curves) for fleet, curves in fleets.items()]))
     if arguments.plot:
         plot(fleets, arguments.plot)
 
