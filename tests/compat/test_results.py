@@ -7,10 +7,14 @@ import csv
 import json
 from pathlib import Path
 
+import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 import p2pfl
+from p2pfl.build.next_run import DataMark, finished_run
 from p2pfl.lan.credentials.invitation import Invitation
+from p2pfl.lan.storage.checkpoint_file import NEWEST, newest
 from p2pfl.node.peers.peering import Peering
 from p2pfl.study import check
 from tests.cli.commands import json_output, output
@@ -18,8 +22,9 @@ from tests.cli.commands import json_output, output
 HERE = Path(__file__).parent
 NORTH = {"name": "north", "bind": "127.0.0.1", "mdns": False}
 
-since_0_4 = pytest.mark.parametrize("release", ["0.4", "0.5"], indirect=True)
-since_0_5 = pytest.mark.parametrize("release", ["0.5"], indirect=True)
+since_0_4 = pytest.mark.parametrize("release", ["0.4", "0.5", "0.6"], indirect=True)
+since_0_5 = pytest.mark.parametrize("release", ["0.5", "0.6"], indirect=True)
+since_0_6 = pytest.mark.parametrize("release", ["0.6"], indirect=True)
 
 
 def printed(name):
@@ -78,10 +83,23 @@ async def test_a_site_whose_run_has_ended_starts_with_its_result(release, monkey
         assert printed("report")["model_id"] in json.dumps(node.status()["progress"])
 
 
+@since_0_6
+def test_a_checkpoint_keeps_the_swarms_mean(release):
+    stored = load_file(f"sealed-north/{NEWEST}")["p2pfl:mean"]
+    assert np.array_equal(newest(Path("sealed-north")).saved.mean, stored)
+
+
+@since_0_6
+def test_a_site_knows_whether_its_data_are_those_of_its_last_run(release):
+    digest = "0f107216ab0dd63b6983d68d3001037cebe0e8b2e3b2c49f77f7655e181e48ca"
+    assert finished_run(Path("sealed-north"), DataMark(120, digest)).has_new_data is False
+    assert finished_run(Path("sealed-north"), DataMark(120, "other")).has_new_data is True
+
+
 @pytest.mark.slow
 @since_0_4
 def test_an_image_model_predicts_as_it_did(release):
-    """Both releases had the same tiny backbone, with random weights."""
+    """All releases had the same tiny backbone, with random weights."""
     pytest.importorskip("transformers")
     images, backbone = HERE / "0.4/images", HERE / "0.4/backbone"
     output("predict", "images.safetensors", images, "--image-model", backbone, "--out", "now.csv")
