@@ -3,7 +3,7 @@
 A task's file and its data draw alike on all nodes, so that an unseeded split holds out the same
 rows everywhere. Its steps draw by node. The rest of the process keeps its own states. A
 `numpy.random.default_rng()` that a loading task makes without a seed counts as a global generator.
-Others that it makes for itself are out of reach.
+Others that it makes for itself are out of reach, and `task_loader.py` warns of them.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ default_bits = np.random.PCG64()
 """Behind every `default_rng()` that a loading task has made without a seed."""
 _is_loading = ContextVar("is_loading", default=False)
 _numpys_default_rng = np.random.default_rng
+_displaced: list[Any] = []
+"""What `default_rng` was before each load that is going on; threads may end theirs in any order."""
 
 
 @wraps(_numpys_default_rng, assigned=("__doc__",))
@@ -70,17 +72,33 @@ class Generators:
     @contextmanager
     def loading(self) -> Iterator[None]:
         """As `in_use`, for code that may be the first to import torch, or make generators."""
-        finder, finders = _TorchSeeder(self._derived), list(sys.meta_path)
-        finders.insert(finders.index(PathFinder), finder)
-        sys.meta_path = finders  # a new list, since another thread may be importing
-        _numpy.default_rng = _default_rng  # for good, since another thread may be loading
+        from p2pfl.learning.import_hook import import_hook
+
+        with changing_states:
+            _displaced.append(_numpy.default_rng)
+            _numpy.default_rng = _default_rng
         token = _is_loading.set(True)
         try:
-            with self.in_use():
+            with import_hook(self._find_torch), self.in_use():
                 yield
         finally:
             _is_loading.reset(token)
-            sys.meta_path = [other for other in sys.meta_path if other is not finder]
+            with changing_states:
+                _numpy.default_rng = _displaced.pop()
+
+    def _find_torch(self, name: str, _: object) -> ModuleSpec | None:
+        """Seed torch as soon as it is imported, so that it need not be imported just in case."""
+        if name != "torch" or (spec := PathFinder.find_spec(name)) is None:
+            return None
+        loader: Any = spec.loader
+
+        def execute_and_seed(module: ModuleType) -> None:
+            del loader.exec_module
+            loader.exec_module(module)
+            module.default_generator.manual_seed(self._derived)
+
+        loader.exec_module = execute_and_seed
+        return spec
 
     def peek(self) -> tuple[float, ...]:
         """The next number of each generator, by which states can be compared."""
@@ -163,22 +181,3 @@ class _States(NamedTuple):
         default_bits.state = self.numpy_default
         if self.torch is not None:
             _torch_generator().set_state(self.torch)
-
-
-class _TorchSeeder:
-    """An import hook that seeds torch at once, so that it need not be imported just in case."""
-
-    def __init__(self, seed: int) -> None:
-        self._seed = seed
-
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name != "torch" or (spec := PathFinder.find_spec(name)) is None or spec.loader is None:
-            return None
-        execute = spec.loader.exec_module
-
-        def execute_and_seed(module: ModuleType) -> None:
-            execute(module)
-            module.default_generator.manual_seed(self._seed)
-
-        spec.loader.exec_module = execute_and_seed  # type: ignore[method-assign]
-        return spec

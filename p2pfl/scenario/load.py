@@ -21,7 +21,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.lan.topology_files import load_rule
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task import task_file
-from p2pfl.learning.task.modules import run_file
+from p2pfl.learning.task.modules import late_imports, run_file
 from p2pfl.learning.task.set_values import forget_scripts, names_set_by, set_by
 from p2pfl.learning.user_code import user_errors
 from p2pfl.node.config_checks import with_draws
@@ -180,6 +180,7 @@ def _from_toml(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path}: {error}") from None
 
 
+@late_imports()
 def _from_python(path: Path) -> dict[str, Any]:
     """Execute a script and dump its `scenario`: a `Scenario`, or a function that returns one."""
     script, before = path.absolute(), registered()

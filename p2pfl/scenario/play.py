@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import Literal
 
+from p2pfl.learning.task.modules import late_imports
 from p2pfl.scenario.engine.director import Director
 from p2pfl.scenario.engine.injectors import fault
 from p2pfl.scenario.engine.run import Run, Show, expected_s
@@ -17,6 +18,7 @@ from p2pfl.support.system import require_posix
 __all__ = ["Director", "Run", "Show", "expected_s", "fault", "play"]
 
 
+@late_imports()
 def play(
     scenario: Scenario,
     show: Show | None = None,

@@ -28,6 +28,7 @@ from p2pfl.learning.task.loading import (
     PrivateReloading,
     Reloading,
     call_data,
+    calling,
     checked,
     own_part,
     read_data,
@@ -121,7 +122,7 @@ class Prepared(LoadedTask):
         """
         task = self.task
         learner: Learner
-        with copy(self.generators).in_use(), user_errors("model()", task.path):
+        with copy(self.generators).in_use(), calling(task, "model()"):
             model = _model(task, self.swarm_seed) if model is None else model
             if mechanism is not None:
                 self._check_private(model)
@@ -210,7 +211,7 @@ def prepare(
     if test_rows is not None and count(test) > test_rows:
         test = subset(test, np.random.default_rng(0).choice(count(test), test_rows, replace=False))
     start = swarm_seed(swarm)
-    with copy(generators).in_use(), user_errors("model()", task.path):
+    with copy(generators).in_use(), calling(task, "model()"):
         model = _model(task, start)
     if task.learner is None and not is_module(model):
         _check_without_torch(task, model)

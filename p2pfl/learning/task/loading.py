@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from copy import copy
 from inspect import isfunction
 from typing import TYPE_CHECKING, Any
@@ -36,6 +38,17 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
+@contextmanager
+def calling(task: Task, where: str) -> Iterator[None]:
+    """Run a function of a task, which may raise, or import the files beside it."""
+    with user_errors(where, task.path), ExitStack() as stack:
+        if task.path is not None:
+            from p2pfl.learning.task.modules import late_imports
+
+            stack.enter_context(late_imports())
+        yield
+
+
 def read_data(task: Task, name: str, schema: Schema | None = None) -> tuple[Data, Schema]:
     """Call `train_data` or `test_data`, and validate the result against an earlier `schema`.
 
@@ -52,7 +65,7 @@ def call_data(
 
     It draws from `generators`, or else the same numbers at every call.
     """
-    with (generators or copy(task.generators)).loading(), user_errors(f"{name}()", task.path):
+    with (generators or copy(task.generators)).loading(), calling(task, f"{name}()"):
         given = getattr(task, name)()
         if not task.is_private:
             return given, None
@@ -86,7 +99,7 @@ def owners_of(task: Task, partition: Partition) -> Labels | None:
     """
     if partition.rule != OWNERS or task.owners is None:
         return None
-    with copy(task.generators).loading(), user_errors("owners()", task.path):
+    with copy(task.generators).loading(), calling(task, "owners()"):
         return np.asarray(task.owners() if callable(task.owners) else task.owners)
 
 

@@ -24,11 +24,13 @@ from types import ModuleType
 
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.workers import module_name
+from p2pfl.learning.import_hook import import_hook
 from p2pfl.learning.task.set_values import RecordingLoader
 from p2pfl.learning.user_code import user_errors
 
 _imported_before: dict[Path, dict[str, ModuleType]] = {}
-"""By folder, the neighbours that the program had imported before a file there ran; they stay."""
+"""By folder, the neighbours that the program has imported itself; they stay."""
+_all_neighbours: set[str] = set()
 _added_by_tasks: dict[str, set[str]] = {}
 """The folders that task files have put on `sys.path`, each with the packages imported by then."""
 
@@ -47,7 +49,7 @@ def run_file(path: Path) -> ModuleType:
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module  # dataclasses look their module up there
     try:
-        with _own_modules.watching(), user_errors("running the file", path):
+        with import_hook(_find_recording), user_errors("running the file", path):
             spec.loader.exec_module(module)
     except TaskError:
         del sys.modules[name]
@@ -66,62 +68,37 @@ def own_search_path(task: Path) -> Iterator[None]:
     for entry, kept in _added_by_tasks.items():
         _forget(Path(entry).absolute(), kept)
     before, imported = {*sys.path, str(task.parent)}, _packages(sys.modules.copy())
-    last = _LastResort(hidden)
-    sys.meta_path = [*sys.meta_path, last]
+
+    def find_hidden(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
+        return PathFinder.find_spec(name, hidden) if path is None else None
+
     try:
-        yield
+        with import_hook(find_hidden, is_last=True):
+            yield
     finally:
-        sys.meta_path = [finder for finder in sys.meta_path if finder is not last]
         for entry in set(sys.path) - before:
             if not is_installed(entry):
                 _added_by_tasks[entry] = imported
         sys.path.extend([entry for entry in hidden if entry not in sys.path])
 
 
-class _LastResort:
-    """An import hook for folders that are not on `sys.path`."""
+@contextmanager
+def late_imports() -> Iterator[None]:
+    """Treat the neighbours that a task's functions import like those at the top of its file."""
 
-    def __init__(self, folders: list[str]) -> None:
-        self._folders = folders
+    def find(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
+        return _find_recording(name, path) if name.partition(".")[0] in _all_neighbours else None
 
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        return PathFinder.find_spec(name, self._folders) if path is None else None
-
-
-class _OwnModules:
-    """An import hook that gives a `RecordingLoader` to the modules that may be imported anew.
-
-    Those are the user's modules that a file imports while it runs, and its `neighbours` ever after.
-    """
-
-    def __init__(self) -> None:
-        self.neighbours: set[str] = set()
-        self._running = 0
-
-    @contextmanager
-    def watching(self) -> Iterator[None]:
-        if self not in sys.meta_path:
-            at = sys.meta_path.index(PathFinder)
-            sys.meta_path = [*sys.meta_path[:at], self, *sys.meta_path[at:]]
-        self._running += 1
-        try:
-            yield
-        finally:
-            self._running -= 1
-
-    def find_spec(
-        self, name: str, path: Sequence[str] | None = None, target: object = None
-    ) -> ModuleSpec | None:
-        package = name.partition(".")[0]
-        if package == "torch" or not (self._running or package in self.neighbours):
-            return None  # torch is left to the hook that seeds it
-        spec = PathFinder.find_spec(name, path)
-        if spec and type(spec.loader) is SourceFileLoader and not is_installed(spec.loader.path):
-            spec.loader = RecordingLoader(name, spec.loader.path)
-        return spec
+    with import_hook(find):
+        yield
 
 
-_own_modules = _OwnModules()
+def _find_recording(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
+    """Give a user's module a `RecordingLoader`, since it may be imported anew."""
+    spec = PathFinder.find_spec(name, path)
+    if spec and type(spec.loader) is SourceFileLoader and not is_installed(spec.loader.path):
+        spec.loader = RecordingLoader(name, spec.loader.path)
+    return spec
 
 
 def _forget(folder: Path, kept: set[str]) -> None:
@@ -150,12 +127,15 @@ def _prefer_neighbours(path: Path) -> None:
     files = _files(names)
     here = {name for name, file in files.items() if _is_from(folder, name, file)}
     before = _imported_before.setdefault(folder, {name: sys.modules[name] for name in here})
+    for name in here:
+        if not isinstance(getattr(sys.modules[name], "__loader__", None), RecordingLoader):
+            before[name] = sys.modules[name]
     kept = here & before.keys()
     kept |= {name for name, file in files.items() if is_installed(file)}
     _unload(_packages(files) - _packages(kept))
     for name, module in before.items():
         sys.modules.setdefault(name, module)  # another task's namesake may have displaced it
-    _own_modules.neighbours |= names
+    _all_neighbours.update(names)
     _add_to_path(folder, names)
 
 

@@ -6,11 +6,14 @@ wrote.
 
 from __future__ import annotations
 
+import ast
 import difflib
+import logging
 import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import fields
+from functools import cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -21,6 +24,9 @@ from p2pfl.learning.task.built_in_tasks import BUILT_IN
 from p2pfl.learning.task_type import REQUIRED, Task, source_digest
 from p2pfl.learning.user_code import user_errors
 
+log = logging.getLogger(__name__)
+
+_OWN_GENERATORS = {"Random", "RandomState", "SeedSequence", "PCG64", "MT19937", "Philox", "SFC64"}
 _NOT_IN_FILES = {
     "scaling_in_use",
     "name",
@@ -88,8 +94,10 @@ def _load(path: Path, seed: int) -> Task:
 
     generators = Generators(seed)
     with own_search_path(path), generators.loading(), user_errors("running the file", path):
-        digest = source_digest(path.read_bytes())
+        source = path.read_bytes()
+        digest = source_digest(source)
         found = vars(run_file(path))
+        _warn_of_unseeded(path, source)
     for required in REQUIRED:
         if required not in found:
             near = difflib.get_close_matches(required, found, n=1)
@@ -102,6 +110,20 @@ def _load(path: Path, seed: int) -> Task:
             del given[name]
     given.setdefault("classes", lambda: _encoded_classes(found))
     return Task(name=path.name, path=path, digest=digest, generators=generators, **given)
+
+
+@cache
+def _warn_of_unseeded(path: Path, source: bytes) -> None:
+    """Name the generators that no seed of ours reaches, once for a file."""
+    for call in ast.walk(ast.parse(source)):
+        is_bare = isinstance(call, ast.Call) and not (call.args or call.keywords)
+        if is_bare and ast.unparse(call).removesuffix("()").rpartition(".")[2] in _OWN_GENERATORS:
+            log.warning(
+                "%s: %s has no seed, so it draws other numbers on each node. If it splits the "
+                "data, nodes train on each other's test rows; give it a seed",
+                path.name,
+                ast.unparse(call),
+            )
 
 
 def _encoded_classes(names: Mapping[str, Any]) -> Any:

@@ -122,7 +122,7 @@ class Watcher:
 
 @cache
 def watcher() -> Watcher:
-    """The one of this process; an audit hook cannot be removed."""
+    """The one of this process. It cannot be removed, so only a sweep's own workers may ask."""
     return Watcher()
 
 

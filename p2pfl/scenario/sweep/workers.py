@@ -118,7 +118,8 @@ def _local_pool(jobs: int | None) -> Iterator[Workers]:
     import loky
 
     # workers must not import from the working directory, which may be untrusted
-    os.environ["PYTHONSAFEPATH"] = "1"
+    safe_path = os.environ.get("PYTHONSAFEPATH")
+    os.environ["PYTHONSAFEPATH"] = safe_path or "1"
     pools: dict[loky.ProcessPoolExecutor, Future[Summary]] = {}
     guard = Guard()
 
@@ -136,6 +137,8 @@ def _local_pool(jobs: int | None) -> Iterator[Workers]:
     try:
         yield Workers(submit, jobs or loky.cpu_count())
     finally:
+        if not safe_path:
+            os.environ.pop("PYTHONSAFEPATH", None)
         guard.close()
         for pool in pools:
             pool.shutdown(kill_workers=True)

@@ -203,6 +203,24 @@ def test_what_a_task_sets_on_its_module_does_not_reach_the_next_load(tmp_path):
     assert [inputs(written(tmp_path, body))[0] for _ in range(2)] == [{2}, {2}]
 
 
+@pytest.mark.parametrize("is_imported_by_program", [False, True])
+def test_a_value_holds_in_a_module_that_only_a_function_imports(tmp_path, is_imported_by_program):
+    (tmp_path / "knobs.py").write_text("VALUE = 1")
+    body = SPLIT.format("([__import__('knobs').VALUE] * 60)")
+    task = written(tmp_path, body)
+    if not is_imported_by_program:
+        assert inputs(task)[0] == {1}
+    importlib.import_module("knobs").VALUE = 7
+    assert inputs(written(tmp_path, body))[0] == {7}
+
+
+@pytest.mark.parametrize("call", ["random.Random()", "np.random.RandomState()", "random.Random(1)"])
+def test_a_generator_that_no_seed_reaches_is_named_once(tmp_path, caplog, call):
+    for _ in range(2):
+        written(tmp_path, f"rng = {call}{SHUFFLED}")
+    assert caplog.text.count(f"{call} has no seed") == call.endswith("()")
+
+
 def test_a_shard_holds_whole_owners(tmp_path):
     def samples(shard, owners="['cy'] * 20 + ['al'] * 3 + ['bo'] * 7"):
         task = written(tmp_path, f"{SHUFFLED}def owners(): return {owners}")
