@@ -72,7 +72,7 @@ class TrainConfig(WithAuto):
     weighting: Literal["equal", "linear", "sqrt"] = Field(
         "linear",
         description="share of its own update that a node applies, from 0.1 to 1, by r = its "
-        "samples / the mean: linear (2 r), sqrt, or equal (1; tells nobody its count). Always "
+        "samples / the mean: linear (2 r), sqrt, or equal (1). Always "
         "equal with privacy or the byzantine fault model. auto: linear unless `momentum = 0`",
     )
     rest_s: NonNegative = Field(

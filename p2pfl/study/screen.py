@@ -341,6 +341,11 @@ def _of_task(config: DeviceConfig) -> Iterator[str]:
     yield from _weights(config)
     if not config.privacy.is_on:
         yield "The number of rows, and the model's scores."
+    if config.shares_moments:
+        yield (
+            "If the program trains with Adam, its second moments, which show the classes and "
+            "words that this site has."
+        )
     yield (
         "The names of classes and columns that the program gives and, if it sets swarm_scaling, "
         f"sums of squares, and counts and means of groups of {CELL_ROWS} rows or more."

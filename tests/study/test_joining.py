@@ -594,3 +594,9 @@ async def test_what_a_partly_spent_budget_pays_for_is_known_before_the_approval(
         checked(tmp_path, invitation_to(**SUMS, epsilon=3, questions=["train"]))
     fitting = invitation_to(**SUMS, epsilon=3, questions=["train --epsilon 1.8"])
     assert checked(tmp_path, fitting).budgets.own.epsilon + 1.8 > 3, "they add up in squares"
+
+
+@pytest.mark.parametrize("epsilon", [None, 3])
+def test_the_screen_names_adams_moments_if_they_are_sent(tmp_path, epsilon):
+    site = checked(tmp_path, invitation_to(**task_keys(TASK, epsilon=epsilon)))
+    assert ("second moments" in said(site, "Leaves")) == (epsilon is None)

@@ -4,7 +4,8 @@ The sites are real nodes on loopback. tests/build/test_roster_site.py does this 
 """
 
 import json
-from contextlib import AsyncExitStack, asynccontextmanager
+import zlib
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 
 import aiohttp
@@ -90,7 +91,11 @@ async def report_of(folder, name, *nodes):
 
 
 def leaked(*sent):
-    return [secret for secret in SECRETS if any(secret in data for data in sent)]
+    plain = list(sent)
+    for data in sent:
+        with suppress(zlib.error):  # the documents of tables are compressed
+            plain.append(zlib.decompress(data))
+    return [secret for secret in SECRETS if any(secret in data for data in plain)]
 
 
 async def test_a_site_sends_statistics_and_scores_of_the_used_columns_only(tmp_path, caplog):

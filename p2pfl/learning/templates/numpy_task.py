@@ -16,7 +16,7 @@ from p2pfl.learning.datasets import load_npz
 from p2pfl.learning.numpy_learner import MLP
 
 # 1. DATA ----------------------------------------------------------------------------------------
-# Only the model is sent, but neighbours can read training data out of it. Give a file that holds
+# No sample is sent, but neighbours can read training data out of the model. Give a file that holds
 # four arrays, as
 #     numpy.savez("my_data.npz", x=..., y=..., x_test=..., y_test=...)
 # writes it. x has one sample per row, FEATURES numbers of about -1 .. 1; y has one class per row:

@@ -18,7 +18,7 @@ from torch import nn
 from p2pfl.learning.datasets import load_npz
 
 # 1. DATA ----------------------------------------------------------------------------------------
-# Only the model is sent, but neighbours can read training data out of it. Give a file that holds
+# No sample is sent, but neighbours can read training data out of the model. Give a file that holds
 # four arrays, as
 #     numpy.savez("my_data.npz", x=..., y=..., x_test=..., y_test=...)
 # writes it. x has one sample per row, float32, values of about -1 .. 1; y has one class per row:
