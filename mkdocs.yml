@@ -19,7 +19,6 @@ nav:
       - Prepare your data: data.md
       - Run a study: study.md
       - Join in a browser: join-page.md
-      - Next month, with new rows: again.md
       - Across sites: across-sites.md
       - Watch a run: monitoring.md
       - The end of a run: results.md
@@ -64,7 +63,6 @@ nav:
           - Python: reference/python.md
           - Learning in Python: reference/learning.md
           - Protocol: protocol.md
-          - Protocol in Python: reference/core.md
           - Extending: extending.md
           - Contributing: contributing.md
 

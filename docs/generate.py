@@ -1,8 +1,7 @@
-"""Writes the pages that list keys and commands, from their own descriptions.
+"""Writes the pages that list keys, from their own descriptions.
 
     docs/configuration.md     of a node, from p2pfl.config
     docs/scenario-keys.md     of a scenario, from p2pfl.scenario.spec
-    docs/reference/cli.md     the commands, from p2pfl.cli
 
 python docs/generate.py            write them
 python docs/generate.py --check    exit 1 if one is not what would be written
@@ -10,24 +9,20 @@ python docs/generate.py --check    exit 1 if one is not what would be written
 
 from __future__ import annotations
 
-import re
 import sys
 from pathlib import Path
 from typing import Any, get_args
 
-import click
 from annotated_types import Ge, Gt, Le, Lt
 from pydantic import BaseModel, BeforeValidator
 from pydantic.fields import FieldInfo
 
-from p2pfl.cli import cli, full_help
 from p2pfl.config import DeviceConfig, NodeConfig
 from p2pfl.config.auto import AUTO, WithAuto
 from p2pfl.scenario import spec
 from p2pfl.scenario.spec import FAULTS
 
 FOLDER = Path(__file__).parent
-_COMMAND = re.compile(r"^  ([a-z][a-z-]*)  +(.+)$", re.M)
 _RANGE_MAX = 100
 """A larger upper bound only guards against absurd values."""
 HEAD = """# Configuration
@@ -52,11 +47,6 @@ SCENARIO_HEAD = """# Scenario keys
 These are the keys of a [scenario](scenarios.md). Those marked *who*
 [select nodes](scenarios.md#selecting-nodes), and times are in seconds. `--set churn.offline=0.5`
 changes a key, and keys of `[node]` may omit `node.` there.
-"""
-
-COMMANDS_HEAD = """# The command line
-
-Each command explains its options, as in `p2pfl join --help`.
 """
 
 # (table as TOML writes it, its model, what is to be said of it)
@@ -127,14 +117,6 @@ def scenario_page() -> str:
         if model is spec.Duration:
             found += ["", NODE.rstrip("\n")]
     return "\n".join([*found, "", EXPECT])
-
-
-def commands_page() -> str:
-    """Return the page on the commands as Markdown, in the order of `p2pfl --help-all`."""
-    listed = full_help(click.Context(cli, terminal_width=200))
-    lines = [COMMANDS_HEAD, "| command | what it does |", "|---|---|"]
-    lines += [f"| `{name}` | {what} |" for name, what in _COMMAND.findall(listed)]
-    return "\n".join([*lines, "", "<!-- commands -->", ""])
 
 
 def rows(model: type[BaseModel]) -> list[str]:
@@ -210,7 +192,6 @@ def described(field: FieldInfo, what: str) -> str:
 PAGES = {
     "configuration.md": page,
     "scenario-keys.md": scenario_page,
-    "reference/cli.md": commands_page,
 }
 
 if __name__ == "__main__":

@@ -6,11 +6,9 @@ import ast
 import re
 import runpy
 
-import click
 import pytest
 from pydantic import BaseModel
 
-from p2pfl.cli import cli
 from p2pfl.config import DeviceConfig
 from p2pfl.scenario import spec
 from tests.docs.reading import DOCUMENTS, ROOT
@@ -43,11 +41,6 @@ def test_the_page_on_scenarios_names_every_key_of_every_table() -> None:
     assert "| `offline` | `0.3` | share" in page
     assert "| `kill` | `none` | *who*: " in page
     assert "None" not in page
-
-
-def test_the_page_on_the_command_line_names_every_command() -> None:
-    named = re.findall(r"^\| `([\w-]+)` \| \w", GENERATED["commands_page"](), re.M)
-    assert sorted(named) == sorted(cli.list_commands(click.Context(cli)))
 
 
 def test_every_table_of_a_scenario_has_its_place_on_the_page() -> None:
