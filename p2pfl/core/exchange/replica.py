@@ -31,7 +31,7 @@ from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.generations import NEGLIGIBLE_AGE, is_behind
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, chunks, squared
-from p2pfl.core.parameters.parts import Part, Values, size_of
+from p2pfl.core.parameters.parts import Part, Values, size_of, values_of
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.momentum import QuasiGlobalMomentum
@@ -148,7 +148,7 @@ class Replica:
         return near.Ranges(self.x)
 
     def _values(self, part: bytes) -> Values:
-        return Part(self.x, part) if part else self.x
+        return values_of(self.x, part)
 
     def model(self, codec: str, part: bytes = b"") -> tuple[Model, Mixing | None]:
         """Reply to a `Pull` with the weights, or without a payload while the model is untrained."""

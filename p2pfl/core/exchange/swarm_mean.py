@@ -19,7 +19,7 @@ import numpy as np
 from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, squared
-from p2pfl.core.parameters.parts import FlowWatcher, Part, Values, unit_of, units_in, units_of
+from p2pfl.core.parameters.parts import FlowWatcher, unit_of, units_in, units_of, values_of
 
 _YOUTH = 6
 """A young estimate spans about one in so many of the models that it has seen."""
@@ -67,8 +67,7 @@ class SwarmMean:
         if self.weights is None or not self.is_current(age):
             self.weights, self.models_seen = x.copy(), 0
             self._unit_steps = _alike(x, age)
-        own: Values = Part(x, part) if part else x
-        mean: Values = Part(self.weights, part) if part else self.weights
+        own, mean = values_of(x, part), values_of(self.weights, part)
         horizon = min(1 + self.models_seen / _YOUTH, _HORIZON_PER_NODE * nodes, _HORIZON_MAX)
         self.models_seen += own.size / x.size
         self.is_in_parts = own.size < x.size

@@ -69,13 +69,18 @@ def covers_most(bitmap: bytes, other: bytes) -> bool:
 
 
 class Part:
-    """The values of a valid part of x, (d,) float32, read and written by slices of whole blocks."""
+    """The values of a valid part of x, (d,) float32, read and written by slices of whole blocks.
+
+    Attributes:
+        view: all its values, if they are adjacent in x.
+    """
 
     def __init__(self, x: Vector, bitmap: bytes) -> None:
         self._x, self.size = x, size_of(x.size, bitmap)
         self._units = units_of(x.size, bitmap)
         first, last = int(self._units[0]), int(self._units[-1])
-        self._start = first * unit_of(x.size) if last - first < len(self._units) else None
+        are_adjacent = last - first < len(self._units)
+        self.view = x[first * unit_of(x.size) :][: self.size] if are_adjacent else None
 
     def blocks(self, at: slice) -> NDArray[np.intp]:
         """Which blocks of x a slice of the part consists of."""
@@ -84,14 +89,15 @@ class Part:
         return self._units[unit] * per_unit + inside
 
     def __getitem__(self, at: slice) -> Vector:
-        return self._x[self._index(at)]
+        return self._x[self._index(at)] if self.view is None else self.view[at]
 
     def __setitem__(self, at: slice, values: Vector) -> None:
-        self._x[self._index(at)] = values
+        if self.view is None:
+            self._x[self._index(at)] = values
+        else:
+            self.view[at] = values
 
-    def _index(self, at: slice) -> slice | NDArray[np.intp]:
-        if self._start is not None:  # the units are adjacent
-            return slice(self._start + at.start, self._start + at.stop)
+    def _index(self, at: slice) -> NDArray[np.intp]:
         return (self.blocks(at)[:, None] * BLOCK + np.arange(BLOCK)).ravel()[: at.stop - at.start]
 
 
@@ -100,3 +106,11 @@ Step: TypeAlias = Callable[[slice], bool]
 """Processes one chunk; returns False to stop the flow from that chunk on."""
 FlowWatcher: TypeAlias = Callable[[slice, Vector, int], None]
 """Gets `at`, `flow` and `sign` after `x[at] += sign * flow`. It must not change the flow."""
+
+
+def values_of(x: Vector, bitmap: bytes) -> Values:
+    """The values of a valid part of x; a plain view where possible, which is faster to slice."""
+    if not bitmap:
+        return x
+    part = Part(x, bitmap)
+    return part if part.view is None else part.view
