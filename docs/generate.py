@@ -28,9 +28,9 @@ _RANGE_MAX = 100
 HEAD = """# Configuration
 
 These are the keys of `p2pfl node --config FILE.toml`. `--set gossip.codec=int8` sets one on the
-command line. Options win over `--set`, which wins over the file. An unknown key or a value out of
-bounds is an error that says what is allowed. A name that ends in `_s` is in seconds. Where the
-default is `"auto"`, the node adapts the value, while a value that you give holds as it is.
+command line. Options win over `--set`, which wins over the file. A name that ends in `_s` is in
+seconds. Where the default is `"auto"`, the node adapts the value, while a value that you give holds
+as it is.
 
 ```toml
 task = "digits"

@@ -26,7 +26,7 @@ PARSED: Mapping[str, str] = {
     r"p2pfl (backbones|node scans/)": "needs a model hub; tests/extended/test_backbones.py",
     r"p2pfl samples .* --images": "needs the extra `media`; tests/cli/test_samples.py",
     r"p2pfl (regress|train|questions|stats north --out) ": "needs a roster; tests/cli/test_sums.py",
-    r"p2pfl (study .* odds\.toml|invite odds\.toml|join odds\.study)": "needs three sites; "
+    r"p2pfl (invite odds\.toml|join odds\.study)": "needs three sites; "
     "tests/integration/test_study_sums.py",
     r"p2pfl (report|predict) summed\.safetensors": "of such a training",
     r"p2pfl export north model\.onnx": "needs a trained node; tests/cli/test_export_onnx.py",
