@@ -189,7 +189,7 @@ class Learner(Protocol):
         is_loop: `step` waits for a training loop of the user's, which the node cannot pause.
         has_private: the model has values of its own, so equal weights give unequal models.
         moments: shares the second moments of its optimizer, if that has some.
-        schedule: is told its learning rates, if they may decay apart from those of its peers.
+        schedule: is told its learning rates, if its updates do not state their true mean.
         examiner: of models that are sealed; without one they are only evaluated.
         samples: size of the training data; 0 if it is not known.
         evaluation_steps: estimated cost of `evaluate`, in local steps; None if it is never called.
@@ -569,6 +569,7 @@ class Checkpoint:
         provenance: who trained the weights, and their score.
         correction: c of PROTOCOL section 3, None where not used yet.
         mean: the estimate of the swarm's mean, (d,) float32; None until the node has mixed.
+        rates: the latest learning rate and the highest; None if they are not known.
     """
 
     weights: Vector
@@ -583,6 +584,7 @@ class Checkpoint:
     provenance: Provenance = UNKNOWN
     correction: Vector | None = None
     mean: Vector | None = None
+    rates: tuple[float, float] | None = None
 
     def as_model(self, name: str) -> Checkpoint:
         """Return it with one model as its `weights`: the own for "latest", else the swarm's."""

@@ -56,9 +56,9 @@ class TrainConfig(WithAuto):
     )
     share_schedule: bool = Field(
         True,
-        description="a loop with over a million shared values scales its updates as if its "
-        "learning rate had decayed as far as its neighbours' on average. Off with privacy or the "
-        "byzantine fault model. auto: true unless `momentum = 0`",
+        description="tell peers how far the learning rate has decayed, so that momentum and "
+        "correction follow a schedule, and a rate near zero counts as absence. Off with "
+        "privacy or the byzantine fault model. auto: true unless `momentum = 0`",
     )
     share_moments: bool = Field(
         True,

@@ -111,7 +111,8 @@ class LoopLearner(Learner):
         self._start: Vector
         self._x: Vector | None = None
         self._mixes = self._steps = 0
-        self._rates = self._usual_rates = self._rates_pushed = 0.0
+        self._usual_steps = self._steps_pushed = 0.0
+        self.schedule: SharedSchedule = SharedSchedule()
         self._pace = HandOverPace(self.layout.size)
         self._delta: Vector | None = None
         self._loss: Any = math.nan
@@ -120,14 +121,10 @@ class LoopLearner(Learner):
         self._optimizers: LoopOptimizers | None = None
         if optimizers := as_list(optimizer):
             from p2pfl.learning.pytorch.second_moments import shared_moments
-            from p2pfl.loop.optimizers import LoopOptimizers, peak_learning_rate
+            from p2pfl.loop.optimizers import LoopOptimizers
 
             self._optimizers = LoopOptimizers(optimizers)
             self._rate = self._optimizers.learning_rate
-            # A small model gains in some runs and loses in others, and several optimizers may
-            # have schedules that no one factor suits.
-            if self.layout.size > LARGE_VALUES and len(optimizers) == 1:
-                self.schedule = SharedSchedule(peak_learning_rate(optimizers[0]))
             if not isinstance(weights, ArrayWeights):
                 self.moments = shared_moments(lambda: optimizers, weights)
         self._capture()
@@ -193,9 +190,7 @@ class LoopLearner(Learner):
         """Count the loop's steps, apply the swarm's momentum, and hand over if that is due."""
         self._steps += steps
         rate = self._rate()
-        self._rates += steps * rate
-        if self.schedule is not None:
-            self.schedule.on_steps(steps, rate)
+        self.schedule.on_steps(steps, rate)
         if loss is not None:
             self._loss = loss.detach() if hasattr(loss, "detach") else loss
         if not self._is_asked and not self._requests.empty():
@@ -204,10 +199,11 @@ class LoopLearner(Learner):
             began = self._cpu_clock()
             # a large model gets it all at once, which is a single pass
             is_small = self.layout.size <= LARGE_VALUES
-            rates = min(self._rates, self._usual_rates) if is_small else self._usual_rates
-            self._descend(rates - self._rates_pushed)
-            self._rates_pushed = rates
-            if rates == self._usual_rates:
+            due = min(self._steps, self._usual_steps) if is_small else self._usual_steps
+            # it was learnt at rates up to the peak, and may be far too long at a higher one
+            self._descend((due - self._steps_pushed) * min(rate, self.schedule.peak))
+            self._steps_pushed = due
+            if due == self._usual_steps:
                 self._descend = None
                 self._pace.on_descent(self._cpu_clock() - began)
         if not self._is_asked:
@@ -272,8 +268,9 @@ class LoopLearner(Learner):
         steps_in_company = self._steps if self.has_peers else 0
         # Momentum is measured and applied per usual cycle. Cycles vary widely in their steps, and
         # movement divided by a short one and multiplied by a long one would grow without bound.
-        self._usual_rates = smoothed(self._usual_rates, self._rates) if self.has_peers else 0.0
-        rate = self._usual_rates / self._steps
+        self._usual_steps = smoothed(self._usual_steps, self._steps) if self.has_peers else 0.0
+        self.schedule.on_update()
+        rate = self.schedule.rate * self._usual_steps / self._steps
         update: Update | Exception = Update(delta, self._steps, loss, rate)
         # None until the end, so that after an interrupt the loop starts again from x
         base, self._x, mixes = self._x, None, mixed.mixes
@@ -291,10 +288,8 @@ class LoopLearner(Learner):
             self._subtract_start(delta, None if is_current or keeps_own else x)
         else:
             delta[:], self._start[:], is_current = 0, x, False
-        self._rates = self._rates_pushed = 0.0
+        self._steps_pushed = 0.0
         self._is_asked, self._descend, self._steps = False, None, 0
-        if self.schedule is not None:
-            self.schedule.on_update()
         self._updates.put(update)
         if keeps_own:
             self._x = base

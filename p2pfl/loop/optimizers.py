@@ -74,20 +74,5 @@ def _restore_again_if_moved(optimizer: Any, saved: State) -> None:
     optimizer.register_step_pre_hook(before_step)
 
 
-def peak_learning_rate(optimizer: Any) -> float:
-    """The largest rate of an optimizer's schedule, also in a warm-up or after a resume; else 0.
-
-    `OneCycleLR` notes it as `max_lr`, most schedulers as `initial_lr`, `ReduceLROnPlateau` nowhere.
-    """
-    groups = optimizer.param_groups
-    if noted := [
-        rate for group in groups if (rate := group.get("max_lr", group.get("initial_lr")))
-    ]:
-        return float(max(noted))
-    has_one_rate = all(group.get("lr") == groups[0].get("lr") for group in groups)
-    given = getattr(optimizer, "defaults", {}).get("lr")
-    return float(given) if given and has_one_rate else 0.0
-
-
 def _prefix(number: int) -> str:
     return f"{OPTIMIZER}{number}/" if number else OPTIMIZER

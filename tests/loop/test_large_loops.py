@@ -109,11 +109,12 @@ def test_loops_learn_how_far_each_others_schedulers_have_decayed():
     def program(factor):
         model = Large()
         optimizer = torch.optim.SGD(model.parameters(), RATE)
-        torch.optim.lr_scheduler.ConstantLR(optimizer, factor)
         swarm = join(model, optimizer)
         meet(swarm)
+        train(model, optimizer, swarm, [1.0, 1.0], 20)
+        torch.optim.lr_scheduler.ConstantLR(optimizer, factor)
         train(model, optimizer, swarm, [1.0, 1.0], 100)
         return swarm._state.rule.factors.rate
 
     rates = Loops().together(a=lambda: program(0.2), b=lambda: program(1.0))
-    assert np.allclose(rates, [3.0, 0.6], rtol=0.1)
+    assert np.allclose(rates, [5.0, 1.0], rtol=0.1)

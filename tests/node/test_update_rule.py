@@ -48,16 +48,33 @@ def test_the_configuration_chooses_the_stages_of_a_large_loop(config, names):
 )
 def test_without_room_only_the_last_checkpoint_has_the_stages_state(has_room, is_last, names):
     x = np.ones(4, np.float32)
-    rule = choose_rule(NodeConfig(), Quadratic(x), Checkpoint(x, x, x, 1, 1, 1, correction=x))
+    checkpoint = Checkpoint(x, x, x, 1, 1, 1, correction=x, rates=(0.1, 0.2))
+    rule = choose_rule(NodeConfig(), Quadratic(x), checkpoint)
     saved = rule.saved(has_room=has_room, is_last=is_last)
+    assert saved.pop("rates") == (0.1, 0.2)
     assert {name for name, array in saved.items() if array is not None} == names
+
+
+def test_terms_that_were_learnt_at_unknown_rates_move_nothing():
+    x = np.full(4, 1e6, np.float32)
+    rule = choose_rule(NodeConfig(), Quadratic(x), Checkpoint(x, x, x, 1, 1, 1, correction=x))
+    assert rule.drift(mixes=1) is None
+
+
+@pytest.mark.parametrize(("rate", "is_kept"), [(0.2, True), (0.5, False)])
+def test_terms_are_dropped_if_the_rate_rises_far_above_its_peak(rate, is_kept):
+    x = np.ones(4, np.float32)
+    checkpoint = Checkpoint(x, x, x, 1, 1, 1, correction=x, rates=(0.0, 0.2))
+    rule = choose_rule(NodeConfig(), Quadratic(x), checkpoint)
+    rule.on_update(1, rate)
+    assert (rule.drift(mixes=1) is not None) == is_kept
 
 
 @virtual
 async def test_the_status_names_the_stages_in_force(swarm):
     node = swarm.start("a1", Quadratic(np.ones(4, np.float32)))
     await asyncio.sleep(1)
-    assert describe(node)["update_rule"] == ["data_share", "momentum", "correction"]
+    assert describe(node)["update_rule"] == ["data_share", "schedule", "momentum", "correction"]
 
 
 @virtual

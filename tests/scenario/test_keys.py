@@ -100,7 +100,7 @@ NODE_CHANGES = {
 """Likewise for `[node]`. Many of its keys are bounds, which do nothing until they are reached."""
 NODE_TOLD = {
     "": """
-        swarm=a node.name=a node.topology=ring gossip.mixing_rule=none train.share_schedule=true
+        swarm=a node.name=a node.topology=ring gossip.mixing_rule=none
         train.share_moments=true train.weighting=sqrt limits.connections=1 limits.idle_timeout_s=1
         throttle.quiet_hours=['22:00-07:00'] throttle.only_on_ac=true repair_topology=false
         throttle.only_when_load_below=0.5 privacy.directory=a stop.target_accuracy=0.5
@@ -126,6 +126,7 @@ NODE_TOLD = {
 NODE_UNTRIED = {
     "study": "a digest that `p2pfl join` sets",
     "gossip.last_mix_s": "deprecated, with a warning of its own",
+    "train.share_schedule": "waits for a learning rate that falls",
     "checkpoint_share": "waits for a slow disk",
     "train.backoff_max_s": "waits for training that is non-finite many times in a row",
     "limits.header_bytes": "waits for documents of several kilobytes",

@@ -8,6 +8,7 @@ each block of values that had a flow F,
 
 - A flow changes its two ends oppositely, so the corrections cancel in the swarm's mean. That needs
   both ends to learn from it: flows with a peer that does not correct are left out (`exclude`).
+- eta is that of the highest level (`schedule.py`), so both ends divide alike, and never by little.
 - The rate falls from 1 as the swarm grows. So does 1 - beta, and momentum amplifies c like
   any other part of a step: at the full rate the two overshoot together.
 - c leaks, so that crashes and departures leave no lasting bias.

@@ -79,7 +79,7 @@ class QuasiGlobalMomentum:
 
         Args:
             x: (d,) float32, after the update was added.
-            learning_rate: eta.
+            learning_rate: eta, at the highest level (`schedule.py`).
             steps: K.
             mixed: whether an exchange happened in this cycle.
             update_norm: l2 norm of the update.

@@ -4,7 +4,7 @@ A cycle has K local steps at the learning rate eta:
 
     1. `drift`    each step also subtracts eta (beta m + c): the momentum and the correction
     2. `scale`    the learner returns its movement, delta; the stages choose factors, and
-                  delta *= share * rate * gain
+                  delta *= share * gain
     3.            x += delta (`Replica.apply`), while exchanges go on adding flows to x
     4. `learn`    m and c are updated from all that has moved x since the previous cycle
 
@@ -42,22 +42,24 @@ from p2pfl.core.wire.messages import Body, Packet
 def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -> UpdateRule:
     """Return the rule of a node, with the state that its checkpoint holds."""
     size = learner.layout.size
-    estimate = QuasiGlobalMomentum(config.momentum, saved.momentum, saved.previous)
+    # Releases up to 0.6 noted no rates, and their m and c may have swollen as a rate neared zero.
+    drift, correction = (saved.momentum, saved.correction) if saved.rates else (None, None)
+    estimate = QuasiGlobalMomentum(config.momentum, drift, saved.previous)
     is_large_adam_loop = learner.is_loop and size > LARGE_VALUES and learner.moments is not None
     has_gain = is_large_adam_loop and config.momentum > 0 and not config.is_momentum_set
     is_weighted = config.weighting != "equal"
-    schedule = learner.schedule if config.shares_schedule else None
+    is_shared, limit = config.shares_schedule, config.limits.max_peers
     return UpdateRule(
         # share: a node with few samples applies less of its update
         data_share=DataShare(config.weighting, lambda: learner.samples) if is_weighted else None,
-        # rate: as if the learning rate had decayed as far as those of the neighbours
-        schedule=Schedule(schedule) if schedule else None,
+        # rate: m and c learn as if the learning rate had decayed no further than any peer's
+        schedule=Schedule(learner.schedule, saved.rates, is_shared=is_shared, limit=limit),
         # beta and m: steps go on in the direction in which the swarm has moved
         momentum=Momentum(estimate, Delay(config.gossip), config.momentum_among),
         # gain: a longer update and a smaller beta, where cycles are few
         gain=Gain() if has_gain else None,
         # c: steps stop doing what mixing keeps undoing
-        correction=DriftCorrection(size, saved.correction) if config.corrects_drift else None,
+        correction=DriftCorrection(size, correction) if config.corrects_drift else None,
         # inside the optimizer: Adam's second moments are averaged with those of peers
         shared_moments=learner.moments if config.shares_moments else None,
     )
@@ -68,12 +70,13 @@ class UpdateRule:
     """The stages of one node; None for one that is switched off.
 
     Attributes:
+        schedule: is there even when it is not shared, since it keeps m and c bounded.
         momentum: is there even when it is off, since the correction learns in its pass.
         factors: of the latest update.
     """
 
     data_share: DataShare | None = None
-    schedule: Schedule | None = None
+    schedule: Schedule = field(default_factory=Schedule)
     momentum: Momentum
     gain: Gain | None = None
     correction: DriftCorrection | None = None
@@ -86,7 +89,7 @@ class UpdateRule:
         """Of the stages in force, in their order."""
         stages = {
             "data_share": self.data_share,
-            "schedule": self.schedule,
+            "schedule": self.schedule.is_shared,
             "momentum": self.momentum.is_on,
             "gain": self.gain,
             "correction": self.correction,
@@ -108,6 +111,13 @@ class UpdateRule:
             return read_only(self.correction.term)
         return drift
 
+    def on_update(self, steps: int, learning_rate: float) -> None:
+        """Record an update's rate, before `scale`; drop an m and c that were learnt far below."""
+        if self.schedule.on_update(steps, learning_rate):
+            self.momentum.estimate.reset()
+            if self.correction is not None:
+                self.correction.reset()
+
     def scale(
         self,
         delta: Vector,
@@ -125,7 +135,7 @@ class UpdateRule:
         # running statistics are measurements, and would overshoot
         if factors.share != 1:
             delta[layout.trained_size :] *= np.float32(factors.share)
-        factor = factors.share * factors.rate * factors.gain
+        factor = factors.share * factors.gain
         for at in chunks(layout.trained_size) if factor != 1 else ():
             delta[at] *= np.float32(factor)
             yield
@@ -191,7 +201,7 @@ class UpdateRule:
             entries |= stage.saved()
         if not has_room:
             entries["previous"] = None  # which costs a restart one cycle of momentum
-        return entries
+        return {**entries, "rates": self.schedule.rates}
 
 
 class LearnerTraits(Protocol):
@@ -218,3 +228,7 @@ class SavedTerms(Protocol):
     @property
     def correction(self) -> Vector | None:
         """See `DriftCorrection.term`."""
+
+    @property
+    def rates(self) -> tuple[float, float] | None:
+        """See `Schedule.rates`."""

@@ -1,127 +1,154 @@
-"""Makes up for learning-rate schedules that are not in step.
+"""Learning-rate schedules, in step or not.
 
-A node's data count in proportion to its learning rate. Where sites have unequal numbers of steps,
-or start at different times, their rates decay apart, and the model leans to the site whose rate is
-highest. So nodes tell each other their *level*, the learning rate as a share of its peak, and each
-scales its updates as if it were at the mean level. A node that is further down its schedule because
-it is faster also takes more steps, and only what those do not make up for counts.
+A node's *level* is its learning rate as a share of its peak, the highest so far. Levels travel with
+exchanges, and decide two things:
+
+- The momentum and the correction turn movement into a direction by dividing it by a rate. Flows are
+  as large as the highest rate makes them, so both ends divide by the rate of the *highest* level.
+  The correction then treats a low level like a slow pace, and makes up for it.
+- It can do so down to `LEVEL_MIN` of the highest level. A node below that is *idle*: it has in
+  effect left, and says so in every packet until its steps have made up for the shortfall.
 """
 
 from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Collection, Mapping
-from statistics import median
-from typing import NamedTuple
 
+from p2pfl.core.limits import put_bounded
+from p2pfl.core.update.correction import PACE_MIN
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
 from p2pfl.core.wire.messages import Body, Exchange, Flow, Packet
 
-FACTOR_MAX = 4.0
-"""An update is scaled by at most this, up or down."""
-_IDLE_S = 30.0
-"""A node that has taken no step for so long has no level."""
-_LEAST_STEPS = 8
-"""So many own steps tell a peer's speed."""
-_EXTENSION = "level"
+LEVEL_MIN = PACE_MIN
+"""Also the lowest level by which anything is divided, since the rate may return to its peak."""
+_ALIKE = 2.0
+"""What was learnt at one rate is safe at up to so many times that rate."""
+_LEVEL_EXTENSION, _IDLE_EXTENSION = "level", "idle"
 _FORMAT = struct.Struct("<fQ")
-
-
-class _Peer(NamedTuple):
-    """How far its level is above the own, and the steps of both when they met."""
-
-    lead: float
-    steps: int
-    own_steps: int
+"""The level, and a count of steps that only releases up to 0.6 read."""
 
 
 class SharedSchedule:
-    """The levels of a node and its peers; the thread that trains calls `on_steps` and `on_update`.
+    """A learner's rates; the thread that trains calls `on_steps` and `on_update`.
 
-    Args:
-        peak: the largest learning rate, as far as it is known beforehand.
+    Attributes:
+        rate: the mean of the latest update's steps.
+        peak: the highest `rate` so far, or the argument.
     """
 
-    def __init__(self, peak: float) -> None:
-        self._peak = peak
-        self._level = 0.0
+    def __init__(self, peak: float = 0.0) -> None:
+        self.peak = peak
+        self.rate = 0.0
         self._steps = 0
-        self._cycle_steps = 0
-        self._cycle_levels = 0.0
-        self._update_level = 0.0
-        self._seen_steps = 0
-        self._seen_at = -math.inf
-        self._peers: dict[str, _Peer] = {}
+        self._mean = 0.0
 
     def on_steps(self, steps: int, learning_rate: float) -> None:
         """Record steps at this rate."""
-        self._peak = max(self._peak, learning_rate)
-        self._level = learning_rate / self._peak if learning_rate > 0 else 0.0
         self._steps += steps
-        self._cycle_steps += steps
-        self._cycle_levels += steps * self._level
+        self._mean += steps / max(self._steps, 1) * (learning_rate - self._mean)
 
     def on_update(self) -> None:
         """The steps since the previous call have become an update."""
-        self._update_level = self._cycle_levels / max(self._cycle_steps, 1)
-        self._cycle_steps = 0
-        self._cycle_levels = 0.0
-
-    def extensions(self, now: float) -> dict[str, bytes]:
-        """The own level and count of steps, as extensions of a packet."""
-        if not self._is_training(now):
-            return {}
-        return {_EXTENSION: _FORMAT.pack(self._level, self._steps)}
-
-    def on_peer(self, peer: str, extensions: Mapping[str, bytes], now: float) -> None:
-        """Note how far a peer's level is above the own; unlike a level, that ages slowly."""
-        data = extensions.get(_EXTENSION, b"")
-        level, steps = _FORMAT.unpack(data) if len(data) == _FORMAT.size else (math.nan, 0)
-        if not (0 <= level <= 1 and self._is_training(now)):
-            self._peers.pop(peer, None)
-            return
-        met = self._peers.get(peer)
-        if met is None or steps < met.steps:  # it has restarted
-            met = _Peer(0.0, steps, self._steps)
-        own_steps = self._steps - met.own_steps
-        speed = (steps - met.steps) / own_steps if own_steps >= _LEAST_STEPS else 1.0
-        # speed may lessen a difference of levels, but makes none
-        counted = median((self._level, level, speed * level))
-        self._peers[peer] = met._replace(lead=counted - self._level)
-
-    def factor(self, neighbours: Collection[str]) -> float:
-        """Return the factor for the latest update, and forget the peers that are gone."""
-        if self._peers:
-            self._peers = {peer: self._peers[peer] for peer in neighbours if peer in self._peers}
-        if not (self._peers and self._update_level):
-            return 1.0
-        lead = sum(peer.lead for peer in self._peers.values()) / (len(self._peers) + 1)
-        mean_level = min(self._update_level + lead, 1.0)
-        return min(max(mean_level / self._update_level, 1 / FACTOR_MAX), FACTOR_MAX)
-
-    def _is_training(self, now: float) -> bool:
-        if self._steps != self._seen_steps:
-            self._seen_steps = self._steps
-            self._seen_at = now
-        return now - self._seen_at < _IDLE_S
+        self.rate = self._mean
+        self.peak = max(self.peak, self.rate)
+        self._steps, self._mean = 0, 0.0
 
 
 class Schedule(Stage):
-    """The stage that sets `Factors.rate` from a learner's levels, which travel with exchanges."""
+    """The stage that sets `Factors.rate`, and knows who is idle.
 
-    def __init__(self, levels: SharedSchedule) -> None:
-        self._levels = levels
+    Args:
+        own: kept up by the learner; with None, the rates are those that its updates state.
+        saved: `Checkpoint.rates`.
+        is_shared: if not, the node tells nothing, and takes its peers to be at their peaks.
+        limit: how many peers are remembered.
+
+    Attributes:
+        idle_peers: its keys are the peers whose latest packet said that they are idle.
+    """
+
+    def __init__(
+        self,
+        own: SharedSchedule | None = None,
+        saved: tuple[float, float] | None = None,
+        *,
+        is_shared: bool = False,
+        limit: int = 1,
+    ) -> None:
+        self.is_shared = is_shared
+        self.idle_peers: dict[str, None] = {}
+        self._own = own or SharedSchedule()
+        self._reads_updates = own is None
+        self._saved = saved
+        self._limit = limit
+        self._learnt_at = saved[1] if saved else 0.0
+        self._level = 0.0
+        self._steps = self._update_steps = 0
+        self._shortfall = 0.0
+        # of the exchanges since the previous update; without any, of the latest that had some
+        self._peers_level = 0.0
+        self._has_silent_peer = False
+        self._has_news = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether this node's steps have been too short, beside its peers', to count."""
+        return self._shortfall > 0
+
+    @property
+    def rates(self) -> tuple[float, float] | None:
+        """See `Checkpoint.rates`."""
+        return (self._own.rate, self._own.peak) if self._steps else self._saved
+
+    def on_update(self, steps: int, learning_rate: float) -> bool:
+        """Record an update; return whether the peak has outgrown what m and c were learnt at."""
+        own = self._own
+        if self._reads_updates:
+            own.on_steps(steps, learning_rate)
+            own.on_update()
+        if self._saved and not self._steps:
+            rate, peak = self._saved
+            if own.rate <= _ALIKE * rate and rate <= _ALIKE * own.rate:  # the schedule goes on
+                own.peak = max(own.peak, peak)
+        self._steps += steps
+        self._update_steps = steps
+        self._level = own.rate / own.peak if own.rate > 0 else 0.0
+        has_outgrown = own.peak > _ALIKE * self._learnt_at
+        self._learnt_at = own.peak if has_outgrown else min(self._learnt_at, own.peak)
+        return has_outgrown
 
     def adjust(self, factors: Factors, swarm: SwarmView) -> None:
-        """Move to the mean level of the node and its neighbours."""
-        factors.rate = self._levels.factor(swarm.neighbours)
+        """Compare the own level with the highest."""
+        self._has_news = False
+        if not swarm.trainers:
+            self._peers_level = 0.0
+        missing = self._update_steps * (LEVEL_MIN * self._peers_level - self._level)
+        self._shortfall = max(self._shortfall + missing, 0.0)
+        is_known = self.is_shared and not self._has_silent_peer
+        highest = max(self._level, self._peers_level, LEVEL_MIN) if is_known else 1.0
+        factors.rate = highest / self._level if self._level else 0.0
 
     def extensions(self, body: Body, request: Packet | None, now: float) -> dict[str, bytes]:
-        """The own level."""
-        return self._levels.extensions(now) if isinstance(body, Exchange | Flow) else {}
+        """The level with the weights, and in any packet that the node is idle."""
+        found = {_IDLE_EXTENSION: b"\x01"} if self.is_idle else {}
+        if self.is_shared and self._steps and isinstance(body, Exchange | Flow):
+            found[_LEVEL_EXTENSION] = _FORMAT.pack(self._level, self._steps)
+        return found
 
     def on_packet(self, packet: Packet, now: float) -> None:
-        """Note the sender's level."""
-        if isinstance(packet.body, Exchange | Flow):
-            self._levels.on_peer(packet.sender, packet.extensions, now)
+        """Note the sender's level. One that tells none, as a host, may pass on the highest."""
+        if _IDLE_EXTENSION in packet.extensions and self.is_shared:
+            put_bounded(self.idle_peers, packet.sender, None, self._limit)
+        else:
+            self.idle_peers.pop(packet.sender, None)
+        if not (self.is_shared and isinstance(packet.body, Exchange | Flow)):
+            return
+        if not self._has_news:
+            self._has_news, self._peers_level, self._has_silent_peer = True, 0.0, False
+        data = packet.extensions.get(_LEVEL_EXTENSION, b"")
+        level = _FORMAT.unpack(data)[0] if len(data) == _FORMAT.size else math.nan
+        if 0 <= level <= 1:
+            self._peers_level = max(self._peers_level, level)
+        else:
+            self._has_silent_peer = True

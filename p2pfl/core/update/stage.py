@@ -33,7 +33,7 @@ class Factors:
 
     Attributes:
         share: scales the whole update.
-        rate: scales its trained values, and counts as a change of the learning rate.
+        rate: scales the learning rate by which m and c divide, and not the update.
         gain: scales its trained values.
         beta: of the momentum.
     """
@@ -50,7 +50,7 @@ class AddedUpdate(NamedTuple):
     Attributes:
         delta: (d,) float32, as it was added.
         norm: its l2 norm.
-        scale: by which it was scaled, apart from `Factors.rate`.
+        scale: by which it was scaled.
         is_mixed: whether the momentum learns from this cycle.
     """
 

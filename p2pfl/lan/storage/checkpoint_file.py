@@ -245,6 +245,8 @@ def _content(
     state = {_LEARNER + name: array for name, array in saved.learner.items()}
     about = {**constants, **{name: str(getattr(saved, name)) for name in _COUNTS}}
     about["is_last"] = str(int(saved.is_last))
+    if saved.rates:
+        about["rates"] = " ".join(str(float(rate)) for rate in saved.rates)
     if saved.peers:
         about["peers"] = json.dumps(dict(saved.peers))
     if saved.provenance != UNKNOWN:
@@ -431,6 +433,9 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
         correction=more.get("correction"),
         mean=more.get("mean"),
     )
+    if "rates" in about:
+        rate, peak = map(float, about["rates"].split())
+        saved = replace(saved, rates=(rate, peak))
     if provenance_text.KEY in about:
         saved = replace(saved, provenance=provenance_text.decode(about))
         about |= provenance_text.seal_entries(saved.provenance)

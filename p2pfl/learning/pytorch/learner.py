@@ -101,6 +101,7 @@ class TorchLearner(Learner):
         task = self._task = replace(task, loss=self._device.put_loss(task.loss))
         self._computing = Lock()
         self._moments = Moments()
+        self._peak_rate = 0.0
         self._in_eval_mode = [layer for layer in module.modules() if not layer.training]
         self._set_training_mode()
         with user_errors("shared()", task.path):
@@ -219,7 +220,9 @@ class TorchLearner(Learner):
                     backward = self._closure(f"local step {done} of {steps}")
                     losses.append(optimizer.step(backward))
                     if descend is not None:
-                        descend(rates[-1])
+                        # it may be far too long for a rate above those at which it was learnt
+                        descend(min(rates[-1], self._peak_rate or rates[0]))
+            self._peak_rate = max(self._peak_rate, *rates)
             optimizer.zero_grad()  # before the delta needs as much memory
             delta = self._weights.read()
             private = self._weights.state()

@@ -391,6 +391,7 @@ class Trainer:
         """Add an update to the model as the update rule says (`core/update/rule.py`)."""
         state, rule = self.state, self.state.rule
         layout = self.learner.layout
+        rule.on_update(update.steps, update.learning_rate)
         await drive(rule.scale(update.delta, layout, self.peers, self.neighbours(), state.mixes))
         if not is_second_half:
             self.before_update()

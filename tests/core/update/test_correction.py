@@ -164,7 +164,7 @@ def test_a_larger_swarm_learns_its_corrections_more_slowly(nodes, share):
 def test_the_gain_matches_that_of_an_older_peer_until_it_is_gone(capabilities, pace, share):
     state = correcting()
     packet = SimpleNamespace(capabilities=capabilities, extensions=pack_pace(pace))
-    state.rule.on_packet(packet, now=0)
+    state.correction.on_packet(packet, now=0)
     assert gain_among(state, 6) == pytest.approx(share, rel=1e-3)
     for _ in range(100):
         state.correction.adjust(Factors(), SwarmView(None, {}, (), 0))

@@ -1,87 +1,116 @@
-"""The factor by which a node makes up for learning rates that decay apart."""
+"""The rate by which the momentum and the correction divide, and who counts as idle."""
 
 import math
 import struct
+from types import SimpleNamespace
 
 import pytest
 
-from p2pfl.core.update.schedule import FACTOR_MAX, SharedSchedule
+from p2pfl.core.update.schedule import Schedule, SharedSchedule
+from p2pfl.core.update.stage import Factors, SwarmView
+from p2pfl.core.wire.messages import Ack
+from tests.core.world import make_request, normal
+
+REQUEST = make_request(normal(4))
 
 
-def at_rate(rate, peak=1.0):
-    schedule = SharedSchedule(peak)
-    schedule.on_steps(5, rate)
-    schedule.on_update()
+def divisor(schedule, rate, trainers=("peer",)):
+    """Take an update at this rate."""
+    factors = Factors()
+    schedule.on_update(5, rate)
+    schedule.adjust(factors, SwarmView(None, dict.fromkeys(trainers), trainers, 0))
+    return factors.rate * rate
+
+
+def after(*rates, saved=None, is_shared=True):
+    schedule = Schedule(saved=saved, is_shared=is_shared, limit=8)
+    for rate in rates:
+        divisor(schedule, rate)
     return schedule
 
 
-def meet(**schedules):
-    for name, own in schedules.items():
-        for peer in schedules.keys() - {name}:
-            own.on_peer(peer, schedules[peer].extensions(0.0), 0.0)
+def hear(own, peer, body=REQUEST):
+    told = peer if isinstance(peer, dict) else peer.extensions(body, None, 0.0)
+    own.on_packet(SimpleNamespace(sender="peer", body=body, extensions=told), 0.0)
 
 
-def test_all_move_as_if_at_the_mean_share_of_their_own_peaks():
-    nodes = {"a": at_rate(0.2), "b": at_rate(0.4), "c": at_rate(9.0, peak=10.0)}
-    meet(**nodes)
-    assert [node.factor(nodes) for node in nodes.values()] == pytest.approx([2.5, 1.25, 5 / 9])
+def test_both_ends_divide_by_the_higher_level_of_their_own_peaks():
+    low, high = after(1, 0.001), after(10, 6)
+    hear(low, high)
+    hear(high, low)
+    assert (divisor(low, 0.001), divisor(high, 6)) == pytest.approx((0.6, 6))
+
+
+def test_the_highest_level_of_a_cycle_holds_until_there_is_news():
+    own = after(1)
+    hear(own, after(1, 0.8))
+    hear(own, after(1, 0.3))
+    assert [divisor(own, 0.2) for _ in range(2)] == pytest.approx([0.8, 0.8])
+    hear(own, after(1, 0.3))
+    assert divisor(own, 0.2) == pytest.approx(0.3)
+    assert divisor(own, 0.2, trainers=()) == pytest.approx(0.2)
 
 
 def test_constant_rates_stay_as_they_are_however_unequal():
-    anna = at_rate(0.1, peak=0.0)
-    meet(a=anna, b=at_rate(1e-4, peak=0.0))
-    assert anna.factor(["b"]) == 1
+    own = after(1e-4)
+    hear(own, after(0.1))
+    assert divisor(own, 1e-4) == 1e-4
+    assert not own.is_idle
 
 
-def test_equal_schedules_need_no_factor_although_the_news_is_a_cycle_old():
-    anna = at_rate(0.75)
-    meet(a=anna, b=at_rate(0.75))
-    anna.on_steps(5, 0.25)
-    anna.on_update()
-    assert anna.factor(["b"]) == 1
+def test_rates_that_fall_in_step_divide_by_a_tenth_of_the_peak_at_least():
+    own = after(1)
+    hear(own, after(1, 1e-6))
+    assert divisor(own, 1e-6) == pytest.approx(0.1)
+    assert not own.is_idle
 
 
 @pytest.mark.parametrize(
-    ("rates", "expected"),
-    [
-        ((0.5, 0.5), (1, 1)),
-        ((0.3, 0.5), (1, 1)),
-        ((0.1, 0.6), (2, 2 / 3)),
-        ((0.6, 0.2), (2 / 3, 2)),
-    ],
+    "data", [b"", b"x", *(struct.pack("<fQ", v, 5) for v in (math.nan, -1, 9))]
 )
-def test_twice_the_steps_make_up_for_half_the_level_and_no_more(rates, expected):
-    fast, slow = at_rate(1.0), at_rate(1.0)
-    meet(a=fast, b=slow)
-    for schedule, steps, rate in zip((fast, slow), (20, 10), rates, strict=True):
-        schedule.on_steps(steps, rate)
-        schedule.on_update()
-    meet(a=fast, b=slow)
-    assert (fast.factor(["b"]), slow.factor(["a"])) == pytest.approx(expected)
+def test_a_peer_without_a_level_may_be_at_its_peak_but_makes_nobody_idle(data):
+    own = after(1)
+    hear(own, {"level": data})
+    assert divisor(own, 0.01) == pytest.approx(1)
+    assert not own.is_idle
 
 
-def test_the_factor_is_bounded_and_never_leads_above_the_own_peak():
-    anna = at_rate(0.001)
-    meet(a=anna, b=at_rate(1.0))
-    assert anna.factor(["b"]) == FACTOR_MAX
-    anna.on_steps(5, 0.8)  # it was warming up
-    anna.on_update()
-    assert anna.factor(["b"]) == pytest.approx(1 / 0.8)
+def test_a_schedule_that_is_not_shared_tells_nothing_and_divides_by_its_peak():
+    own = after(1, is_shared=False)
+    hear(own, after(1, 0.5))
+    assert divisor(own, 0.01) == pytest.approx(1)
+    assert own.extensions(REQUEST, None, 0.0) == {}
 
 
-def test_a_peer_that_has_left_or_stopped_training_no_longer_counts():
-    anna, ben = at_rate(1.0), at_rate(0.0)
-    meet(a=anna, b=ben)
-    assert anna.factor(["b"]) == 0.5
-    assert anna.factor([]) == 1
-    meet(a=anna, b=ben)
-    anna.on_steps(1, 1.0)
-    anna.on_peer("b", ben.extensions(60.0), 60.0)
-    assert anna.factor(["b"]) == 1
+def test_a_node_is_idle_until_it_has_made_up_for_what_it_missed():
+    own, peer = after(1), after(1)
+    hear(own, peer)
+    idle = []
+    for rate in (0.11, 0, 0, 0, 0.3, 0.3):
+        divisor(own, rate)
+        hear(peer, own, Ack(0, 0))
+        idle.append("peer" in peer.idle_peers)
+    assert idle == [False, True, True, True, True, False]
 
 
-@pytest.mark.parametrize("data", [b"x", *(struct.pack("<fQ", v, 5) for v in (math.nan, -1.0, 1e9))])
-def test_an_impossible_level_is_ignored(data):
-    anna = at_rate(0.5)
-    anna.on_peer("b", {"level": data}, 0.0)
-    assert anna.factor(["b"]) == 1
+@pytest.mark.parametrize(("rate", "peak"), [(0.19, 1), (0.01, 0.01), (0.6, 0.6)])
+def test_a_restart_keeps_the_peak_only_if_the_rate_goes_on_where_it_was(rate, peak):
+    saved = after(1, 0.2).rates
+    assert after(saved=saved).rates == saved
+    assert after(rate, saved=saved).rates == (rate, peak)
+
+
+def test_what_was_learnt_is_outgrown_whenever_the_peak_has_doubled():
+    own = after(saved=(0.0, 1.0))
+    rates = 0.1, 0.15, 0.25, 0.4, 0.001, 0.4, 0.6
+    assert [rate for rate in rates if own.on_update(5, rate)] == [0.25, 0.6]
+
+
+def test_a_loops_rate_is_the_mean_of_an_updates_steps():
+    rates = SharedSchedule()
+    rates.on_steps(3, 1.0)
+    rates.on_steps(1, 0.2)
+    rates.on_update()
+    rates.on_steps(1, 0.1)
+    rates.on_update()
+    assert (rates.rate, rates.peak) == pytest.approx((0.1, 0.8))

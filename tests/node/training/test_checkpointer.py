@@ -32,9 +32,8 @@ def checkpoint(*, moments=3, is_last=True):
     weights, momentum, previous, correction = targets(4)
     learner = {"count": np.array([7]), "moments": np.ones(moments, np.float32)}
     peers = {"000000f6": "10.0.0.6:1"}
-    return Checkpoint(
-        weights, momentum, previous, 900, 400, 30, peers, is_last, learner, correction=correction
-    )
+    terms = {"correction": correction, "rates": (0.1, 0.2)}
+    return Checkpoint(weights, momentum, previous, 900, 400, 30, peers, is_last, learner, **terms)
 
 
 def resume(swarm, saved, **config):
@@ -49,7 +48,7 @@ async def test_a_node_that_has_not_trained_saves_all_that_it_resumed_from(swarm)
     await asyncio.sleep(1)
     await swarm.stop("a1")
     vectors = "weights", "momentum", "previous", "correction"
-    for name in (*vectors, "age", "own_steps", "cycles", "peers", "learner"):
+    for name in (*vectors, "age", "own_steps", "cycles", "peers", "learner", "rates"):
         np.testing.assert_equal(getattr(written[-1], name), getattr(checkpoint(), name), name)
     assert [(one.age, one.resumed) for one in swarm.memories["a1"].of(Started)] == [(900, True)]
 
