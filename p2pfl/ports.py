@@ -85,7 +85,7 @@ class Evaluation:
 
 
 State: TypeAlias = Mapping[str, NDArray[Any]]
-"""What a learner keeps besides the shared weights, by name. It is saved, and never sent."""
+"""What a learner keeps besides the shared weights, by name. Of it, only `moments` are sent."""
 
 MODEL = "model:"
 """Prefix of the private parameters and buffers in a `State`; they are exported with the model."""

@@ -187,6 +187,8 @@ def test_runs_of_0_5_are_kept_unless_corrected_or_compared_with_new_ones(over, f
     runs = plan_sweep("old.toml", [over]).runs
     done = {run.id: {"versions": {"p2pfl": "0.5.0"}} for run in runs[:finished]}
     assert len(outdated(Path("out"), runs, done)) == repeated
+    done = {name: {"versions": {"p2pfl": "0.6.0"}} for name in done}
+    assert len(outdated(Path("out"), runs, done)) == (finished if finished < len(runs) else 0)
 
 
 def test_what_a_script_sets_on_the_tasks_module_holds_for_its_scenario_only(caplog):

@@ -339,18 +339,24 @@ def outdated(path: Path, runs: Sequence[Run], done: Mapping[str, Summary]) -> di
 
     finished = (run for run in runs if run.id in done)
     reasons = {run.id: why(run.cell.scenario, done[run.id].get("inputs")) for run in finished}
-    old = [run for run in runs if run.id in done and is_before_0_6(done[run.id])]
+    old = [run for run in runs if run.id in done and _is_before_0_7(done[run.id])]
     for run in old:
-        reasons[run.id] = reasons[run.id] or _correction(run.cell.scenario)
+        if is_before_0_6(done[run.id]):
+            reasons[run.id] = reasons[run.id] or _correction(run.cell.scenario)
     if len(old) < len(runs) or any(reasons.values()):
         for run in old:
-            reasons[run.id] = reasons[run.id] or "runs from before 0.6 do not compare with new ones"
+            reasons[run.id] = reasons[run.id] or "runs from before 0.7 do not compare with new ones"
     return {name: reason for name, reason in reasons.items() if reason}
 
 
 def is_before_0_6(summary: Summary) -> bool:
     """Whether a run has scored the nodes' own models, and lacks the corrections of that release."""
     return re.match(r"0\.[1-5]\.", version_of(summary)) is not None
+
+
+def _is_before_0_7(summary: Summary) -> bool:
+    """Whether a run has an earlier update rule, and did not score the nodes' results."""
+    return re.match(r"0\.[1-6]\.", version_of(summary)) is not None
 
 
 def _correction(scenario: Scenario) -> str:
