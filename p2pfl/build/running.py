@@ -14,7 +14,7 @@ from p2pfl.build.assembly import Assembled, TransportWrapper, assemble
 from p2pfl.build.lasting import Lasting
 from p2pfl.build.options import config_from_options
 from p2pfl.build.preparation import Prepared, prepare
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, lack_of_memory, memory_errors
 from p2pfl.lan.worker import background
 from p2pfl.node import Node
 from p2pfl.node.model_change import run_following
@@ -118,7 +118,8 @@ async def start_node(
     config = config_from_options(given, where="start_node")
     if config.nice:
         raise ConfigError(f"start_node: nice affects a whole program; call os.nice({config.nice})")
-    ready = await asyncio.to_thread(prepare, config, key, join=join, allow_code=True)
+    with memory_errors():
+        ready = await asyncio.to_thread(prepare, config, key, join=join, allow_code=True)
     async with run_node(ready) as node:
         yield node
 
@@ -147,7 +148,8 @@ async def run_node(
 
     async with AsyncExitStack() as outer, AsyncExitStack() as stack:
         lasting = Lasting(outer.enter_context(ExitStack()))
-        first = await stack.enter_async_context(assemble(ready, wrap_transport, lasting))
+        with memory_errors():
+            first = await stack.enter_async_context(assemble(ready, wrap_transport, lasting))
         running = run_following(first, ready.role.follower, reopen, asyncio.to_thread)
         try:
             async with background(node=running) as (task,):
@@ -160,4 +162,4 @@ async def run_node(
             error: BaseException = group  # that of a service lies in two groups
             while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
                 error = error.exceptions[0]
-            raise error from None
+            raise lack_of_memory(error) or error from None

@@ -23,7 +23,7 @@ from p2pfl.cli.options import INTERRUPTED
 from p2pfl.cli.output import echo, prepare_streams
 from p2pfl.cli.secrets import check_arguments
 from p2pfl.compat.commands import old_command, with_old_options, without_page_value
-from p2pfl.errors import CodeError, P2pflError, ProtectionError
+from p2pfl.errors import CodeError, P2pflError, ProtectionError, memory_errors
 from p2pfl.errors.redaction import redacted
 from p2pfl.support import shell
 from p2pfl.support.system import gc_paused
@@ -176,7 +176,8 @@ def main(args: list[str] | None = None) -> NoReturn:
     prepare_streams()
     try:
         check_arguments(sys.argv[1:] if args is None else args)
-        sys.exit(cli.main(args=args, prog_name="p2pfl", standalone_mode=False))
+        with memory_errors():
+            sys.exit(cli.main(args=args, prog_name="p2pfl", standalone_mode=False))
     except click.exceptions.Abort:
         sys.exit(INTERRUPTED)
     except click.ClickException as error:

@@ -3,6 +3,7 @@
     P2pflError
     ├── ConfigError            ours: an option or a file is wrong; the text names the fix
     │   ├── TaskError          the user's task file or data cannot be used
+    │   │   └── OutOfMemoryError  they are sound, but this device has too little memory
     │   ├── CodeError          a file names a Python file, which nobody allowed to run
     │   └── StateError         the state directory cannot be used (damaged, or of another model)
     │       └── ProtectionError  the start would drop its key, certificate or epsilon
@@ -26,6 +27,10 @@ repeat a key or an invitation.
 
 from __future__ import annotations
 
+import errno
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from p2pfl.errors.redaction import redacted
 
 
@@ -42,6 +47,10 @@ class ConfigError(P2pflError, ValueError):
 
 class TaskError(ConfigError):
     """The user's task file, or the data it gives, cannot be used."""
+
+
+class OutOfMemoryError(TaskError):
+    """This device's memory has run out; what was stored is intact."""
 
 
 class CodeError(ConfigError):
@@ -119,3 +128,47 @@ class VersionError(WireError):
 
 class UnknownMessageError(WireError):
     """The peer sent a type of message that this release does not know."""
+
+
+_SIGNS_OF_NO_MEMORY = (
+    "out of memory",
+    "DefaultCPUAllocator",
+    "ALLOC_FAILED",
+    "bad_alloc",
+    "can't start new thread",
+)
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Whether the device is at fault, and not the data; there is no one exception type for it."""
+    if isinstance(error, MemoryError) or "OutOfMemory" in type(error).__name__:
+        return True
+    if isinstance(error, OSError):
+        return error.errno == errno.ENOMEM
+    return isinstance(error, RuntimeError) and any(s in str(error) for s in _SIGNS_OF_NO_MEMORY)
+
+
+def lack_of_memory(error: BaseException, where: str = "") -> OutOfMemoryError | None:
+    """Return the error for users, if this one or one of its group is a lack of memory."""
+    if isinstance(error, BaseExceptionGroup):
+        return next(filter(None, (lack_of_memory(one, where) for one in error.exceptions)), None)
+    if isinstance(error, OutOfMemoryError):
+        return error
+    if not is_out_of_memory(error):
+        return None
+    what = "memory or threads" if "new thread" in str(error) else "memory"
+    return OutOfMemoryError(
+        f"this device has run out of {what}{where and f' in {where}'}, and what was saved is "
+        "intact; close other programs, raise the process's limit, or train fewer weights"
+    )
+
+
+@contextmanager
+def memory_errors() -> Iterator[None]:
+    """Turn a lack of memory inside the block into an `OutOfMemoryError`."""
+    try:
+        yield
+    except Exception as error:
+        if (lack := lack_of_memory(error)) is None:
+            raise
+        raise lack from None

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from copy import copy
 from pathlib import Path
 
-from p2pfl.errors import P2pflError, TaskError
+from p2pfl.errors import P2pflError, TaskError, lack_of_memory
 from p2pfl.learning.seeding import Generators
 from p2pfl.ports import Learner, Wrapper
 
@@ -35,6 +35,8 @@ def user_errors(where: str, path: Path | None = None) -> Iterator[None]:
     except P2pflError:
         raise
     except (Exception, SystemExit) as error:  # foreign code may raise anything; none is swallowed
+        if lack := lack_of_memory(error, where):
+            raise lack from error
         raise TaskError(f"{_place(error, where, path)}: {_reason(error)}") from error
 
 
@@ -78,10 +80,3 @@ class UserLearner(Wrapper):
         self.step = running("training", own)(inner.step)
         self.evaluate = running("evaluation")(inner.evaluate)
         self.restore = user_errors("resuming from the checkpoint", path)(Wrapper(inner).restore)
-
-
-def is_out_of_memory(error: Exception) -> bool:
-    """Whether the device is at fault, and not the data; torch has no one exception type for it."""
-    signs = "out of memory", "DefaultCPUAllocator", "ALLOC_FAILED", "bad_alloc"
-    is_torch = isinstance(error, RuntimeError) and any(sign in str(error) for sign in signs)
-    return is_torch or isinstance(error, MemoryError) or "OutOfMemory" in type(error).__name__

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from p2pfl.build import Prepared, banner, run_node
+from p2pfl.errors import lack_of_memory
 from p2pfl.lan.worker import background
 from p2pfl.loop.learner import Timing
 from p2pfl.node import Node
@@ -96,10 +97,12 @@ class ThreadRunner:
             with suppress(asyncio.CancelledError):
                 system.run(self._run())
         except Exception as error:
-            if self._up.done():
-                log.exception("the node has failed; training goes on alone")
-            else:
+            if not self._up.done():
                 self._up.set_exception(error)
+            elif lack := lack_of_memory(error):
+                log.error("the node has stopped, and training goes on alone: %s", lack)
+            else:
+                log.exception("the node has failed; training goes on alone")
         finally:
             self._on_end()
 

@@ -26,7 +26,7 @@ from p2pfl.build import (
 )
 from p2pfl.core.results.provenance import BEST, LATEST, MEAN, SHARED, Provenance
 from p2pfl.core.wire.messages import AGE_MAX
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, OutOfMemoryError, memory_errors
 from p2pfl.learning.data.data import Schema, as_data
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.private.private_data import revealing_values
@@ -276,6 +276,7 @@ class Swarm:
         """Whether a lockstep has had its last round; never without `members`."""
         return self._thread is not None and self._loop.is_over
 
+    @memory_errors()
     def step(self, loss: Any = None) -> None:
         """Call after `optimizer.step()`: shares what was learnt, and takes in what others learnt.
 
@@ -323,6 +324,7 @@ class Swarm:
                 sys.stderr.write(f"privacy: {told}\n")
         return False
 
+    @memory_errors()
     def mix(self, weights: Any, steps: int = 1, loss: Any = None) -> Any:
         """Share what was learnt, and return the weights to go on with; never waits for the network.
 
@@ -351,6 +353,7 @@ class Swarm:
             self._close_if_finished()
         return self._weights.tree()
 
+    @memory_errors()
     def sync(self) -> Any:
         """Wait for a few exchanges, and put the mixed weights into the model.
 
@@ -363,6 +366,7 @@ class Swarm:
         """
         return self._started_loop().sync()
 
+    @memory_errors()
     def result(self, model: str | None = None) -> Any:
         """As `sync`, but give the swarm's result, for when training is over.
 
@@ -385,7 +389,9 @@ class Swarm:
         """A block in which to evaluate or save the swarm's `result`; training goes on after it."""
         loop = self._started_loop()
         try:
-            yield loop.show(model)
+            with memory_errors():
+                shown = loop.show(model)
+            yield shown
         finally:
             if self.is_running:
                 loop.put_back()
@@ -394,6 +400,7 @@ class Swarm:
         """Set the torch module back to the node's latest model, as after loading other weights."""
         self._started_loop().discard_changes()
 
+    @memory_errors()
     def report(
         self, accuracy: Any = None, loss: Any = math.nan, *, test_rows: int = 0, **metrics: Any
     ) -> None:
@@ -426,6 +433,7 @@ class Swarm:
         error = self._new_error()
         self._close("exception" if isinstance(error, Exception) else _cause_of(error), sync=sync)
 
+    @memory_errors()
     def _close(self, cause: CloseCause, *, sync: bool) -> None:
         was_closed, self._is_closed = self._is_closed, True
         if was_closed or self._thread is None or self._thread.pid != os.getpid():
@@ -465,6 +473,7 @@ class Swarm:
             raise ConfigError("the node has no model yet; give one to join(), or call swarm.mix()")
         return self._thread
 
+    @memory_errors()
     def _start(self, model: Any) -> None:
         joined = self._runtime.joined
         if self._identity in joined:
@@ -493,6 +502,7 @@ class Swarm:
         return LockstepLoop(*parts, share=self._share, leave=leave, quiet=self._quiet)
 
 
+@memory_errors()
 def show_mean(swarm: Swarm) -> None:
     """Put the swarm's present model into a trainer's module, to evaluate or save until `put_back`.
 
@@ -526,5 +536,7 @@ def _close_all(runtime: Runtime) -> None:
         has_failed = _cause_of(swarm._new_error(is_at_exit=True)) == "error"
         try:
             swarm._close("error" if has_failed else "exit", sync=True)
+        except OutOfMemoryError as error:
+            log.error("the last steps may not be saved: %s", error)
         except Exception:  # the loop may have died of a broken accelerator
             log.exception("the last steps could not be saved")

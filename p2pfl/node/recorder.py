@@ -18,6 +18,7 @@ from p2pfl.core.events import ACCEPTED, STALENESS_EDGES, Outcome
 from p2pfl.core.exchange.mixing import MixResult
 from p2pfl.core.limits import smoothed
 from p2pfl.core.wire.messages import Body, payload_of
+from p2pfl.errors import OutOfMemoryError, lack_of_memory
 from p2pfl.ports import Clock, Journal
 
 log = logging.getLogger(__name__)
@@ -97,12 +98,14 @@ class Recorder:
     Attributes:
         counters: totals since the node started.
         failing_s: for how long every exchange has failed, as of the latest one.
+        lack_of_memory: has made an exchange fail, for which the node stops.
     """
 
     def __init__(self, journal: Journal, clock: Clock, limit: int) -> None:
         self.counters = Counters(limit)
         self.failing_s = 0.0
         self._failing_since = math.inf
+        self.lack_of_memory: OutOfMemoryError | None = None
         self._journal = journal
         self._clock = clock
 
@@ -123,6 +126,9 @@ class Recorder:
 
     def bug(self, where: str, error: Exception) -> None:
         """Record an unexpected exception in `where`; call it from the `except` block."""
+        if lack := lack_of_memory(error, "an exchange"):
+            self.lack_of_memory = lack
+            return
         log.error("unexpected exception in %s; please report this p2pfl bug", where, exc_info=error)
         self.fault(BUG, f"{where}: {type(error).__name__}: {error}"[:_BUG_SHOWN])
 

@@ -124,12 +124,7 @@ def _read_npz(path: Path) -> tuple[State, Mapping[str, str]]:
             arrays = dict(file)
         about = json.loads(str(arrays.pop(METADATA, "{}")))
         return arrays, {str(key): str(text) for key, text in dict(about).items()}
-    except (
-        ValueError,
-        TypeError,
-        EOFError,
-        MemoryError,
-        RuntimeError,
-        zipfile.BadZipFile,
-    ) as error:
+    except MemoryError as error:  # numpy trusts the shape that a header claims
+        raise StateError(f"{path} needs more memory than is free: {error}") from None
+    except (ValueError, TypeError, EOFError, RuntimeError, zipfile.BadZipFile) as error:
         raise StateError(f"{path} is damaged: {error}") from None

@@ -22,11 +22,10 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.privacy.budget import Budget, Hashes, Rows, is_unique
 from p2pfl.core.privacy.gaussian import MARGIN, add_noise, normal, uniform
 from p2pfl.core.privacy.privacy import sigma_for
-from p2pfl.errors import TaskError
+from p2pfl.errors import TaskError, is_out_of_memory
 from p2pfl.learning.data.data import Data, count, fingerprints
 from p2pfl.learning.private.generators import secret_generators
 from p2pfl.learning.private.private_data import check_id_count
-from p2pfl.learning.user_code import is_out_of_memory
 
 log = logging.getLogger(__name__)
 

@@ -17,9 +17,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pfl.errors import ConfigError, TaskError
+from p2pfl.errors import ConfigError, OutOfMemoryError, is_out_of_memory, lack_of_memory
 from p2pfl.learning.data.loader import map_tensors, rows_of, targets_of
-from p2pfl.learning.user_code import is_out_of_memory
 from p2pfl.learning.validation import IGNORED
 
 log = logging.getLogger(__name__)
@@ -177,11 +176,13 @@ class Device:
         try:
             yield
         except RuntimeError as error:
-            if not is_out_of_memory(error):
+            if (lack := lack_of_memory(error)) is None:
                 raise
-            if self.device.type != "cpu":
-                fix += ", or give --device cpu"
-            raise TaskError(f"{self.device} has no memory for {what}; {fix}") from None
+            if self.device.type == "cpu":  # the node shares this memory, so `what` only came last
+                raise lack from None
+            raise OutOfMemoryError(
+                f"{self.device} has no memory for {what}; {fix}, or give --device cpu"
+            ) from None
 
     def put(self, batch: Any) -> Any:
         """Move a batch to the device, with float32 in place of float64."""
@@ -214,7 +215,8 @@ class Device:
             TaskError: not even one sample fits.
         """
         is_training = torch.is_grad_enabled()
-        if is_training not in self._rows_max:  # as in every step of most runs
+        known = self._rows_max.get(is_training)
+        if known is None:  # as in every step of most runs
             try:
                 return work(iter([(self.put(batch), 1.0)]))
             except RuntimeError as error:
@@ -232,17 +234,20 @@ class Device:
             size = min(self._rows_max[is_training], rows)
             pieces = -(-rows // size) if rows else 1
             try:
-                return work(piece(number, pieces) for number in range(pieces))
+                done = work(piece(number, pieces) for number in range(pieces))
             except RuntimeError as error:
                 self._halve(size, error, is_training=is_training)
+                continue
+            if self._rows_max[is_training] != known:  # only now is the batch known to be the cause
+                log.warning("%s is out of memory: batches go in pieces of %d", self.device, size)
+            return done
 
     def _halve(self, rows: int, error: RuntimeError, *, is_training: bool) -> None:
         """Take half as many rows from now on, or raise the error if that cannot help."""
         with self.allocating("a single sample", "give --precision bfloat16, or freeze more layers"):
             if rows <= 1 or not is_out_of_memory(error):
                 raise error
-        self._rows_max[is_training] = half = -(-rows // 2)
-        log.warning("%s is out of memory: batches go in pieces of %d", self.device, half)
+        self._rows_max[is_training] = -(-rows // 2)
 
 
 def _labels(batch: Any) -> int:

@@ -20,14 +20,14 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from p2pfl.errors import TaskError
+from p2pfl.errors import TaskError, is_out_of_memory
 from p2pfl.learning.data.loader import Loader
 from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.learning.pytorch.clipping import ClippedTotal
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward
 from p2pfl.learning.task_type import Task
-from p2pfl.learning.user_code import is_out_of_memory, user_errors
+from p2pfl.learning.user_code import user_errors
 
 log = logging.getLogger(__name__)
 

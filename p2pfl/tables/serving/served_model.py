@@ -76,7 +76,7 @@ class ModelSource:
         try:
             saved = read_model(self._path, self._choice, saves_first=False)
             model = _served(saved, self._path, self._embedders)
-        except (P2pflError, OSError) as error:
+        except (P2pflError, OSError, MemoryError) as error:
             if str(error) != self._failure:
                 log.warning("model %s stays in service: %s", self.model.id, error)
             self._failure = str(error)

@@ -439,12 +439,12 @@ def test_a_batch_that_does_not_fit_in_memory_gives_the_same_step_in_pieces():
     assert measured(small).loss == pytest.approx(measured(large).loss)
 
 
-def test_an_optimizer_whose_state_does_not_fit_in_memory_is_named():
+def test_an_optimizer_whose_state_does_not_fit_in_the_nodes_memory_is_not_blamed():
     class Greedy(torch.optim.SGD):
         def step(self):
             torch.empty(1 << 60)
 
-    with pytest.raises(TaskError, match="cpu has no memory for the optimizer's state; use opt"):
+    with pytest.raises(TaskError, match="this device has run out of memory"):
         delta(learner(optimizer=Greedy))
 
 
@@ -461,7 +461,7 @@ def test_an_optimizer_whose_state_does_not_fit_in_memory_is_named():
         ),
         ({"model": lambda: nn.LazyLinear(3)}, "the shape of 'weight' is not known yet"),
         ({"model": lambda: nn.GRU(6, 3)}, "the model gives tuple of 2, expected one tensor"),
-        ({"model": lambda: with_memory_for(0)}, "cpu has no memory for a single sample"),
+        ({"model": lambda: with_memory_for(0)}, "this device has run out of memory"),
         ({"data": lambda: (X, Y + 1)}, "y has class 3, the model gives 3 outputs"),
         ({"data": lambda: (X, Y[:, None])}, "y has classes of shape (16, 1), the model gives"),
         ({"data": lambda: (X, Y.float())}, "y has floating targets of shape (16,)"),
