@@ -51,6 +51,7 @@ def test_the_tree_in_the_docstring_is_the_tree():
 
 def test_a_peers_fault_is_never_taken_for_ours():
     ours = {
+        errors.OutOfMemoryError,
         ConfigError,
         TaskError,
         CodeError,
