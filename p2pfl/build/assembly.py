@@ -179,8 +179,7 @@ async def assemble(
         transport.is_banned = node.trust.is_banned
         for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
             node.trust.ban(offender)
-        node.documents.store.restore(lasting.documents or load_documents(path))
-        node.documents.is_active = True
+        node.documents.activate(lasting.documents or load_documents(path))
         dashboard.data = DataReport(node)
         dashboard.make_report = partial(report_page, path)
         if config.roster is not None:
@@ -200,9 +199,9 @@ async def assemble(
 
 def _remember_data(node: Node, role: Role, path: Path, first_steps: int) -> None:
     """Store which data a node has trained on, if its run has a model that it might end with."""
-    result = node.sealer.sealing.ledger.result if node.sealer else None
-    if result is not None and node.state.own_steps > first_steps:
-        save_mark(path, result.candidate.run, role.data_mark(node.learner))
+    run = node.sealer.result_run if node.sealer else None
+    if run is not None and node.state.own_steps > first_steps:
+        save_mark(path, run, role.data_mark(node.learner))
 
 
 def _open_network(

@@ -126,7 +126,7 @@ class RosterSite(Role):
 
     def services(self, node: Node, path: Path) -> dict[str, Job]:
         """What runs beside the node, by name."""
-        node.incompatible.expects_other_layouts = True  # documents cross them
+        node.documents.expect_other_layouts()
         return {
             "sums": partial(self.sums.run, node.documents),
             "commands": self._serve_commands,

@@ -211,7 +211,7 @@ class StudySite(RosterSite):
             if (names := self._roll_call.names) is not None:
                 await self._take_roster(node, names, list(earlier.values()))
             elif self.sums.roster is None:
-                node.documents.hurried_s = _SYNC_S
+                node.documents.hurry(_SYNC_S)
             await asyncio.sleep(_POLL_S)
 
     async def _take_roster(

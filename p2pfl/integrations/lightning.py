@@ -166,7 +166,7 @@ def _training_epochs(trainer: Any) -> float:
     """The epochs without the one that SWA adds to measure BatchNorm's statistics of its average."""
     for callback in trainer.callbacks:
         if isinstance(callback, StochasticWeightAveraging):
-            return callback.swa_end + 1
+            return float(callback.swa_end) + 1
     return math.inf if trainer.max_epochs in (None, -1) else int(trainer.max_epochs)
 
 

@@ -13,7 +13,7 @@ from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.mode import Routine
 from p2pfl.node.training.privacy import Spending
 from p2pfl.node.work import Spawn
-from p2pfl.results.result_store import ResultStore
+from p2pfl.results.keeper import Keeper
 
 
 class LockstepMode:
@@ -32,7 +32,7 @@ class LockstepMode:
     spending: Spending | None = None
 
     def __init__(
-        self, node: Components, *, results: ResultStore, swaps: MomentSwaps, spawn: Spawn
+        self, node: Components, *, keeper: Keeper, swaps: MomentSwaps, spawn: Spawn
     ) -> None:
         relay = Relay(node, spawn)
         self.member = Member(
@@ -45,7 +45,7 @@ class LockstepMode:
             swap_moments=swaps.after_exchange,
             trust=node.trust,
             progress=node.progress,
-            results=results,
+            results=keeper.results,
             recorder=node.recorder,
             clock=node.clock,
         )

@@ -58,7 +58,7 @@ class NodeView:
     @property
     def callers(self) -> Mapping[str, tuple[str, int]]:
         """The digest and size of each model that a node has introduced, by that node's id."""
-        return self._node.puller.uploads.introduced
+        return self._node.puller.callers()
 
     @property
     def announcements(self) -> Mapping[str, tuple[int, float]]:
@@ -89,7 +89,7 @@ class NodeView:
 
     def expect_other_layouts(self, are_expected: bool) -> None:
         """Say whether the swarm is agreeing on a model, so that another one is no mistake."""
-        self._node.incompatible.expects_other_layouts = are_expected
+        self._node.documents.expect_other_layouts(are_expected)
 
 
 class Follower(Protocol):

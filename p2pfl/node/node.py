@@ -440,7 +440,7 @@ class Node:
         if self.config.stop.members and self.learner.is_loop:
             assert self.keeper is not None
             self.mode = lockstep = features.LockstepMode(
-                self, results=self.keeper.results, swaps=self._swaps, spawn=self._spawn
+                self, keeper=self.keeper, swaps=self._swaps, spawn=self._spawn
             )
             self.trainer, self.lockstep = self.progress, lockstep.member
         else:
@@ -464,14 +464,12 @@ class Node:
                 saved=saved,
                 serial=serial,
                 finished=gossip.trainer.finished,
-                differs=self.rpc.settings.differs,
-                callers=self.puller.uploads.introduced.keys,
                 spawn=self._spawn,
             )
             gossip.attach("sealer", run)
             self.current_run, self.sealer = run, run.sealer
             self.rpc.attach(run.rider, run.keeps_apart)
-            self.documents.is_active = True
+            self.documents.activate()
 
     def _build_what_calls_the_mode(self) -> None:
         self.peering = Peering(

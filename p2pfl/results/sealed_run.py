@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any
 
 from p2pfl.core.wire.capabilities import Capability
@@ -27,7 +27,6 @@ class SealedRun:
         saved: the checkpoint that the node starts from.
         serial: runs the learner between its steps.
         finished: returns why the node has nothing more to learn; empty if it has.
-        differs, callers: see `Sealer`.
     """
 
     def __init__(
@@ -38,8 +37,6 @@ class SealedRun:
         saved: Checkpoint,
         serial: Serial,
         finished: Callable[[], str],
-        differs: Callable[[str], bool],
-        callers: Callable[[], Collection[str]],
         spawn: Spawn,
     ) -> None:
         copies = Copies(
@@ -75,8 +72,8 @@ class SealedRun:
             has_outgrown_seal=keeper.has_outgrown_seal,
             on_run=keeper.shared.on_run,
             credit=credit,
-            differs=differs,
-            callers=callers,
+            differs=node.rpc.has_other_settings,
+            callers=node.puller.callers,
             resumed_run=saved.provenance.joint_run,
             has_crashed=not saved.is_last,
         )

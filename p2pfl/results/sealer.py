@@ -216,6 +216,12 @@ class Sealer:
         return self.sealing.final or (self.hosting.end if self.hosting else None)
 
     @property
+    def result_run(self) -> int | None:
+        """The number of the run whose model the node would end with, if there is one."""
+        result = self.sealing.ledger.result
+        return None if result is None else result.candidate.run
+
+    @property
     def is_early(self) -> bool:
         """Whether the run's sites have not met yet, and this one is still willing to wait."""
         waited_s = self.clock() - self._started_at

@@ -281,8 +281,7 @@ class World:
         services = dict(program.services)
         if not self._is_lean:
             store = node.documents.store
-            store.restore(disk.documents)
-            node.documents.is_active = True
+            node.documents.activate(disk.documents)
             services["documents"] = lambda _: keep_documents(store, files.save_documents, at_once)
         return SimulatedNode(node, services)
 

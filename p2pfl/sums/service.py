@@ -215,7 +215,7 @@ class Sums:
         )
         for name, data in documents.items():
             gossip.store.publish(name, data, gossip.clock())
-        gossip.hurried_s = self._sync_s(now)
+        gossip.hurry(self._sync_s(now))
         if outcome is not None and isinstance(returned, P2pflError):
             outcome.set_exception(returned)
         elif outcome is not None:

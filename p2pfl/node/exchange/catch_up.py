@@ -61,6 +61,10 @@ class Puller:
             on_far_behind=lambda: self.spawn(self.resync(_GATHERING_S), name="catch up"),
         )
 
+    def callers(self) -> dict[str, tuple[str, int]]:
+        """Return the digest and size of each model that a node has introduced, by its id."""
+        return self.uploads.introduced
+
     def tick(self) -> None:
         """Begin the download that an exchange showed to be due. Call this periodically."""
         if self.state.catching_up.is_fetching:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -57,7 +57,6 @@ class DocumentGossip:
     Attributes:
         store: this node's copy of them; read and publish there.
         is_active: whether the node starts syncs when it runs; it always answers them.
-        hurried_s: while news are awaited, it syncs at least this often.
         announcements: the capabilities in each peer's latest sync and its time, of any layout.
     """
 
@@ -99,6 +98,20 @@ class DocumentGossip:
             is_wanted=lambda author: not self.trust.is_banned(author),
             is_authentic=self._is_authentic,
         )
+
+    def activate(self, saved: Iterable[Document] | None = None) -> None:
+        """Have the node start syncs when it runs, with the documents of its last start."""
+        if saved is not None:
+            self.store.restore(saved)
+        self.is_active = True
+
+    def hurry(self, every_s: float) -> None:
+        """Sync at least this often, since news are awaited; infinity ends that."""
+        self.hurried_s = every_s
+
+    def expect_other_layouts(self, are_expected: bool = True) -> None:
+        """Say whether peers with another model are no mistake, as only documents concern them."""
+        self.incompatible.expects_other_layouts = are_expected
 
     async def run(self) -> None:
         """Start syncs until cancelled."""

@@ -197,6 +197,10 @@ class Rpc:
         self._addresses = ContactBackoff(FREE_PER_ADDRESS, self.config.limits.max_peers)
         self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
 
+    def has_other_settings(self, peer: str) -> bool:
+        """Whether a member's weights mean something else, although its layout is ours."""
+        return self.settings.differs(peer)
+
     def attach(self, rider: WeightsRider, is_of_other_run: Callable[[str], bool]) -> None:
         """Let a run send its rider with all weights, and keep them from members of other runs."""
         self.weights_rider, self.is_of_other_run = rider, is_of_other_run
