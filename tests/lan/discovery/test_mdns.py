@@ -140,6 +140,26 @@ def test_our_id_is_reported_only_at_a_foreign_address() -> None:
     assert copied.addresses == ("[fd00::9]:4000",)
 
 
+@pytest.mark.parametrize(
+    ("ours", "theirs", "reported"),
+    [
+        ("key-" + "a" * 16, "key-" + "a" * 16, None),
+        ("key-" + "a" * 16, "key-" + "b" * 16, "key-" + "b" * 16),
+        (None, "key-" + "a" * 16, "key-" + "a" * 16),
+        ("kitchen", "kitchen", "kitchen"),
+    ],
+)
+def test_only_the_tag_of_our_own_key_says_nothing_of_a_peers_swarm(
+    ours: str | None, theirs: str, reported: str | None
+) -> None:
+    mdns = Mdns(replace(ANNOUNCEMENT, swarm=ours) if ours else None)
+    record = replace(ANNOUNCEMENT, node="f" * 32, swarm=theirs).service(["192.168.1.8"], 4000)
+    peer = mdns._on_record(record)
+    assert peer is not None
+    assert peer.swarm == reported
+    assert mdns._on_record(record) is None
+
+
 async def test_a_missing_interface_is_awaited_and_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

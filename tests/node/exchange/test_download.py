@@ -1,0 +1,63 @@
+"""A download takes parts only from models that are about as old as the one that it wants."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.codecs import encode
+from p2pfl.core.parameters.parts import size_of
+from p2pfl.core.wire.messages import Model
+from p2pfl.node.exchange.download import FIRST_VALUES, Download
+from tests.core.world import gossip_state
+from tests.loop.programs import Loops
+
+SIZE, AGE = 3 * FIRST_VALUES, 1000
+
+
+def download(*ages, own_age=0, blocked=""):
+    """Pull from "a" and "b", whose answers have these ages in turn, and the last one from then on.
+
+    All values of an answer equal its age. Returns the state, and each (peer, codec, size) asked.
+    """
+    state, asked = gossip_state(np.zeros(SIZE), age=own_age), []
+    state.catching_up.is_downloading = True
+
+    async def call(peer, request, timeout_s):
+        age, size = ages[min(len(asked), len(ages) - 1)], size_of(SIZE, request.part)
+        asked.append((peer, request.codec, size))
+        payload = encode("float32", np.full(size, age, np.float32), np.random.default_rng(0))
+        return SimpleNamespace(body=Model(age, payload if age else None), failure=None, seconds=0)
+
+    rpc = SimpleNamespace(
+        call=call,
+        config=NodeConfig(),
+        trust=SimpleNamespace(is_blocked=lambda peer: peer == blocked),
+        throttle=SimpleNamespace(plan=None, can_afford=lambda _: True, on_download=lambda: None),
+    )
+    pulling = Download(state, SimpleNamespace(metered=()), rpc, lambda: ["a", "b"])
+    Loops().play(lambda: pulling.run("a", AGE))
+    return state, asked
+
+
+@pytest.mark.parametrize(
+    ("own_age", "age", "is_taken"), [(0, 500, True), (0, 499, False), (600, 599, False)]
+)
+def test_a_part_needs_half_the_wanted_age_and_all_of_the_own(own_age, age, is_taken):
+    state, _ = download(age, AGE, own_age=own_age)
+    assert (set(state.x), state.age) == ({age, AGE} if is_taken else {AGE}, AGE)
+
+
+def test_after_a_failure_the_next_neighbour_is_asked_for_less():
+    _, asked = download(0, AGE)
+    assert asked[:2] == [("a", "float32", FIRST_VALUES), ("b", "int8", FIRST_VALUES // 4)]
+
+
+def test_only_six_failures_in_a_row_end_a_download_and_change_nothing():
+    state, asked = download(0, 0, AGE, 0)
+    assert (len(asked), state.age, state.x.any()) == (3 + 6, 0, False)
+
+
+def test_nothing_is_taken_from_a_peer_that_was_blocked_meanwhile():
+    assert set(download(900, AGE, blocked="a")[0].x) == {AGE}
