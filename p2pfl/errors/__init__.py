@@ -171,4 +171,4 @@ def memory_errors() -> Iterator[None]:
     except Exception as error:
         if (lack := lack_of_memory(error)) is None:
             raise
-        raise lack from None
+        raise lack.with_traceback(None) from None  # the last allocation is not the cause
