@@ -25,6 +25,7 @@ from p2pfl.core.parameters.settings import Settings
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.core.results.listing import Listed, Listing
 from p2pfl.core.results.provenance import LATEST, UNKNOWN, Provenance
+from p2pfl.core.update.base import Movement
 from p2pfl.core.update.moments import SharedMoments
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.core.wire.messages import Packet, Revocation
@@ -55,12 +56,14 @@ class Update:
         steps: local steps taken, >= 1.
         loss: mean training loss over these steps; NaN if it is not known.
         learning_rate: eta, needed to convert movement into momentum.
+        movement: stands for an empty `delta`, if a loop lets the node read its model instead.
     """
 
     delta: Vector
     steps: int
     loss: float
     learning_rate: float
+    movement: Movement | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +190,8 @@ class Learner(Protocol):
         budget: what its steps are charged to, if they are differentially private.
         has_data: False for a member that only mixes; its `initial` weights are never used.
         is_loop: `step` waits for a training loop of the user's, which the node cannot pause.
+        is_lean: saves memory, as the built-in learners do with large models: `step` takes its
+            momentum as `Halves`, and keeps no reference to its weights, which are the node's base.
         has_private: the model has values of its own, so equal weights give unequal models.
         moments: shares the second moments of its optimizer, if that has some.
         schedule: is told its learning rates, if its updates do not state their true mean.
@@ -204,6 +209,7 @@ class Learner(Protocol):
     budget: Budget | None = None
     has_data: bool = True
     is_loop: bool = False
+    is_lean: bool = False
     has_private: bool = False
     moments: SharedMoments | None = None
     schedule: SharedSchedule | None = None
@@ -280,6 +286,11 @@ class Wrapper:
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner
+
+    @property
+    def is_lean(self) -> bool:
+        """See `Learner`; a wrapper with a `step` of its own may expect plain arrays."""
+        return not hasattr(type(self), "step") and getattr(self._inner, "is_lean", False)
 
     def __getattr__(self, name: str) -> Any:
         if hasattr(self._inner, name):

@@ -5,10 +5,13 @@ The loop trains its own copy z of the weights, while the node mixes x. In a *han
     delta = z - start        goes to the node, which adds it to x
     z = start = x + delta    so the loop goes on from all that was mixed in meanwhile
 
-The loop never waits: it hands over only when the node has asked for the next update, and so rarely
+The loop waits for no peer. It hands over only when the node has asked for an update, and so rarely
 that copying takes a bounded share of its time. It reads x while exchanges change it, which does no
 harm, because each value of x is valid by itself and z is set anew every time. Between the rare
 hand-overs of a large model, a *refresh* moves z and start by what was mixed.
+
+A lean model on the CPU has no `start` and no delta of its own. It starts from the node's base
+(`core/update/base.py`), and stands still while the node reads z - base from it.
 """
 
 from __future__ import annotations
@@ -20,8 +23,9 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,7 +33,9 @@ from numpy.typing import NDArray
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import LARGE_VALUES, Entry, Layout, Vector, chunks, is_finite
+from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.parameters.settings import Settings
+from p2pfl.core.update.base import Base, Movement
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.user_code import user_errors
@@ -43,6 +49,10 @@ if TYPE_CHECKING:
 Weights: TypeAlias = "ModuleWeights | ArrayWeights"
 
 T = TypeVar("T")
+
+_WAIT_SHARE = 1 / 3
+"""Of the wait for the node's pass, that counts as a hand-over's cost: about what forming the delta
+takes. The rest is the node's own work, for which `HandOverPace` has allowed already."""
 
 
 class Channel(Protocol[T]):
@@ -98,6 +108,7 @@ class LoopLearner(Learner):
     ) -> None:
         timing = timing or Timing()
         self.layout, self.summary, self.samples = weights.layout, weights.summary, samples
+        self.is_lean = self.layout.size > PART_VALUES and not isinstance(weights, ArrayWeights)
         self.has_peers = False
         self.notes: State = {}
         self.describe: Callable[[], State] = dict
@@ -106,9 +117,12 @@ class LoopLearner(Learner):
         self._cpu_clock = timing.cpu_clock
         self._requests: Channel[Vector | None] = timing.channel()
         self._updates: Channel[Update | Exception] = timing.channel()
-        self._is_asked = False
+        self._channel = timing.channel
+        self._is_read: Channel[bool] = timing.channel()
+        self._is_asked = self._is_closed = False
         self._descend: Callable[[float], None] | None = None
-        self._start: Vector
+        self._start = Base()
+        self._shares_base = self.is_lean
         self._x: Vector | None = None
         self._mixes = self._steps = 0
         self._usual_steps = self._steps_pushed = 0.0
@@ -172,7 +186,9 @@ class LoopLearner(Learner):
         return self.weights.frozen()
 
     def close(self) -> None:
-        """Release the thread that waits in `step`."""
+        """Release the threads that wait in `step` and in a hand-over."""
+        self._is_closed = True
+        self._is_read.put(False)
         self._updates.put(CancelledError())
         self.weights.release()
 
@@ -182,7 +198,15 @@ class LoopLearner(Learner):
         """Set the loop's model to the node's weights; requires that the node has all its steps."""
         x, self._x, self._mixes = mixed.x, None, mixed.mixes
         is_own = not (mixed.age or mixed.mixes)  # x is the model itself, rounded to float32
-        self._start = self.weights.read() if is_own else self.weights.load(x)
+        if self._shares_base:
+            self._start = mixed.rule.base
+        self._leave_base_if_moved()
+        for _ in self._start.restart(x):
+            pass
+        if is_own:
+            self.weights.read(self._start.weights)
+        else:
+            self.weights.load(self._start.weights, in_place=True)
         self._x = x
         self.weights.hold()
 
@@ -244,7 +268,7 @@ class LoopLearner(Learner):
         """What the program has written into shared parameters, if no step will hand that over."""
         if self._steps or self._x is None or isinstance(self.weights, ArrayWeights):
             return {}
-        return self.weights.edits(self._start)
+        return self.weights.edits(self._start.weights)
 
     def is_current(self, mixed: GossipState) -> bool:
         """Whether nothing was mixed into the node's weights since the loop last took them."""
@@ -261,61 +285,108 @@ class LoopLearner(Learner):
     def _hand_over(self, mixed: GossipState, *, keeps_own: bool = False) -> None:
         self.weights.wait()  # before the cost is timed
         loss = float(self._loss)
-        began_at = self._clock()
-        began, x, is_current = self._cpu_clock(), mixed.x, self.is_current(mixed)
+        began_at, began = self._clock(), self._cpu_clock()
+        steps_in_company = self._steps if self.has_peers else 0
+        self._leave_base_if_moved()
+        waited_s = 0.0
+        if self._shares_base:
+            waited_s = self._lend_model(mixed, loss)
+        else:
+            self._give_delta(mixed, loss, keeps_own=keeps_own)
+        cpu_s = self._cpu_clock() - began + _WAIT_SHARE * waited_s
+        began_at += (1 - _WAIT_SHARE) * waited_s
+        self._pace.on_hand_over(steps_in_company, began_at, self._clock(), cpu_s)
+
+    def _leave_base_if_moved(self) -> None:
+        """A model on an accelerator, or in 16 bits, needs a start of its own."""
+        if self._shares_base and not self.weights.is_viewable:
+            own = Base()
+            own.weights = self._start.weights.copy()
+            self._start, self._shares_base = own, False
+
+    def _give_delta(self, mixed: GossipState, loss: float, *, keeps_own: bool) -> None:
+        x, is_current, start = mixed.x, self.is_current(mixed), self._start.weights
         # the node has asked again, so it is done with the previous delta
         delta = self._delta = self.weights.read(self._delta)
-        steps_in_company = self._steps if self.has_peers else 0
+        # None until the end, so that after an interrupt the loop starts again from x
+        origin, self._x, mixes = self._x, None, mixed.mixes
+        if not (is_valid := self._accept([delta])):
+            origin = None
+        if origin is x:  # a catch-up replaces the array
+            self._subtract_start(delta, None if is_current or keeps_own else x)
+        else:
+            delta[:], start[:], is_current = 0, x, False
+        self._send(delta, loss, is_valid=is_valid)
+        if keeps_own:
+            self._x = origin
+        else:
+            if not is_current:
+                self.weights.write(start, read_back=True)
+            self._x, self._mixes = x, mixes
+
+    def _lend_model(self, mixed: GossipState, loss: float) -> float:
+        """Return the seconds for which the loop has waited."""
+        weights, base = cast("ModuleWeights", self.weights), self._start
+        is_valid = self._accept(weights.flat_views())
+        if not is_valid or self._x is not mixed.x:
+            self.load(mixed)
+        self._is_read = self._channel()  # an interrupted wait leaves its answer in the old one
+        movement = Movement(weights.flat_views(), base.weights, partial(self._is_read.put, True))
+        x, mixes, is_current = self._x, mixed.mixes, self.is_current(mixed)
+        self._x = None if is_valid else x
+        self._send(np.empty(0, np.float32), loss, movement, is_valid=is_valid)
+        since = self._clock()
+        if not is_valid or self._is_closed or not self._is_read.get():
+            return 0.0
+        waited_s = self._clock() - since
+        if base.keeps_flows:  # the node has moved it
+            weights.write(base.weights)
+        elif is_current:
+            weights.read(base.weights)
+        else:
+            self.load(mixed)
+            return waited_s
+        self._x, self._mixes = x, mixes
+        return waited_s
+
+    def _accept(self, z: list[Vector]) -> bool:
+        """Note what the steps have changed besides z; or undo that, if they have diverged."""
+        if all(map(is_finite, z)):
+            self.weights.after_training()
+            if self.moments is not None:
+                self.moments.merge()
+                self.moments.publish()
+            if self._capture():
+                return True
+        self.weights.restore(self._captured)
+        if self._optimizers:
+            self._optimizers.clear_non_finite()
+        return False
+
+    def _send(
+        self, delta: Vector, loss: float, movement: Movement | None = None, *, is_valid: bool
+    ) -> None:
         # Momentum is measured and applied per usual cycle. Cycles vary widely in their steps, and
         # movement divided by a short one and multiplied by a long one would grow without bound.
         self._usual_steps = smoothed(self._usual_steps, self._steps) if self.has_peers else 0.0
         self.schedule.on_update()
         rate = self.schedule.rate * self._usual_steps / self._steps
-        update: Update | Exception = Update(delta, self._steps, loss, rate)
-        # None until the end, so that after an interrupt the loop starts again from x
-        base, self._x, mixes = self._x, None, mixed.mixes
-        if is_valid := is_finite(delta):
-            self.weights.after_training()
-            if self.moments is not None:
-                self.moments.merge()
-                self.moments.publish()
-        if not (is_valid and self._capture()):
-            update, base = LearnerError("the loop's weights are not finite"), None
-            self.weights.restore(self._captured)
-            if self._optimizers:
-                self._optimizers.clear_non_finite()
-        if base is x:  # a catch-up replaces the array
-            self._subtract_start(delta, None if is_current or keeps_own else x)
-        else:
-            delta[:], self._start[:], is_current = 0, x, False
+        update = Update(delta, self._steps, loss, rate, movement)
         self._steps_pushed = 0.0
         self._is_asked, self._descend, self._steps = False, None, 0
-        self._updates.put(update)
-        if keeps_own:
-            self._x = base
-        else:
-            if not is_current:
-                self.weights.write(self._start, read_back=True)
-            self._x, self._mixes = x, mixes
-        cpu_s = self._cpu_clock() - began
-        self._pace.on_hand_over(steps_in_company, began_at, self._clock(), cpu_s)
+        self._updates.put(update if is_valid else LearnerError("the loop's weights are not finite"))
 
     def _refresh(self, x: Vector) -> None:
         """Move z and `start` by what was mixed into x; the delta stays as it is."""
-        size = self.weights.exact_size
-        if not size or x is not self._x or self._delta is None:
-            return
-        self._x = None  # as in a hand-over
-        for at in chunks(size):
-            np.subtract(self._start[at], x[at], out=self._delta[at])
-            self._start[at] -= self._delta[at]
-        self.weights.descent(self._delta)(1.0)
-        self._x = x
+        if x is self._x and self.weights.is_exact:
+            self._x = None  # as in a hand-over
+            cast("ModuleWeights", self.weights).move(partial(self._start.follow, x))
+            self._x = x
 
     def _subtract_start(self, z: Vector, x: Vector | None) -> None:
         """Turn z into the delta, and `start` into x + delta (z if x is None), in one pass."""
         for at in chunks(z.size):
-            start = self._start[at]
+            start = self._start.weights[at]
             if x is None:
                 delta = z[at] - start
                 start[:] = z[at]
@@ -365,7 +436,7 @@ class ArrayWeights:
         TaskError: something in it is no array of numbers, or nothing is shared.
     """
 
-    exact_size = 0
+    is_exact = is_viewable = False
     """As for `ModuleWeights`; arrays may be of any type."""
 
     def __init__(
@@ -412,10 +483,10 @@ class ArrayWeights:
         if read_back:
             self.read(vector)
 
-    def load(self, vector: Vector) -> Vector:
+    def load(self, vector: Vector, *, in_place: bool = False) -> Vector:
         """Set the shared values, and return them as their types have rounded them."""
         self.write(vector)
-        return self.read()
+        return self.read(vector if in_place else None)
 
     def descent(self, direction: Vector) -> Callable[[float], None]:
         """Return a function that subtracts rate x `direction`, (d,), from the shared values."""

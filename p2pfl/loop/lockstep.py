@@ -382,7 +382,7 @@ class LockstepLoop:
 
     def _load(self) -> None:
         self._start = None
-        if self._weights.exact_size:
+        if self._weights.is_exact:
             self._weights.write(self._thread.state.x)
         else:
             self._start = self._weights.load(self._thread.state.x)

@@ -83,6 +83,7 @@ class GossipMode:
             rng=rng,
             executor=self._executor,
             queued_s=queued_s,
+            scratch=node.scratch,
             neighbours=initiator.neighbours,
             can_mix_midway=lambda: initiator.can_mix_midway,
             after_cycle=lambda: spawn(initiator.after_cycle(), name="exchanges"),

@@ -24,18 +24,15 @@ class Spawn(Protocol):
         ...
 
 
-async def drive(work: Iterable[None] | None, passes: int = 1) -> None:
+async def drive(work: Iterable[None] | None) -> None:
     """Exhaust chunked work, yielding to the event loop between chunks.
 
     On cancellation the remaining chunks are processed first, so a flow is never half applied.
-
-    Args:
-        passes: how often the work goes over the model; one of a single chunk never yields.
     """
     steps = iter(work or ())
     try:
         for step, _ in enumerate(steps, start=1):
-            if step > passes:
+            if step > 1:  # work of a single chunk never yields
                 await asyncio.sleep(0)
     finally:
         for _ in steps:

@@ -31,7 +31,7 @@ class Steady(Quadratic):
 def gain_and_beta_after_a_mix(node):
     rule, delta = node.state.rule, np.zeros_like(node.state.x)
     neighbours = node.initiator.neighbours()
-    list(rule.scale(delta, node.layout, node.peers, neighbours, node.state.mixes + 1))
+    rule.scale(delta, node.layout, node.peers, neighbours, node.state.mixes + 1)
     return rule.factors.gain, rule.factors.beta
 
 

@@ -7,7 +7,7 @@ starts a new *lineage*; flows and updates that were computed from the replaced o
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 
 import numpy as np
@@ -31,12 +31,13 @@ from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.generations import NEGLIGIBLE_AGE, is_behind
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.core.parameters.halves import Estimate
 from p2pfl.core.parameters.parts import Part, Values, size_of, values_of
+from p2pfl.core.update.base import Delta
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.momentum import QuasiGlobalMomentum
 from p2pfl.core.update.rule import UpdateRule
-from p2pfl.core.update.stage import AddedUpdate
 from p2pfl.core.wire.messages import (
     AGE_MAX,
     Model,
@@ -173,7 +174,7 @@ class Replica:
 
     # --- changes of the model -------------------------------------------------------------------
 
-    def drift(self) -> Vector | None:
+    def drift(self) -> Estimate | None:
         """Return what the next cycle's steps subtract; see `UpdateRule.drift`."""
         return self.rule.drift(self.mixes)
 
@@ -183,7 +184,7 @@ class Replica:
 
     def apply(
         self,
-        delta: Vector,
+        delta: Delta,
         steps: int,
         learning_rate: float,
         lineage: int,
@@ -202,8 +203,10 @@ class Replica:
         """
         if lineage != self.lineage:
             return
-        is_mixed = self.rule.momentum.end_cycle(self.mixes)
-        norm, update_norm = yield from self._add(delta)
+        self._version += 1
+        rates = learning_rate * steps
+        update_norm = yield from self.rule.add(self.x, delta, rates, share, self.mixes)
+        self._version += 1
         if lineage != self.lineage:
             return
         self.age = min(self.age + steps, AGE_MAX)
@@ -211,10 +214,13 @@ class Replica:
         self.cycle_steps = whole = max(cycle_steps or 0, steps)
         self._absences.on_cycle(whole, has_moved=update_norm > 0, share=steps / whole)
         if self.filter.has_scale:
-            self.distances.record_norm(norm)
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
-        added = AddedUpdate(delta, update_norm, steps, learning_rate, share, is_mixed)
-        yield from self.rule.learn(self.x, added, has_mixed=self.mixes > 0)
+            of_x = 0.0
+            for at in chunks(self.x.size):
+                if at.start:
+                    yield
+                of_x += squared(self.x[at])
+            self.distances.record_norm(math.sqrt(of_x))
 
     def count_steps(self, steps: int, seconds: float) -> None:
         """Count a cycle whose update the caller adds to the weights itself."""
@@ -231,19 +237,12 @@ class Replica:
         if lineage == self.lineage:
             self.mixes += 1
             self.mean = SwarmMean()  # it follows only flows
-            yield from self._add(moved)
-
-    def _add(self, delta: Vector) -> Generator[None, None, tuple[float, float]]:
-        """Add a delta; return the norms of the new weights and of the delta."""
-        x, of_x, of_delta = self.x, 0.0, 0.0
-        self._version += 1
-        for at in chunks(x.size):
-            part, added = x[at], delta[at]
-            part += added
-            of_x, of_delta = of_x + squared(part), of_delta + squared(added)
-            yield
-        self._version += 1
-        return math.sqrt(of_x), math.sqrt(of_delta)
+            x = self.x
+            self._version += 1
+            for at in chunks(x.size):
+                x[at] += moved[at]
+                yield
+            self._version += 1
 
     def roll_back(self, good: Vector) -> Mixing:
         """Restore earlier weights, (d,) float32, and start a new lineage."""

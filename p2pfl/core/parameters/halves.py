@@ -6,11 +6,13 @@ Rounding is stochastic, since a decay of less than 0.4 % would otherwise never t
 
 from __future__ import annotations
 
+from copy import copy
 from typing import Any, TypeAlias
 
 import numpy as np
 
-from p2pfl.core.parameters.parameters import Vector, chunks
+from p2pfl.core.parameters.parameters import Vector, chunks, read_only
+from p2pfl.core.parameters.parts import Values, values_of
 
 
 class Halves:
@@ -25,7 +27,7 @@ class Halves:
     def __init__(self, size: int) -> None:
         self.size = size
         self.shape = (size,)
-        self.bits = np.zeros(size, np.uint16)
+        self.bits: Any = np.zeros(size, np.uint16)
         self._rng = np.random.default_rng(0)
 
     @classmethod
@@ -58,3 +60,22 @@ class Halves:
 
 Estimate: TypeAlias = Vector | Halves
 """(d,) values in either width. Change them by assignment, as in `values[at] += change`."""
+
+
+def zeros(size: int, *, is_halved: bool) -> Estimate:
+    """Return zeros, which touch no page yet."""
+    return Halves(size) if is_halved else np.zeros(size, np.float32)
+
+
+def part_of(values: Estimate, bitmap: bytes) -> Values | Halves:
+    """As `values_of`: what is assigned to the result goes into the values."""
+    if not isinstance(values, Halves):
+        return values_of(values, bitmap)
+    part = copy(values)
+    part.bits = values_of(values.bits, bitmap)
+    return part
+
+
+def lent(values: Estimate) -> Estimate:
+    """Return the values for a learner, which must not change them."""
+    return values if isinstance(values, Halves) else read_only(values)

@@ -28,8 +28,9 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.limits import smoothed
-from p2pfl.core.parameters import Vector
-from p2pfl.core.parameters.parts import BLOCK, FlowWatcher, Part, Values
+from p2pfl.core.parameters import Vector, squared
+from p2pfl.core.parameters.halves import Estimate, part_of, zeros
+from p2pfl.core.parameters.parts import BLOCK, FlowWatcher
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Exchange, Packet, QueryOutcome
@@ -53,8 +54,8 @@ _LEAST_RATE_NODES = 10
 _FASTEST_KEPT = 0.95
 _STEPPING_CYCLES = 4.0
 _GAP_SMOOTHING = 0.2
-_ROUNDING = np.float32(1e-6)
-"""What rounding may leave of an excluded flow's square."""
+_ROUNDING = np.float32(1e-3)
+"""What rounding to 16 bits may leave of an excluded flow's square."""
 _FADED_CYCLES = 50
 """Then c is cleared, before it reaches the slow range of denormal numbers."""
 _PACE_EXTENSION = "pace"
@@ -112,13 +113,15 @@ class DriftCorrection(Stage):
     Args:
         size: d, values of the model.
         term: c from a checkpoint.
+        is_halved: whether new vectors have 16 bits.
 
     Attributes:
-        term: c, (d,) float32; None until a flow was counted. It is replaced or dropped, and changed
+        term: c, (d,); None until a flow was counted. It is replaced or dropped, and changed
             in place only between cycles.
     """
 
-    def __init__(self, size: int, term: Vector | None = None) -> None:
+    def __init__(self, size: int, term: Estimate | None = None, *, is_halved: bool = False) -> None:
+        self._is_halved = is_halved
         self.pace = Pace()
         self._size = size
         self._rate = 1.0
@@ -135,7 +138,7 @@ class DriftCorrection(Stage):
         self._waited = np.zeros(blocks, np.float32)
         self._gap = np.ones(blocks, np.float32)
         self._flow_norm = 0.0
-        self._excluded: Vector | None = None
+        self._excluded: Estimate | None = None
         self._has_counted = False
         self._has_excluded = False
 
@@ -165,7 +168,7 @@ class DriftCorrection(Stage):
             return pack_pace(self.pace.steps_per_s(now))
         return {}
 
-    def saved(self) -> dict[str, Vector | None]:
+    def saved(self) -> dict[str, Estimate | None]:
         """c."""
         return {"correction": self.term}
 
@@ -196,16 +199,14 @@ class DriftCorrection(Stage):
         if self.term is None:
             return
         if self._excluded is None:
-            self._excluded = np.zeros(self._size, np.float32)
-        excluded: Values = Part(self._excluded, part) if part else self._excluded
-        excluded[at] += flow
+            self._excluded = zeros(self._size, is_halved=self._is_halved)
+        part_of(self._excluded, part)[at] += flow
         self._has_excluded = True
 
-    def begin_update(self, delta: Vector, rates: float) -> CorrectionUpdate | None:
+    def begin_update(self, rates: float) -> CorrectionUpdate | None:
         """Return the work of learning from a cycle; None while there is nothing to learn.
 
         Args:
-            delta: the cycle's training update, which has been added to the weights.
             rates: eta K, times the share of its update that the node applies.
         """
         if not self._has_excluded:
@@ -213,11 +214,11 @@ class DriftCorrection(Stage):
         self._has_excluded = False
         if self.term is None:
             if self._has_counted:  # from the next cycle on, flows are told apart
-                self.term = np.zeros(self._size, np.float32)
+                self.term = zeros(self._size, is_halved=self._is_halved)
             return None
         self._waited += 1
         gain = self._rate * GAIN * self.pace.relative / rates if rates > 0 else 0.0
-        return CorrectionUpdate(self, self.term, delta, gain)
+        return CorrectionUpdate(self, self.term, gain)
 
 
 class _Flow(NamedTuple):
@@ -226,7 +227,7 @@ class _Flow(NamedTuple):
     Attributes:
         values: the part from which the correction learns.
         squares: the squared l2 norm of `values` in each block.
-        excluded: a view of the part that came from peers which do not correct; None without any.
+        excluded: the part that came from peers which do not correct; None without any.
     """
 
     values: Vector
@@ -235,15 +236,11 @@ class _Flow(NamedTuple):
 
 
 class CorrectionUpdate:
-    """One cycle's update of a `DriftCorrection`: `measure` all chunks, `clip`, `learn` all.
+    """One cycle's update of a `DriftCorrection`, in the steps of `base.Learning`."""
 
-    Both take x and the x at the end of the previous cycle, (d,) float32.
-    """
-
-    def __init__(self, owner: DriftCorrection, term: Vector, delta: Vector, gain: float) -> None:
+    def __init__(self, owner: DriftCorrection, term: Estimate, gain: float) -> None:
         self.term = term
         self._owner = owner
-        self._delta = delta
         self._gain = gain
         self._after_leak = np.float32(1 - owner._rate * LEAK)
         self._waited = owner._waited
@@ -253,17 +250,15 @@ class CorrectionUpdate:
         usual = max(np.add.reduce(gaps) / np.float32(gaps.size), least)
         self._span = np.maximum(usual, self._waited / RARE_GAPS)
         self._flow_squared = 0.0
-        self._kept: _Flow | None = None
 
-    def measure(self, at: slice, x: Vector, previous: Vector, *, keep: bool = False) -> None:
-        """Add a chunk's flow per cycle to the norm that `clip` limits.
-
-        Args:
-            keep: `learn` of the same chunk comes next, and x does not change before it.
-        """
-        flow = self._flow(at, x, previous)
-        self._flow_squared += float(np.add.reduce(flow.squares / self._span[_blocks(at)] ** 2))
-        self._kept = flow if keep else None
+    def measure(self, at: slice, flow: Vector) -> None:
+        """Add a chunk's flow per cycle to the norm that `clip` limits."""
+        excluded = None if self._owner._excluded is None else self._owner._excluded[at]
+        if excluded is not None:
+            flow -= excluded
+        squares = _block_squares(flow)
+        self._flow = _Flow(flow, squares, excluded)
+        self._flow_squared += float(np.add.reduce(squares / self._span[_blocks(at)] ** 2))
 
     def clip(self, update_norm: float) -> None:
         """Limit the measured flow (`JUMP`); `update_norm` is a training update's mean l2 norm."""
@@ -273,17 +268,17 @@ class CorrectionUpdate:
             self._gain *= limit / norm
         self._owner._flow_norm = smoothed(self._owner._flow_norm, min(norm, limit))
 
-    def learn(self, at: slice, x: Vector, previous: Vector) -> None:
-        """Update a chunk of c."""
+    def learn(self, at: slice) -> Vector:
+        """Update c in the chunk that was measured last, and return that."""
         blocks = _blocks(at)
         waited = self._waited[blocks]
         gap = self._gap[blocks]
         term = self.term[at]
-        flow, squares, excluded = self._kept or self._flow(at, x, previous)
+        flow, squares, excluded = self._flow
         least: Vector | float = 0.0
-        if excluded is not None:
+        if excluded is not None and self._owner._excluded is not None:
             least = _ROUNDING * _block_squares(excluded)
-            excluded[:] = 0
+            self._owner._excluded[at] = np.zeros_like(excluded)
         has_flow = squares > least
         if np.count_nonzero(has_flow) == has_flow.size:
             gap += _GAP_SMOOTHING * (waited - gap)
@@ -299,16 +294,8 @@ class CorrectionUpdate:
             _scale_blocks(term, kept)
         _scale_blocks(flow, np.divide(self._gain, self._span[blocks], dtype=np.float32))
         term -= flow
-
-    def _flow(self, at: slice, x: Vector, previous: Vector) -> _Flow:
-        # rounded as x += delta was, so that the result is exactly 0 where nothing flowed
-        flow = previous[at] + self._delta[at]
-        np.subtract(x[at], flow, out=flow)
-        excluded = self._owner._excluded
-        if excluded is not None:
-            excluded = excluded[at]
-            flow -= excluded
-        return _Flow(flow, _block_squares(flow), excluded)
+        self.term[at] = term
+        return term
 
 
 def _blocks(at: slice) -> slice:
@@ -317,8 +304,11 @@ def _blocks(at: slice) -> slice:
 
 def _block_squares(values: Vector) -> Vector:
     """The squared l2 norm of each block."""
-    with np.errstate(over="ignore"):
-        squares: Vector = np.add.reduceat(np.square(values), np.arange(0, values.size, BLOCK))
+    whole = values.size // BLOCK
+    table = values[: whole * BLOCK].reshape(whole, BLOCK)
+    squares = np.empty(-(-values.size // BLOCK), np.float32)
+    np.einsum("ij,ij->i", table, table, out=squares[:whole])
+    squares[whole:] = squared(values[whole * BLOCK :])
     return squares
 
 

@@ -22,7 +22,9 @@ import numpy as np
 
 from p2pfl.core.durations import SMOOTHING
 from p2pfl.core.limits import smoothed
-from p2pfl.core.parameters import CHUNK, Vector, chunks, read_only, squared
+from p2pfl.core.parameters import Vector, squared
+from p2pfl.core.parameters.halves import Estimate, lent, zeros
+from p2pfl.core.update.base import Base
 from p2pfl.core.update.correction import CorrectionUpdate
 from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
@@ -42,27 +44,44 @@ class QuasiGlobalMomentum:
     That is beta m, plus the drift correction if there is one: their sum costs no further array.
 
     Attributes:
+        base: from which it measures movement.
+        is_halved: whether a new `drift` has 16 bits.
         freshness: the weight that flows have lately mixed into the model for each update. It is
             small with slow lines, small parts or few peers awake.
     """
 
     def __init__(
-        self, beta: float, drift: Vector | None = None, previous: Vector | None = None
+        self,
+        beta: float,
+        drift: Estimate | None = None,
+        previous: Vector | None = None,
+        *,
+        is_halved: bool = False,
     ) -> None:
         self.beta = beta
         self.drift = drift if beta else None
-        self.previous = previous
+        self.base = Base(previous)
+        self.is_halved = is_halved
         self.update_norm = 0.0
         self.freshness = 0.0
+
+    @property
+    def previous(self) -> Vector | None:
+        """x after the latest update; None while nothing is learnt."""
+        return self.base.weights if self.base.keeps_flows else None
+
+    @previous.setter
+    def previous(self, weights: Vector | None) -> None:
+        self.base = Base(weights)
 
     def reset(self) -> None:
         """Discard the momentum after the weights were replaced."""
         self.drift = None
-        self.previous = None
+        self.base.forget_flows()
 
-    def gated(self, mixed: bool) -> Vector | None:
+    def gated(self, mixed: bool) -> Estimate | None:
         """Return the momentum term for the next cycle, (d,) read-only; None unless `mixed`."""
-        return read_only(self.drift) if mixed and self.drift is not None else None
+        return lent(self.drift) if mixed and self.drift is not None else None
 
     def learn(
         self,
@@ -73,74 +92,77 @@ class QuasiGlobalMomentum:
         update_norm: float = math.inf,
         correction: CorrectionUpdate | None = None,
     ) -> Iterator[None]:
-        """Update the momentum with the movement since the previous cycle.
+        """Learn from weights, (d,) float32, to which an update of this norm was added elsewhere."""
+        if self.beta or correction is not None:
+            rates = learning_rate * steps if mixed else 0.0
+            learning = MomentumUpdate(self, rates, correction, update_norm)
+            yield from self.base.add(x.copy(), np.zeros_like(x), learning)
 
-        m += rate ((x_previous - x) / (eta K) - m), only if `mixed`; see `JUMP` and `FRESH_RATE`.
 
-        Args:
-            x: (d,) float32, after the update was added.
-            learning_rate: eta, at the highest level (`schedule.py`).
-            steps: K.
-            mixed: whether an exchange happened in this cycle.
-            update_norm: l2 norm of the update.
-            correction: is updated in the same passes, because it needs `previous` too.
-        """
-        if self.beta == 0:
-            self.drift = None
-        if self.beta == 0 and correction is None:
-            return
-        self.update_norm = smoothed(self.update_norm, update_norm)
-        previous = self.previous
-        if previous is None:
-            previous = np.empty_like(x)
-            for at in chunks(x.size):
-                previous[at] = x[at]
-                yield
-            self.previous = previous  # only now, so that no checkpoint sees it uninitialised
-            return
-        drift = self.drift
-        if mixed and self.beta and drift is None:
-            # unlike zeros_like, zeros touches no page yet
-            drift = np.zeros(x.size, np.float32) if correction is None else correction.term.copy()
-        # at a learning rate of zero, any movement is noise
-        mixed = mixed and self.beta > 0 and learning_rate > 0
-        # Nothing can change a model of one chunk between the passes, so they share their results.
-        is_one_chunk = x.size <= CHUNK
-        moved_squared = 0.0
-        for at in chunks(x.size) if mixed or correction is not None else ():
-            if mixed:
-                moved = previous[at] - x[at]
-                moved_squared += squared(moved)
+class MomentumUpdate:
+    """One cycle's `Learning` of m, and of the correction that is stored with it.
+
+    m += rate (-(flow + delta) / (eta K) - m); see `JUMP` and `FRESH_RATE`.
+
+    Args:
+        rates: eta K, at the highest level (`schedule.py`); at 0, m stays as it is.
+        update_norm: takes the place of the delta's.
+    """
+
+    def __init__(
+        self,
+        owner: QuasiGlobalMomentum,
+        rates: float,
+        correction: CorrectionUpdate | None,
+        update_norm: float | None = None,
+    ) -> None:
+        self._owner = owner
+        self._rates = rates if owner.beta else 0.0
+        self._correction = correction
+        self._update_norm = update_norm
+        self._moved_squared = 0.0
+        self._kept, self._share = 1.0, 0.0
+        if self._rates and owner.drift is None and owner.base.keeps_flows:
+            blank = zeros(owner.base.weights.size, is_halved=owner.is_halved)
+            owner.drift = blank if correction is None else correction.term.copy()
+
+    def measure(self, at: slice, flow: Vector, delta: Vector) -> None:
+        """See `Learning`."""
+        if self._rates:
+            self._moved = flow + delta
+            self._moved_squared += squared(self._moved)
+        if self._correction is not None:
+            self._correction.measure(at, flow)
+
+    def clip(self, delta_norm: float) -> None:
+        """See `Learning`."""
+        owner = self._owner
+        owner.update_norm = smoothed(owner.update_norm, self._update_norm or delta_norm)
+        if self._correction is not None:
+            self._correction.clip(owner.update_norm)
+        if self._rates:
+            rate = max(1 - owner.beta, FRESH_RATE * min(owner.freshness / FRESH_WEIGHT, 1))
+            moved, limit = math.sqrt(self._moved_squared), JUMP * owner.update_norm
+            self._kept = 1 - rate
+            self._share = (limit / moved if moved > limit else 1) * owner.beta * rate / self._rates
+
+    def learn(self, at: slice) -> None:
+        """See `Learning`."""
+        drift, correction = self._owner.drift, self._correction
+        if drift is None:
             if correction is not None:
-                correction.measure(at, x, previous, keep=is_one_chunk)
-            if not is_one_chunk:
-                yield
+                correction.learn(at)
+            return
+        part = drift[at]
         if correction is not None:
-            correction.clip(self.update_norm)
-        rate = max(1 - self.beta, FRESH_RATE * min(self.freshness / FRESH_WEIGHT, 1))
-        share = 0.0
-        if mixed:
-            scale = 1.0
-            if moved_squared > (JUMP * self.update_norm) ** 2:
-                scale = JUMP * self.update_norm / math.sqrt(moved_squared)
-            share = scale * self.beta * rate / (learning_rate * steps)
-        for at in chunks(x.size):
-            part = None if drift is None else drift[at]
-            if correction is not None:
-                if part is not None:
-                    part -= correction.term[at]
-                correction.learn(at, x, previous)
-            if part is not None and mixed:
-                moved = moved if is_one_chunk else previous[at] - x[at]
-                moved *= np.float32(share)
-                part *= np.float32(1 - rate)
-                part += moved
-            if part is not None and correction is not None:
-                part += correction.term[at]
-            previous[at] = x[at]
-            yield
-        self.previous = previous
-        self.drift = drift
+            part -= correction.term[at]
+        if self._rates:
+            self._moved *= np.float32(self._share)
+            part *= np.float32(self._kept)
+            part -= self._moved
+        if correction is not None:
+            part += correction.learn(at)
+        drift[at] = part
 
 
 class Momentum(Stage):
@@ -171,7 +193,7 @@ class Momentum(Stage):
         """Count only the mixes after so many."""
         self._mixes_at_start = self._mixes_at_end = mixes
 
-    def begin_cycle(self, mixes: int) -> Vector | None:
+    def begin_cycle(self, mixes: int) -> Estimate | None:
         """Return `estimate.drift` if it applies to the cycle that begins."""
         has_mixed = mixes > self._mixes_at_start
         self._mixes_at_start = mixes
@@ -194,7 +216,7 @@ class Momentum(Stage):
         """Measure the delay."""
         self.delay.measure(round_trip_s, cycle_s)
 
-    def saved(self) -> dict[str, Vector | None]:
+    def saved(self) -> dict[str, Estimate | None]:
         """The estimate, and the weights from which it measures movement."""
         return {"momentum": self.estimate.drift, "previous": self.estimate.previous}
 

@@ -5,8 +5,8 @@ A cycle has K local steps at the learning rate eta:
     1. `drift`    each step also subtracts eta (beta m + c): the momentum and the correction
     2. `scale`    the learner returns its movement, delta; the stages choose factors, and
                   delta *= share * gain
-    3.            x += delta (`Replica.apply`), while exchanges go on adding flows to x
-    4. `learn`    m and c are updated from all that has moved x since the previous cycle
+    3. `add`      x += delta, while exchanges go on adding flows to x; in the same pass (`base.py`),
+                  m and c learn from all that has moved x since the previous cycle
 
 `Trainer` runs the cycle. m is applied and updated only around cycles with a mix (`Momentum`), and
 an update is dropped if the weights were replaced while it was computed.
@@ -18,7 +18,7 @@ an update is dropped if the weights were replaced while it was computed.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -26,25 +26,30 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters import LARGE_VALUES, Layout, Vector, chunks, read_only
+from p2pfl.core.parameters import LARGE_VALUES, Layout, Vector
+from p2pfl.core.parameters.halves import Estimate, Halves, lent
 from p2pfl.core.parameters.parts import FlowWatcher
+from p2pfl.core.update.base import Base, Delta
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.gain import Gain
 from p2pfl.core.update.moments import SharedMoments
-from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
+from p2pfl.core.update.momentum import Momentum, MomentumUpdate, QuasiGlobalMomentum
 from p2pfl.core.update.sample_weighting import DataShare
 from p2pfl.core.update.schedule import Schedule, SharedSchedule
-from p2pfl.core.update.stage import AddedUpdate, Factors, Stage, SwarmView
+from p2pfl.core.update.stage import Factors, Stage, SwarmView
 from p2pfl.core.wire.messages import Body, Packet
 
 
 def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -> UpdateRule:
     """Return the rule of a node, with the state that its checkpoint holds."""
     size = learner.layout.size
+    is_halved = learner.is_lean
     # Releases up to 0.6 noted no rates, and their m and c may have swollen as a rate neared zero.
-    drift, correction = (saved.momentum, saved.correction) if saved.rates else (None, None)
-    estimate = QuasiGlobalMomentum(config.momentum, drift, saved.previous)
+    terms = (saved.momentum, saved.correction) if saved.rates else (None, None)
+    drift, term = (Halves.of(one) if is_halved and one is not None else one for one in terms)
+    estimate = QuasiGlobalMomentum(config.momentum, drift, saved.previous, is_halved=is_halved)
+    correction = DriftCorrection(size, term, is_halved=is_halved)
     is_large_adam_loop = learner.is_loop and size > LARGE_VALUES and learner.moments is not None
     has_gain = is_large_adam_loop and config.momentum > 0 and not config.is_momentum_set
     is_weighted = config.weighting != "equal"
@@ -59,7 +64,7 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
         # gain: a longer update and a smaller beta, where cycles are few
         gain=Gain() if has_gain else None,
         # c: steps stop doing what mixing keeps undoing
-        correction=DriftCorrection(size, correction) if config.corrects_drift else None,
+        correction=correction if config.corrects_drift else None,
         # inside the optimizer: Adam's second moments are averaged with those of peers
         shared_moments=learner.moments if config.shares_moments else None,
     )
@@ -104,11 +109,16 @@ class UpdateRule:
 
     # --- a cycle ---------------------------------------------------------------------------------
 
-    def drift(self, mixes: int) -> Vector | None:
+    @property
+    def base(self) -> Base:
+        """Against which a cycle is measured."""
+        return self.momentum.estimate.base
+
+    def drift(self, mixes: int) -> Estimate | None:
         """Return what the next cycle's steps subtract, (d,) read-only, after so many mixes."""
         drift = self.momentum.begin_cycle(mixes)  # it includes the correction
         if drift is None and self.correction is not None and self.correction.term is not None:
-            return read_only(self.correction.term)
+            return lent(self.correction.term)
         return drift
 
     def on_update(self, steps: int, learning_rate: float) -> None:
@@ -120,42 +130,43 @@ class UpdateRule:
 
     def scale(
         self,
-        delta: Vector,
+        delta: Delta,
         layout: Layout,
         peers: PeerTable,
         neighbours: tuple[str, ...],
         mixes: int,
-    ) -> Iterator[None]:
-        """Let the stages choose `factors`, and scale an update, (d,) float32, in place."""
+    ) -> Delta:
+        """Let the stages choose `factors`, and return the update scaled by them."""
         swarm = SwarmView(peers, peers.trainers(), neighbours, mixes)
         self.factors = factors = Factors()
         for stage in self._stages:
             stage.adjust(factors, swarm)
         self.momentum.estimate.beta = factors.beta
-        # running statistics are measurements, and would overshoot
-        if factors.share != 1:
-            delta[layout.trained_size :] *= np.float32(factors.share)
-        factor = factors.share * factors.gain
-        for at in chunks(layout.trained_size) if factor != 1 else ():
-            delta[at] *= np.float32(factor)
-            yield
+        if factors.share == factors.gain == 1:
+            return delta
+        return _Scaled(delta, factors, layout.trained_size)
 
-    def learn(self, x: Vector, update: AddedUpdate, *, has_mixed: bool) -> Iterator[None]:
-        """Update m and c, in the same passes over x; `has_mixed`: the node ever has."""
+    def add(
+        self, x: Vector, delta: Delta, rates: float, scale: float, mixes: int
+    ) -> Generator[None, None, float]:
+        """Add an update to x and learn from the cycle; return the update's l2 norm.
+
+        Args:
+            rates: eta K.
+            scale: by which the update was scaled.
+        """
         estimate, correction, resets = self.momentum.estimate, self.correction, self._resets
-        # learning costs a model of memory; without it, a restored correction would never fade
-        is_correcting = correction is not None and correction.term is not None
-        if not (has_mixed or is_correcting or estimate.previous is not None):
-            return
-        of_correction = None
-        if correction is not None:
-            rates = update.learning_rate * update.steps * update.scale
-            of_correction = correction.begin_update(update.delta, rates)
-        yield from estimate.learn(
-            x, update.learning_rate, update.steps, update.is_mixed, update.norm, of_correction
-        )
+        is_mixed = self.momentum.end_cycle(mixes)
+        of_correction = None if correction is None else correction.begin_update(rates * scale)
+        if not estimate.beta:
+            estimate.drift = None
+        learning = None
+        if of_correction is not None or (estimate.beta and (mixes or estimate.base.keeps_flows)):
+            learning = MomentumUpdate(estimate, rates if is_mixed else 0.0, of_correction)
+        norm = yield from estimate.base.add(x, delta, learning)
         if resets != self._resets:
             estimate.reset()
+        return norm
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """See `Stage`."""
@@ -196,7 +207,7 @@ class UpdateRule:
 
     def saved(self, *, has_room: bool, is_last: bool) -> dict[str, Any]:
         """The stages' entries of a `Checkpoint`; without room for them, only the last has any."""
-        entries: dict[str, Vector | None] = {}
+        entries: dict[str, Estimate | None] = {}
         for stage in self._stages if has_room or is_last else ():
             entries |= stage.saved()
         if not has_room:
@@ -204,11 +215,29 @@ class UpdateRule:
         return {**entries, "rates": self.schedule.rates}
 
 
+@dataclass(frozen=True, slots=True)
+class _Scaled:
+    """A `Delta` times its factors. Running statistics get only the share, or would overshoot."""
+
+    delta: Delta
+    factors: Factors
+    trained_size: int
+
+    def __getitem__(self, at: slice) -> Vector:
+        values, factors = self.delta[at], self.factors
+        scaled = values * np.float32(factors.share * factors.gain)
+        if at.stop > self.trained_size:
+            first = max(self.trained_size - at.start, 0)
+            scaled[first:] = values[first:] * np.float32(factors.share)
+        return scaled
+
+
 class LearnerTraits(Protocol):
     """What the rule needs to know of a `Learner`."""
 
     layout: Layout
     is_loop: bool
+    is_lean: bool
     samples: int
     moments: SharedMoments | None
     schedule: SharedSchedule | None

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.membership.vouching import Claim
-from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters.halves import Estimate
 from p2pfl.core.wire.messages import Body, Packet
 
 
@@ -44,24 +44,6 @@ class Factors:
     beta: float = 0.0
 
 
-class AddedUpdate(NamedTuple):
-    """An update that has been added to the weights.
-
-    Attributes:
-        delta: (d,) float32, as it was added.
-        norm: its l2 norm.
-        scale: by which it was scaled.
-        is_mixed: whether the momentum learns from this cycle.
-    """
-
-    delta: Vector
-    norm: float
-    steps: int
-    learning_rate: float
-    scale: float
-    is_mixed: bool
-
-
 class Stage(Protocol):
     """One stage with its state. A subclass overrides what it needs; the rest does nothing."""
 
@@ -81,7 +63,7 @@ class Stage(Protocol):
         """Read what the same stage of a peer has sent."""
         return
 
-    def saved(self) -> dict[str, Vector | None]:
+    def saved(self) -> dict[str, Estimate | None]:
         """This stage's arrays, (d,) float32, by their names in a `Checkpoint`."""
         return {}
 

@@ -323,7 +323,7 @@ def _nbytes(dtype: str, shape: tuple[int, ...]) -> int:
 
 
 def _chunks(array: NDArray[Any], dtype: str) -> Iterator[bytes]:
-    flat = array.reshape(-1)
+    flat = array if len(array.shape) == 1 else array.reshape(-1)  # or `Halves`
     for at in chunks(flat.size):
         # copy the chunk, so that the hashed and the written bytes are the same
         yield np.asarray(flat[at], _DTYPES[dtype]).tobytes()

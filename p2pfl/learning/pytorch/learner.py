@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pfl.core.parameters import LARGE_VALUES, Vector
+from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data
@@ -46,6 +47,7 @@ from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import checked_update
 from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
+from p2pfl.support.pages import trim_heap
 
 if TYPE_CHECKING:
     from p2pfl.learning.private.private import Mechanism
@@ -111,6 +113,7 @@ class TorchLearner(Learner):
             self._weights.accept_frozen()
         self._device.check_precision()
         self.layout = self._weights.layout
+        self.is_lean = self.layout.size > PART_VALUES and type(self) is TorchLearner
         self.has_private = self._weights.has_private
         self.summary = f"{self._weights.summary}{self._describe_modes()}; on {self._device}"
         self._forward = Forward(task, module)
@@ -223,7 +226,9 @@ class TorchLearner(Learner):
                         # it may be far too long for a rate above those at which it was learnt
                         descend(min(rates[-1], self._peak_rate or rates[0]))
             self._peak_rate = max(self._peak_rate, *rates)
-            optimizer.zero_grad()  # before the delta needs as much memory
+            optimizer.zero_grad()
+            if self.is_lean:  # the delta, and then a copy to evaluate, take the gradients' place
+                trim_heap()
             delta = self._weights.read()
             private = self._weights.state()
             delta -= weights

@@ -12,7 +12,7 @@ Private heads: Arivazhagan et al., arXiv:1912.00818. Private norms: Li et al., a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 
 import numpy as np
@@ -21,13 +21,14 @@ from blake3 import blake3
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from p2pfl.core.parameters import SQRT, Entry, Layout, Vector
+from p2pfl.core.parameters import CHUNK, SQRT, Entry, Layout, Vector
+from p2pfl.core.parameters.halves import Estimate, Halves
 from p2pfl.core.parameters.settings import Settings
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.loader import as_tensor
 from p2pfl.learning.outputs import saved_settings, settings_entry
 from p2pfl.learning.pytorch.adapters import may_merge, unmerged
-from p2pfl.learning.pytorch.arrays import bytes_of, is_dense, overwrite, to_arrays
+from p2pfl.learning.pytorch.arrays import as_array, bytes_of, is_dense, overwrite, to_arrays
 from p2pfl.learning.pytorch.distributed import check_single_process
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.local import LocalTensors
@@ -187,9 +188,9 @@ class ModuleWeights:
             for name, move in edits.items():
                 self[name].add_(move.to(self[name]))
 
-    def load(self, vector: Vector) -> Vector:
+    def load(self, vector: Vector, *, in_place: bool = False) -> Vector:
         """As `write` and then `read`, but nothing is copied back from the device."""
-        held = vector.copy()
+        held = vector if in_place else vector.copy()
         self.write(held, read_back=True)
         for name, view in self._views(held).items():
             if name.endswith(SQRT):
@@ -206,23 +207,58 @@ class ModuleWeights:
             self.write(shared)
             self._local.restore(local)
 
-    def descent(self, direction: Vector) -> Callable[[float], None]:
+    def descent(self, direction: Estimate) -> Callable[[float], None]:
         """Return a function that subtracts rate x `direction`, (d,), from the shared parameters."""
-        views = self._views(direction)
-        parameters = [self[name].detach() for name in self._trained]
-        parts = [views[name].to(self[name].device) for name in self._trained]
+        if isinstance(direction, Halves):
+            halves = torch.from_numpy(direction.bits.view(np.int16)).view(torch.bfloat16)
+            parameters, parts = [], []
+            for at, slab in self._slabs():  # the CPU widens each part for a moment, as it adds it
+                part = halves[at].view(slab.shape)
+                parameters.append(slab)
+                parts.append(part if slab.is_cpu else part.float().to(slab.device))
+        else:
+            views = self._views(direction)
+            parameters = [self[name].detach() for name in self._trained]
+            parts = [views[name].to(self[name].device) for name in self._trained]
 
         def descend(rate: float) -> None:
             torch._foreach_add_(parameters, parts, alpha=-rate)
 
         return descend
 
+    def move(self, change: Callable[[slice], Vector]) -> None:
+        """Add to the shared parameters what `change` returns for each slice of their values."""
+        for at, slab in self._slabs():
+            slab.add_(torch.from_numpy(change(at)).view(slab.shape).to(slab.device))
+
+    def _slabs(self) -> Iterator[tuple[slice, Tensor]]:
+        """The shared parameters with their places; on the CPU, in views of about a chunk."""
+        start = 0
+        for parameter in self.parameters():
+            slabs: Sequence[Tensor] = [parameter.detach()]
+            if parameter.is_cpu and parameter.numel() > CHUNK:
+                slabs = slabs[0].chunk(-(-parameter.numel() // CHUNK))
+            for slab in slabs:
+                yield slice(start, start + slab.numel()), slab
+                start += slab.numel()
+
     @property
-    def exact_size(self) -> int:
-        """The number of values that `descent` moves; 0 if their type would round small moves."""
-        if any(parameter.dtype != torch.float32 for parameter in self.parameters()):
-            return 0
-        return self._size(self._trained)
+    def is_exact(self) -> bool:
+        """Whether the shared parameters are float32; a smaller type would round small moves."""
+        return all(parameter.dtype == torch.float32 for parameter in self.parameters())
+
+    @property
+    def is_viewable(self) -> bool:
+        """Whether they are also on the CPU, so that `flat_views` need not copy them."""
+        return self.is_exact and all(parameter.is_cpu for parameter in self.parameters())
+
+    def flat_views(self) -> list[Vector]:
+        """What `read` gives, entry by entry; in the module's own memory where that can be."""
+        views = []
+        for entry in self.layout.entries:
+            tensor = self[entry.name.removesuffix(SQRT)].float()
+            views.append(as_array(tensor.sqrt() if entry.name.endswith(SQRT) else tensor).ravel())
+        return views
 
     def parameters(self) -> list[Tensor]:
         """The shared parameters, in the layout's order."""

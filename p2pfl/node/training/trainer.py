@@ -1,4 +1,4 @@
-"""The training cycle: snapshot, K local steps off the event loop, add the delta.
+"""The training cycle: K local steps off the event loop, then add their delta to the model.
 
 A cycle of many steps is taken in two halves, each with its own delta and one exchange.
 
@@ -17,22 +17,22 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core import events
-from p2pfl.core.codecs import Encoded, Snapshot
+from p2pfl.core.codecs import Encoded, Snapshot, codec_of
 from p2pfl.core.durations import CostPause
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import UPDATE_STEPS, StepController
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, chunks, is_finite, read_only, squared
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.core.results.provenance import LATEST, MEAN
+from p2pfl.core.results.provenance import DAY_S, LATEST, MEAN
 from p2pfl.core.update.rest import Rest
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.node.hooks import Keeping
@@ -42,7 +42,8 @@ from p2pfl.node.training.aggregator import Aggregator
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.stop import Finished, stop_reason
 from p2pfl.node.work import copy_of, drive
-from p2pfl.ports import Clock, Evaluation, Executor, Learner, Update
+from p2pfl.ports import Clock, Evaluation, Executor, Learner, Scratch, Update, in_memory
+from p2pfl.support.pages import page_out
 
 if TYPE_CHECKING:
     from p2pfl.node.training.privacy import Spending
@@ -139,11 +140,13 @@ class Trainer:
     progress: Progress
     keeper: Keeping | None = None
     spending: Spending | None = None
+    scratch: Scratch = in_memory
     _pace: StepController = field(init=False)
     _good: Snapshot | None = None
     _failures: int = 0
     _has_announced: bool = False
     _step_s: float = 0.0
+    _base_is_fresh_until: float = -math.inf
     _evaluations: int = 0
     _faults: dict[str, str] = field(default_factory=dict)
     _aggregator: Aggregator = field(init=False)
@@ -338,11 +341,9 @@ class Trainer:
     ) -> _Trained | None:
         """Take steps and add their update to the model; None if they failed."""
         state = self.state
-        lineage, drift = state.lineage, state.drift()
-        with self._starting_weights() as snapshot:
-            if snapshot is not None:
-                await drive(snapshot.work)
-            weights = read_only(state.x if snapshot is None else snapshot.encoded.values())
+        lineage, drift = state.lineage, cast("Vector | None", state.drift())  # see `is_lean`
+        weights, snapshot = await self._starting_weights()
+        with snapshot or nullcontext():
             started = self.clock()
             try:
                 update, queued_s = await self.executor(
@@ -355,6 +356,7 @@ class Trainer:
             await self._mark_good(weights, snapshot)
         ended_at = self.clock()
         await self._apply(update, lineage, cycle_steps, is_second_half=is_second_half)
+        self._base_is_fresh_until = self.clock() + seconds
         return _Trained(
             update.steps, update.loss, update.learning_rate, seconds, queued_s, ended_at
         )
@@ -371,11 +373,20 @@ class Trainer:
         self.rest.on_cycle(loss, self.progress.accuracy, now)
         self.progress.record_cycle(done.steps, loss, done.seconds, now)
 
-    def _starting_weights(self) -> AbstractContextManager[Snapshot | None]:
-        """Copy the weights that a cycle starts from; a loop has its own, and a copy may be dear."""
-        if self.learner.is_loop and self.state.x.size > PART_VALUES:
-            return nullcontext()
-        return self.state.snapshot("float32", self.clock())
+    async def _starting_weights(self) -> tuple[Vector, Snapshot | None]:
+        """Return the weights that a cycle starts from, with their snapshot if they are a copy."""
+        state, learner = self.state, self.learner
+        if learner.is_loop and (learner.is_lean or state.x.size > PART_VALUES):
+            return read_only(state.x), None  # a loop takes its weights itself
+        if learner.is_lean:
+            base = state.rule.base
+            # Steps miss the flows during them anyway, so those of a shorter pause can wait too.
+            if not base.keeps_flows or self.clock() > self._base_is_fresh_until:
+                await drive(base.restart(state.x))
+            return read_only(base.weights), None
+        snapshot = state.snapshot("float32", self.clock())
+        await drive(snapshot.work)
+        return read_only(snapshot.encoded.values()), snapshot
 
     def _step(
         self, learner: Learner, weights: Vector, steps: int, drift: Vector | None
@@ -390,9 +401,9 @@ class Trainer:
     ) -> None:
         """Add an update to the model as the update rule says (`core/update/rule.py`)."""
         state, rule = self.state, self.state.rule
-        layout = self.learner.layout
         rule.on_update(update.steps, update.learning_rate)
-        await drive(rule.scale(update.delta, layout, self.peers, self.neighbours(), state.mixes))
+        moved = update.movement or update.delta
+        delta = rule.scale(moved, self.learner.layout, self.peers, self.neighbours(), state.mixes)
         if not is_second_half:
             self.before_update()
             if self.keeper is not None:
@@ -400,8 +411,10 @@ class Trainer:
         began = self.clock()
         learning_rate = rule.factors.rate * update.learning_rate
         scale = rule.factors.gain * rule.factors.share
-        adding = state.apply(update.delta, update.steps, learning_rate, lineage, scale, cycle_steps)
-        await drive(adding, passes=3)
+        adding = state.apply(delta, update.steps, learning_rate, lineage, scale, cycle_steps)
+        await drive(adding)
+        if update.movement is not None:
+            update.movement.release()
         self._pace.record_update(self.clock() - began)
 
     async def _mark_good(self, weights: Vector, snapshot: Snapshot | None) -> None:
@@ -409,16 +422,23 @@ class Trainer:
         self._failures = 0
         state = self.state
         if snapshot is None or weights.size > PART_VALUES:  # rarely, and in a quarter of the memory
-            is_recent = self._good and state.age < 2 * self._good.age + _LARGE_GOOD_EVERY
-            if is_recent and self.progress.cycles % _LARGE_GOOD_EVERY:
+            if self._good is not None and not self._is_outdated(self._good):
                 return
-            small = state.snapshots.blank("int8", weights.size)
+            room = self.scratch(codec_of("int8").nbytes(weights.size))
+            small = Encoded("int8", weights.size, room)
             await self.executor(_encode, weights, small)
             snapshot = Snapshot(small, 0, state.age, state.own_steps, self.clock(), iter(()))
         if self._good is not None:
             self._good.release()
         snapshot.users += 1
         self._good = snapshot
+
+    def _is_outdated(self, good: Snapshot) -> bool:
+        """Whether to renew a large target; it may wear the disk, so at a checkpoint's pace."""
+        if self.state.age >= 2 * good.age + _LARGE_GOOD_EVERY:
+            return True
+        pause_s = DAY_S * self.state.x.nbytes / self.config.checkpoint_bytes_per_day
+        return self.progress.cycles % _LARGE_GOOD_EVERY == 0 and self.clock() > good.taken + pause_s
 
     async def _recover(self, error: LearnerError) -> None:
         self._failures += 1
@@ -495,11 +515,14 @@ def _encode(weights: Vector, out: Encoded) -> None:
     rng = np.random.default_rng(0)
     for at in chunks(out.size):
         out.write(at, weights[at], rng)
+        page_out(out.data)
 
 
 def _checked_step(learner: Learner, weights: Vector, steps: int, drift: Vector | None) -> Update:
     """Call the learner and validate its update."""
     update = learner.step(weights, steps, drift)
+    if update.movement is not None:
+        return update
     if update.delta.shape != weights.shape:
         raise LearnerError(f"update has shape {update.delta.shape}, expected {weights.shape}")
     if not is_finite(update.delta):

@@ -97,7 +97,7 @@ class Curious:
             delta = min(model - seen.after, model - seen.before, key=_norm)
             self._read(address, delta)
             if seen.momentum.drift is not None:
-                self._read(address, delta + np.float32(steps - seen.steps) * seen.momentum.drift)
+                self._read(address, delta + np.float32(steps - seen.steps) * seen.momentum.drift[:])
             list(seen.momentum.learn(model, 1.0, steps - seen.steps, True, _norm(delta)))
         self._seen[address] = _Seen(model, model + flow, steps, seen.momentum)
 

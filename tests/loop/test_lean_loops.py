@@ -1,0 +1,93 @@
+"""Loops that start from the node's base, and let it read their movement in place."""
+
+import copy
+import math
+
+import pytest
+import torch
+from torch import nn
+
+from p2pfl.core.parameters.halves import Halves
+from tests.loop.programs import Loops, join, meet
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def small_models_are_lean(monkeypatch):
+    for name in ("loop.learner.PART_VALUES", "loop.hand_over_pace.LARGE_VALUES"):
+        monkeypatch.setattr(f"p2pfl.{name}", 0)
+    monkeypatch.setattr("p2pfl.learning.pytorch.weights.CHUNK", 16)
+
+
+def network():
+    model = nn.Sequential(nn.Conv2d(3, 4, 2), nn.BatchNorm2d(4))
+    nn.init.zeros_(model[0].weight)
+    return model.to(memory_format=torch.channels_last)
+
+
+PATTERN = torch.linspace(0.5, 1, 48).reshape(4, 3, 2, 2)
+
+
+def train(model, optimizer, swarm, target, steps):
+    for _ in range(steps):
+        optimizer.zero_grad()
+        ((model[0].weight - target * PATTERN) ** 2).sum().backward()
+        optimizer.step()
+        model[1].running_var.lerp_(torch.full_like(model[1].running_var, 9), 0.1)
+        if swarm:
+            swarm.step()
+
+
+def test_a_loop_alone_takes_the_steps_of_a_plain_one_and_its_node_has_them():
+    def program():
+        plain = copy.deepcopy(model := network())
+        train(plain, torch.optim.SGD(plain.parameters(), 0.01), None, 1, 60)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with join(model, optimizer) as swarm:
+            train(model, optimizer, swarm, 1, 60)
+        torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=0, atol=0)
+        assert swarm._state.x == pytest.approx(swarm._learner.weights.read(), abs=1e-5)
+
+    Loops().together(a=program)
+
+
+@pytest.mark.parametrize("mishap", [None, "nan", "cast", "replaced"])
+def test_two_loops_meet_between_their_optima(mishap):
+    def program(target, mishap):
+        model = network()
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with join(model, optimizer) as swarm:
+            meet(swarm)
+            state = swarm._state
+            train(model, optimizer, swarm, target, 40)
+            if mishap == "nan":
+                model[0].weight.data[0] = math.nan
+            elif mishap == "cast":
+                model.double()
+            elif mishap == "replaced":
+                state.take_over(state.x + 1, state.age)
+            train(model, optimizer, swarm, target, 150)
+            assert isinstance(state.correction.term, Halves)
+            assert (swarm._learner._delta is None) == (mishap != "cast")
+        return model.float()
+
+    for model in Loops().together(a=lambda: program(1, mishap), b=lambda: program(3, None)):
+        torch.testing.assert_close(model[0].weight, 2 * PATTERN, atol=0.15, rtol=0)
+        assert model[1].running_var.tolist() == pytest.approx([9] * 4, abs=0.1)
+
+
+def test_a_loop_whose_node_stops_during_a_hand_over_keeps_its_weights():
+    def program():
+        model = network()
+        swarm = join(model)
+        learner = swarm._learner
+        learner._await_request(1)
+        learner._send = lambda *_, **__: learner._is_read.put(False)
+        model[0].weight.data += 1
+        swarm.step()
+        assert learner._x is None
+        assert (model[0].weight == 1).all()
+        swarm.close(sync=False)
+
+    Loops().together(a=program)
