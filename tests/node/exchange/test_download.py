@@ -7,6 +7,7 @@ import pytest
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import encode
+from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters.parts import size_of
 from p2pfl.core.wire.messages import Model
 from p2pfl.node.exchange.download import FIRST_VALUES, Download
@@ -16,13 +17,16 @@ from tests.loop.programs import Loops
 SIZE, AGE = 3 * FIRST_VALUES, 1000
 
 
+class Downloading(GossipState):
+    is_downloading = True
+
+
 def download(*ages, own_age=0, blocked=""):
     """Pull from "a" and "b", whose answers have these ages in turn, and the last one from then on.
 
     All values of an answer equal its age. Returns the state, and each (peer, codec, size) asked.
     """
-    state, asked = gossip_state(np.zeros(SIZE), age=own_age), []
-    state.catching_up.is_downloading = True
+    state, asked = gossip_state(np.zeros(SIZE), age=own_age, kind=Downloading), []
 
     async def call(peer, request, timeout_s):
         age, size = ages[min(len(asked), len(ages) - 1)], size_of(SIZE, request.part)
