@@ -38,7 +38,6 @@ from p2pfl.scenario.sim_engine.stage_sim import simulate
 SEEDS = (40, 41, 42)
 SHORT_CYCLES = "train.steps_max=5"
 ON_OFF = "churn={mode='on-off', offline=0.3, session_s=2}"
-LONG_SLEEP = "duration.seconds=10", "faults.events=[{at=0.5, until=7.5, pause=['n1-n2']}]"
 LONG_SPLIT = "duration.seconds=12", "faults.events=[{at=1, until=7, partition=0.4}]"
 DEPARTURE = "duration.seconds=16", "churn.events=[{at=3, kill=['n1-n2']}]"
 CASES = {
@@ -53,7 +52,6 @@ CASES = {
     "departure": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.1", *DEPARTURE]),
     "long split": ("sgd", LONG_SPLIT),
     "jitter": ("sgd", [SHORT_CYCLES, "network.latency_s=0.05", "network.latency_sigma=1.5"]),
-    "return": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.5", *LONG_SLEEP]),
     "unequal": ("sgd", [SHORT_CYCLES, "task.partition=quantity:0.3"]),
 }
 """Changes of `optimizer.SCENARIO`, in which five nodes have two classes each."""
@@ -141,7 +139,6 @@ def race() -> list[dict[str, Any]]:
         "every model counts as stale": ({}, {UPDATE + "momentum.FRESH_RATE": 0}),
         "every model counts as fresh": ({}, {UPDATE + "momentum.FRESH_WEIGHT": 1e-9}),
         "correction at full rate": ({}, {UPDATE + "correction.FULL_RATE_NODES": math.inf}),
-        "no replacement": ({"gossip": {"missed_cycles": 0}}, {}),
         "no discount": ({}, FULL_WEIGHT),
     }
     found = []
@@ -152,6 +149,25 @@ def race() -> list[dict[str, Any]]:
             mean = Figures(*np.mean(runs, axis=0))
             found.append({"change": change, "fleet": fleet, **mean._asdict()})
     return found
+
+
+def sleeper() -> list[dict[str, Any]]:
+    """What replacing a model gains after one of four devices on fast lines has slept for long."""
+    wakes_at, later_s = 9, np.array([0.5, 1, 2, 3, 4])
+
+    def accuracies(seed: int, **gossip: float) -> Any:
+        course = Course(FLEETS["lan"]._replace(devices=4), seed, 0.1, DEBIAN_DATA)
+        course.moments = wakes_at + later_s
+        course.devices[0].sleeps.append((1.5, wakes_at))
+        with one_thread():
+            curve = _race_swarm.run(course, NodeConfig.model_validate({"gossip": gossip}))[OURS]
+        return np.array([100 * sample.accuracy for sample in curve])
+
+    gains = [accuracies(seed) - accuracies(seed, missed_cycles=0) for seed in range(70, 78)]
+    return [
+        {"seconds later": at, "points": fmean(of), "error": stdev(of) / math.sqrt(len(of))}
+        for at, of in zip(later_s, np.transpose(gains), strict=True)
+    ]
 
 
 def stages() -> list[dict[str, Any]]:
@@ -201,14 +217,9 @@ def correction() -> list[dict[str, Any]]:
 
 
 def staleness() -> list[dict[str, Any]]:
-    """The rules of exchanges for late and old models."""
-    return rows(
-        {
-            "discount": Switch("jitter", names=FULL_WEIGHT),
-            "replacement": Switch("return", ("gossip.missed_cycles=0",)),
-        }
-    )
+    """The rules of exchanges for late models."""
+    return rows({"discount": Switch("jitter", names=FULL_WEIGHT)})
 
 
 if __name__ == "__main__":
-    run_parts(__doc__, [race, stages, momentum, correction, staleness], ["numpy"])
+    run_parts(__doc__, [race, sleeper, stages, momentum, correction, staleness], ["numpy"])
