@@ -18,7 +18,7 @@ from aiohttp import payload
 
 from p2pfl.config import LimitsConfig
 from p2pfl.core.codecs import Bytes, codec_of
-from p2pfl.core.parameters import chunks
+from p2pfl.core.parameters import CHUNK
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import Packet, payload_of
 from p2pfl.errors import WireError
@@ -35,7 +35,7 @@ CHUNK_BYTES = 1 << 20
 TLS_CHUNK_BYTES = 1 << 18
 """TLS copies its input several times, so its chunks must fit into the CPU cache."""
 
-_ALLOCATOR_HINT_BYTES = 2 << 20
+_ALLOCATOR_HINT_BYTES = 3 << 20
 
 PACED_CHUNK_BYTES = 1 << 16
 """One second of data at the lowest allowed bandwidth limit (`config.ThrottleConfig`)."""
@@ -50,9 +50,9 @@ def transfer_timeout_s(nbytes: int, limits: LimitsConfig) -> float:
 
 
 def tune_allocator() -> None:
-    """Make glibc keep up to 4 MiB of freed receive buffers for reuse.
+    """Make glibc keep up to 6 MiB of freed receive buffers for reuse.
 
-    Data arrives in blocks of 256 KiB. glibc trims its heap when the free top exceeds twice the
+    Data arrives in blocks of up to 1 MiB. glibc trims its heap when the free top exceeds twice the
     largest block freed so far, initially twice 128 KiB. Every chunk is then faulted in again:
     12,000 page faults for a 40 MB model, up to half the time of an exchange. Allocating and freeing
     one larger block raises the threshold (mallopt(3), M_MMAP_THRESHOLD). The block is never
@@ -161,6 +161,7 @@ class Incoming:
 
     Args:
         content: the HTTP body, positioned after the header.
+        transport: of its connection.
         head: the decoded header.
         buffer: (head.payload_bytes,) uint8.
         traffic: counts the bytes received.
@@ -170,12 +171,14 @@ class Incoming:
     def __init__(
         self,
         content: aiohttp.StreamReader,
+        transport: asyncio.Transport | None,
         head: wire.Head,
         buffer: Bytes,
         traffic: Traffic,
         deadline: TransferDeadline | None = None,
     ) -> None:
         self._content = content
+        self._transport = transport
         self._head = head
         self._buffer = buffer
         self._filled = 0
@@ -183,38 +186,55 @@ class Incoming:
         self._traffic = traffic
         self._deadline = deadline
         awaited = payload_of(head.packet.body)
-        self._ends = iter(
-            [codec_of(awaited.codec).nbytes(at.stop) for at in chunks(awaited.size)]
-            if awaited is not None and buffer.size
-            else []
-        )
+        codec = codec_of("float32" if awaited is None else awaited.codec)
+        self._chunk_bytes = codec.nbytes(CHUNK)
+        self._needs_decoding = not codec.in_place
 
     async def chunk(self) -> int:
-        """Receive and check one chunk; return the total bytes checked, or 0 after the last.
+        """Receive and check at least one chunk; return the total bytes checked, 0 after the last.
 
         Raises:
-            WireError: the payload ends early, goes on too long, or has a value that is not finite.
+            WireError: the payload ends early, or has a value that is not finite.
         """
-        end = next(self._ends, 0)
-        view, total = self._buffer.data, self._buffer.nbytes
-        if self._deadline is not None and end > self._filled:
+        start, total = self._checked, self._buffer.nbytes
+        if start == total:
+            return 0
+        end = min(start + self._chunk_bytes, total)
+        if self._filled >= end:
+            await asyncio.sleep(0)  # no read will let other tasks run
+        elif self._deadline is not None:
             self._deadline.extend(end - self._filled)
-        if end and self._checked:
-            await asyncio.sleep(0)  # a read does not yield while data is buffered
         while self._filled < end:
-            with _closed_is_reset():
-                chunk = await self._content.readany()
-            if not chunk:
+            data = await self._read(min(total - self._filled, CHUNK_BYTES))
+            if not data:
                 raise WireError(f"payload ended after {self._filled} of {total} bytes")
-            if self._filled + len(chunk) > total:
-                raise WireError(f"payload is longer than {total} bytes")
-            view[self._filled : self._filled + len(chunk)] = chunk
-            self._filled += len(chunk)
-            self._traffic.bytes_in += len(chunk)
-        if end:
-            wire.check_finite(self._head, self._buffer[self._checked : end])
-            self._checked = end
+            self._buffer.data[self._filled : self._filled + len(data)] = data
+            self._filled += len(data)
+            self._traffic.bytes_in += len(data)
+        if not self._needs_decoding:  # then all that one read brings is mixed in a millisecond
+            end = (
+                total if self._filled == total else self._filled - self._filled % self._chunk_bytes
+            )
+        wire.check_finite(self._head, self._buffer[start:end])
+        self._checked = end
         return end
+
+    async def _read(self, nbytes: int) -> bytes:
+        """Read up to so many bytes, if possible in one turn of the event loop.
+
+        asyncio takes 256 KiB from a socket at once, and a turn costs more than copying those. Its
+        undocumented limit is raised only meanwhile, so that strangers get no larger buffers.
+        """
+        transport: Any = self._transport
+        usual = getattr(type(transport), "max_size", nbytes)
+        if nbytes > usual:
+            transport.max_size = nbytes
+        try:
+            with _closed_is_reset():
+                return await self._content.read(nbytes)
+        finally:
+            if nbytes > usual:
+                transport.max_size = usual
 
     async def all(self) -> None:
         """Receive and check all remaining chunks.

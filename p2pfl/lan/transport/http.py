@@ -100,7 +100,8 @@ STALLED_BYTES = 2 << 20
 
 It covers one unread reply chunk (1 MiB, or several copies of 256 KiB with TLS), the parser's
 read-ahead (twice `BUFFER_BYTES`), one further read and two TLS buffers (256 KiB each). Payload
-buffers belong to the service and are not included.
+buffers belong to the service and are not included, nor is the larger read-ahead of a payload that
+it has admitted: at most 3 MiB, and no more than the payload.
 """
 
 
@@ -237,7 +238,7 @@ class HttpTransport:
                     else _new_buffer(0)
                 )
                 reply = head.with_payload(buffer)
-                incoming = Incoming(content, head, buffer, self.traffic)
+                incoming = Incoming(content, response.transport, head, buffer, self.traffic)
                 mixing = begin(reply) if begin is not None else None
                 if mixing is None:
                     await incoming.all()
@@ -298,14 +299,16 @@ class HttpTransport:
 
 
 class _Response(aiohttp.ClientResponse):
-    """A response that remembers the TLS session and endpoints of its connection."""
+    """A response that remembers the transport, TLS session and endpoints of its connection."""
 
+    transport: asyncio.Transport | None = None
     tls: ssl.SSLObject | None = None
     ends: Endpoints | None = None
 
     async def start(self, connection: aiohttp.connector.Connection) -> aiohttp.ClientResponse:
         """Record them now: a small response releases its connection before the caller sees it."""
         if connection.transport is not None:
+            self.transport = connection.transport
             self.tls = connection.transport.get_extra_info("ssl_object")
             self.ends = endpoints_of(connection.transport)
         return await super().start(connection)
@@ -420,7 +423,9 @@ class _Handlers:
                 return web.Response(status=HTTPStatus.SERVICE_UNAVAILABLE, text="too many pulls\n")
             with self._service.room(head.payload_bytes, packet.sender) as buffer:
                 # the service has now accepted the claimed length
-                incoming = Incoming(request.content, head, buffer, traffic, deadline)
+                incoming = Incoming(
+                    request.content, request.transport, head, buffer, traffic, deadline
+                )
                 packet = head.with_payload(buffer)
                 if head.payload_bytes <= SMALL_BYTES or self._service.needs_whole_payload:
                     await incoming.all()

@@ -218,6 +218,16 @@ async def test_a_large_payload_arrives_intact_in_the_given_buffer_and_is_counted
     assert boris.arriving == 0
 
 
+@pytest.mark.parametrize("at", [0, CHUNK, 3 * CHUNK - 1, BIG - 1])
+async def test_every_chunk_is_checked_however_many_arrive_at_once(at: int) -> None:
+    back, work = encoded(BIG), Work()
+    back.values()[at] = np.nan
+    async with two(FakeService(lambda _: Flow(11, 1, 0.5, 0.0, back))) as (client, server):
+        with pytest.raises(WireError, match="not finite"):
+            await client.request(server.address, packet(exchange(encoded(8))), begin=work)
+    assert work.steps <= at // CHUNK
+
+
 async def test_a_refusal_comes_before_the_payload_is_read() -> None:
     boris = FakeService(refuses=Refused(Reason.LAYOUT, "other model"))
     async with two(boris) as (client, server):
