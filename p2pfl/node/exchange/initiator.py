@@ -498,7 +498,8 @@ class Initiator:
             self.spawn(self._acknowledge(peer), name=f"ack {peer[:8]}")
 
     async def _acknowledge(self, peer: str) -> None:
-        await self.rpc.call(peer, Probe())
+        if peer not in self.state.open_exchanges.busy_peers():  # or that request does it
+            await self.rpc.call(peer, Probe())
 
 
 def _compute_digest(snapshot: Snapshot) -> Iterator[None]:

@@ -4,7 +4,16 @@ import asyncio
 
 import pytest
 
-from p2pfl.core.wire.messages import Busy, Exchange, QueryOutcome, Reason, Refused, Rumour, Status
+from p2pfl.core.wire.messages import (
+    Busy,
+    Exchange,
+    Probe,
+    QueryOutcome,
+    Reason,
+    Refused,
+    Rumour,
+    Status,
+)
 from p2pfl.errors import PeerTimeout, PeerUnreachable
 from p2pfl.node.exchange.initiator import Attempt
 from tests.node.quiet import outcomes, quiet_nodes
@@ -171,3 +180,14 @@ async def test_a_large_flow_is_acknowledged_without_waiting_for_the_next_probe(s
     assert a1.state.reply_cache.nbytes > 1 << 20
     await asyncio.sleep(0.1)
     assert a1.state.reply_cache.nbytes == 0
+
+
+@virtual
+async def test_each_part_acknowledges_the_one_before_it(swarm, monkeypatch):
+    monkeypatch.setattr("p2pfl.node.exchange.initiator.PART_VALUES", 300_032)
+    config = {"gossip": {"codec": "float32", "part": 1.0}, "membership": {"probe_interval_s": 600}}
+    a1, b2 = await quiet_nodes(swarm, size=900_000, around=Faulty, **config)
+    b2.transport.kinds = Probe
+    await b2.initiator.exchange(a1.id)
+    assert (a1.state.mixes, b2.transport.failures) == (3, 0)
+    assert a1.state.reply_cache.nbytes < 2 * 4 * 300_000
