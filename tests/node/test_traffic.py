@@ -195,11 +195,16 @@ async def test_a_robust_node_gets_whole_models_from_one_that_prefers_near(swarm)
 
 
 @pytest.mark.slow
-def test_private_nodes_learn_through_near():
-    node = {"privacy": {"epsilon": 8, "steps": 100, "hours": 0}, "gossip": {"codec": "near"}}
-    keys = {"partition": "dirichlet:0.5", "node": node, "duration": {"seconds": 12}}
-    swarms = [Swarm("digits-linear", 3, seed, **keys) for seed in range(3)]  # 10 points apart
-    assert np.mean([nodes.trace.final_accuracy for nodes in swarms]) > 0.8
+def test_private_nodes_learn_as_much_through_near_as_through_float32():
+    def accuracies(codec):
+        node = {"privacy": {"epsilon": 8, "steps": 100, "hours": 0}, "gossip": {"codec": codec}}
+        keys = {"partition": "dirichlet:0.5", "node": node, "duration": {"seconds": 12}}
+        return [Swarm("digits-linear", 3, seed, **keys).trace.final_accuracy for seed in range(3)]
+
+    near = accuracies("near")
+    # seeds lie ten points apart in any codec, so each is compared with itself
+    assert near == pytest.approx(accuracies("float32"), abs=0.015)
+    assert np.mean(near) > 0.8
 
 
 @virtual
