@@ -80,6 +80,8 @@ class LinkPolicy:
         is_worth_a_trial = links.slow_bytes_per_s(size) > 0 and size <= LARGE_VALUES
         self._is_untried = config.codec == AUTO and not is_robust and is_worth_a_trial
         self._trial_bytes = min(_TRIAL_BYTES, round_trip_nbytes(NEAR, size))
+        # Nothing says yet that compression pays, unless it makes a whole exchange of the trial.
+        self._compresses_trial = self._trial_bytes < _TRIAL_BYTES
 
     # --- what to send ---------------------------------------------------------------------------
 
@@ -134,7 +136,7 @@ class LinkPolicy:
             elif link and link.headroom:
                 rate = math.inf
             if self._is_untried and rate == math.inf and self._may_jam():
-                rate, budget = 0.0, self._trial_bytes
+                rate, budget = 0.0 if self._compresses_trial else rate, self._trial_bytes
             if plan_bytes_per_s is not None:
                 rate = 0.0
                 budget = min(budget, _PLAN_EVERY_S * plan_bytes_per_s)
@@ -220,12 +222,13 @@ class LinkPolicy:
     def _on_transfer(self, peer: str, sent: Encoded, nbytes: int, seconds: float) -> None:
         link = self._times.of(peer)
         cpu_s = _CPU_MARGIN * self._cpu_s(peer, sent.codec, sent.size)
-        is_trial = self._is_untried and sent.codec != "float32"
+        is_trial = self._is_untried and (sent.codec != "float32" or sent.size < self._size)
         self._is_untried = False
         if is_trial and seconds - cpu_s < _TRIAL_S:
             return  # it was too small to measure so fast a line
         if is_trial and seconds - cpu_s < 2 * link.latency_s:  # the latency hides the rate
             self._trial_bytes *= _TRIAL_GROWTH
+            self._compresses_trial = True
             self._is_untried = self._trial_bytes < links.FIRST_BYTES
             return
         is_cpu_bound = seconds < cpu_s

@@ -46,9 +46,18 @@ def test_a_busy_processor_at_either_end_is_not_taken_for_a_slow_link(size, loads
     link = Link(size, *loads)
     choices = link.exchanges(40, LOOPBACK)
     assert round_trip_nbytes(choices[0].codec, int(choices[0].share * size)) <= 1 << 18
-    assert {choice.codec for choice in choices[1:]} == {"float32"}  # after the first, small trial
+    assert {choice.codec for choice in choices} == {"float32"}
     assert {choice.share for choice in choices[8:]} == {1}
     assert not link.times.is_slow
+
+
+@pytest.mark.parametrize("latency_s", [0.0, 0.3])
+def test_a_slow_link_is_compressed_after_one_small_trial(latency_s):
+    link = Link(100_000)
+    link.times.of("peer").latency_s = latency_s
+    trial, second = link.exchanges(2, 50e3)
+    assert round_trip_nbytes(trial.codec, int(trial.share * link.size)) <= 1 << 14
+    assert second.codec == "near"
 
 
 @pytest.mark.parametrize("load", [IDLE, BUSY])
