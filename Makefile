@@ -118,7 +118,7 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 
 bench: install  ## the figures of docs/benchmarks.md that need no data of yours
-	@for script in race optimizer ablation beta weighting privacy report_auc \
+	@for script in race departures optimizer ablation beta weighting privacy report_auc \
 			exchange footprint models simulator small_model; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 	$(BIN)/python benchmarks/sealing.py --from 8700

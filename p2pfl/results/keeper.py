@@ -149,6 +149,18 @@ class Keeper:
         name, reason = choose(latest, *kept.values())
         return Result(name, reason, kept.get(name) or latest, partial(self._read, name))
 
+    def result_beside_idle_sites(self) -> Result | None:
+        """Return this run's shared model, if it is the result while a site's rate is near zero.
+
+        Such a site still signs, so seals would otherwise follow the others as they forget its data.
+        Robust sites sign only a model that is near their own.
+        """
+        if not self.shared.idle() or self._state.robust is not None:
+            return None
+        result = self.choose(sealed=False)
+        is_of_run = result.provenance.run == self.shared.run_number
+        return result if result.name == SHARED and is_of_run else None
+
     def default(self) -> str:
         """Name the node's result."""
         return self.choose().name

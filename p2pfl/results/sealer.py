@@ -23,6 +23,7 @@ from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import SITES_MAX, Seal, pack
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, WireError
+from p2pfl.node.result import Result
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.stop import Finished
 from p2pfl.node.work import Serial, frozen_copy
@@ -64,6 +65,7 @@ class Sealer:
         serial: runs the learner between its steps.
         finished: returns why the node has nothing more to learn; empty if it has.
         has_outgrown_seal: returns whether its sealed model is from before most of the learning.
+        model_of_all: returns an earlier model that is to be sealed in place of the present one.
         on_run: is told the number of the run, for the provenance of the models that are kept.
         credit: knows who has trained the node's weights.
         differs: returns whether a member's model has other settings, and so cannot mix.
@@ -91,6 +93,7 @@ class Sealer:
     clock: Clock
     finished: Callable[[], str]
     has_outgrown_seal: Callable[[], bool]
+    model_of_all: Callable[[], Result | None]
     on_run: Callable[[int], None]
     credit: Credit
     differs: Callable[[str], bool]
@@ -423,6 +426,12 @@ class Sealer:
         has_all = self.credit.of_mean >= self.credit.keys()
         weights = state.swarm_model() if is_in_company and has_all else state.x
         trained_by = self.trained_by()  # a flow during the copy is only in a part of it
+        age = state.age
+        if kept := self.model_of_all():
+            weights, age = kept.weights, kept.age
+            trained_by = {
+                n: name for n, name in trained_by.items() if n in kept.provenance.contributors
+            }
         frozen = await frozen_copy(weights, self.copies.scratch)
         model = self.copies.add(frozen)
         overhead = _ROUND_BYTES + _STATEMENTS_PER_ROUND * self._statements.nbytes
@@ -430,7 +439,7 @@ class Sealer:
             overhead = min(overhead, 2 * frozen.nbytes)
         cost = 2 * frozen.nbytes + overhead
         sealing.pace.on_proposal(state.own_steps, self._situation().traffic_bytes, cost)
-        candidate = self._proposer.fresh_candidate(model, trained_by)
+        candidate = self._proposer.fresh_candidate(model, trained_by, age)
         return Proposal(candidate, model, drafts=self._answers.drafts_among(candidate.sites))
 
     def _next_draft(self, draft: Proposal) -> Proposal:

@@ -35,7 +35,6 @@ from p2pfl.node.work import copy_of
 from p2pfl.ports import Checkpoint, Clock, Evaluation, Learner, ModelStore
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore
-from p2pfl.results.rules.activity import Activity
 from p2pfl.results.rules.contributors import Contributors
 
 TICK_S = 0.5
@@ -96,7 +95,8 @@ class SharedModel:
             model = _without_weights(saved.provenance)
         self.model = model
         self.outdated: Provenance | None = None
-        self.contributors = Contributors(me, model.provenance.contributors if model else {})
+        last = model.provenance.contributors if model else {}
+        self.contributors = Contributors(me, last, peers, clock())
         before = saved.provenance
         score = before.score and replace(before.score, is_exact=False)
         self.scores = {LATEST: before.own_score, before.present: score}
@@ -104,9 +104,7 @@ class SharedModel:
         self._is_written = False
         self._is_lent = False
         self._is_together = model is not None and saved.provenance.is_shared
-        self._is_churning = False
         self._late_updates = 0
-        self._activity = Activity(me, peers, clock())
         self._mixes_at_copy = state.mixes
         self._whole_at = math.inf
         self._observed_age = state.age
@@ -187,12 +185,11 @@ class SharedModel:
             run=self.run_number,
             has_mean=has_mean,
             own_score=self.scores[LATEST] if has_mean else None,
-            is_churning=has_mean and self._activity.come_and_go(names, self._clock()),
         )
 
     def _has_mean(self) -> bool:
         is_shared = self.model is not None and not self._steps_apart()
-        is_in_company = is_shared or self._activity.has_company
+        is_in_company = is_shared or self.contributors.has_company
         return is_in_company and self._state.mean.is_current(self._state.age)
 
     def _steps_apart(self) -> int:
@@ -203,9 +200,13 @@ class SharedModel:
         is_mixing = state.mean.is_current(state.age) or state.robust is not None
         # members that stop after they have mixed the last update have missed nothing
         has_missed_nobody = state.age == state.mean.age == self._age_with_all
-        are_training = self._activity.are_training(self.model.provenance.contributors)
-        is_usual = has_missed_nobody or (is_mixing and are_training)
+        is_usual = has_missed_nobody or (is_mixing and self.contributors.are_training)
         return 0 if self._is_together and (gap == 0 or is_usual) else max(gap, 1)
+
+    def idle(self) -> set[str]:
+        """Return the members whose learning rate is too low for their steps to count."""
+        schedule = self._state.rule.schedule
+        return {*schedule.idle_peers, *([self._me] if schedule.is_idle else [])}
 
     def observe(self) -> None:
         """Note who is here and who has trained, and give up waiting for those who stay away."""
@@ -213,21 +214,22 @@ class SharedModel:
         age = self._state.age
         own = Peer(self._me, self._config.name, self._state.own_steps, is_member=True)
         members = [own, *self._peers.peers()]
-        names = self.model.provenance.contributors if self.model else {}
+        contributors = self.contributors
         # the last update, its exchange and a peer's goodbye can all fall between two observations
-        were_training = self._activity.are_training(names)
-        self._activity.observe(members, now)
-        if were_training or self._activity.are_training(names):
+        were_training = contributors.are_training
+        has_joined = contributors.observe(members, now, self.idle())
+        if were_training or contributors.are_training:
             self._age_with_all = age
-        has_joined = self.contributors.observe(members, now)
         shared = self.model
         if shared is not None and has_joined and self._is_unwritten():
             self.add_to_history()  # the newcomer may spoil the model
         if shared is not None and self.contributors.last:
             is_replaced = is_behind(self._observed_age, age, _CATCH_UP_SHARE)
-            is_overdue = self._is_overdue(shared)
-            if is_replaced or is_overdue or is_negligible(shared.provenance, self.latest()):
-                self.contributors.regroup()
+            is_outgrown = not contributors.are_training and is_negligible(
+                shared.provenance, self.latest(), contributors.missing
+            )
+            if is_replaced or is_outgrown or self._is_overdue(shared):
+                contributors.regroup()
         self._observed_age = age
 
     async def copy_if_shared(self) -> None:
@@ -235,27 +237,19 @@ class SharedModel:
 
         A member's count of steps arrives with the first part of its model. So where models travel
         in parts, the copy is taken again once the rest has followed.
-
-        Where members come and go, all may last have trained together long ago. A goodbye then
-        keeps the mean that users were getting, and the earlier copy goes into the history.
         """
         self.observe()
         if self._clock() - self._updated_at > _IDLE_CYCLES * self._state.cycle_s + TICK_S:
             self.contributors.on_idle()
         state, mean = self._state, self._state.mean
-        names, was_churning = self.contributors.last, self._is_churning
-        self._is_churning = self._activity.come_and_go(names, self._clock())
-        if was_churning and self._activity.have_parted(names) and mean.is_current(state.age):
-            self.add_to_history()
-            await self._copy()
-        elif state.mixes > self._mixes_at_copy and self.contributors.have_trained:
+        if state.mixes > self._mixes_at_copy and self.contributors.have_trained:
             self.contributors.advance()
             self._mixes_at_copy = state.mixes
             self._whole_at = mean.models_seen + 1 if mean.is_in_parts else math.inf
             await self._copy()
         elif mean.models_seen >= self._whole_at:
             self._whole_at = math.inf
-            if names and state.age == self._age_with_all:
+            if self.contributors.last and state.age == self._age_with_all:
                 await self._copy()
 
     async def _copy(self) -> None:

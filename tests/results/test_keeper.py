@@ -23,6 +23,7 @@ from p2pfl.node.status import describe
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.testing import Swarm
 from tests.node.swarm import NAMES, Quadratic, targets, virtual
+from tests.node.test_schedule import Decayed
 
 PACE = {"cycle_min_s": 0.25, "evaluate_every_s": 1.0}
 
@@ -354,22 +355,25 @@ async def test_where_members_come_and_go_only_a_goodbye_stops_the_mean(swarm, tm
     age_at_goodbye = nodes[0].state.age
     await swarm.stop("b2")
     assert await default_while_away(5) == "shared"
-    assert age_at_goodbye <= nodes[0].keeper.shared.model.age < 1.1 * age_at_goodbye
+    assert 0.95 * age_at_goodbye <= nodes[0].keeper.shared.model.age < 1.1 * age_at_goodbye
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("members", "default"), [(4, "shared"), (5, "mean")])
+@pytest.mark.parametrize(("members", "waited_s"), [(3, 12), (6, 6)])
 @virtual
-async def test_members_that_sleep_in_turn_are_waited_for_only_if_they_are_few(
-    swarm, tmp_path, members, default
+async def test_a_member_is_waited_for_until_it_has_done_under_a_twentieth_of_the_training(
+    swarm, tmp_path, members, waited_s
 ):
-    named = zip(NAMES, targets(members), strict=False)
-    nodes = [start(swarm, tmp_path, name, Quadratic(x)) for name, x in named]
-    for asleep, seconds in ((None, 3), (1, 10), (None, 3), (2, 10), (None, 3), (3, 8)):
-        for place, node in enumerate(nodes):
-            node.transport.is_unplugged = node.transport.is_asleep = place == asleep
-        await asyncio.sleep(seconds)
-    assert nodes[0].keeper.default() == default
+    for name, x in zip(NAMES, targets(members), strict=False):
+        start(swarm, tmp_path, name, Quadratic(x)).learner.evaluation_steps = None
+    await asyncio.sleep(2)
+    await swarm.stop("b2")
+    await asyncio.sleep(0.7 * waited_s - 2)
+    assert swarm.nodes["a1"].result().name == "shared"
+    await asyncio.sleep(0.7 * waited_s)
+    assert swarm.nodes["a1"].result().name == "mean"
+    await swarm.stop("a1")
+    assert list_models(tmp_path / "a1").default == "mean"
 
 
 @virtual
@@ -440,3 +444,41 @@ def test_a_simulation_scores_and_returns_the_model_that_nodes_hand_out():
     assert nodes.accuracy > together - 0.02 > nodes.trace.latest_accuracy + 0.05
     weights = np.concatenate([array.ravel() for array in nodes.models["n1"].values()])
     assert learner().evaluate(weights).accuracy == pytest.approx(nodes.accuracy)
+
+
+async def until_bens_rate_is_zero(swarm, folder, **options):
+    """Their common optimum is 0; return both nodes, and the age at that moment."""
+    sites = {"a1": Decayed(1.0, 0.01), "b2": Decayed(-1.0, 0.01)}
+    for site in sites.values():
+        site.evaluation_steps = None  # or their scores would guard the result
+    options["train"] = {"cycle_min_s": 0.1}
+    nodes = [start(swarm, folder, *site, **options) for site in sites.items()]
+    await asyncio.sleep(8)
+    sites["b2"].learning_rate = 0.0
+    return nodes, nodes[0].state.age
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_member_whose_rate_is_zero_counts_as_gone_until_it_rises(swarm, tmp_path):
+    nodes, age = await until_bens_rate_is_zero(swarm, tmp_path)
+    await asyncio.sleep(12)
+    for node in nodes:
+        assert node.result().age == pytest.approx(age, rel=0.1)
+        assert abs(node.result().weights[0]) < 0.1 < 0.5 < node.state.x[0]
+    nodes[1].learner.learning_rate = 0.01
+    await asyncio.sleep(5)
+    assert [node.result().name for node in nodes] == ["mean", "mean"]
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_run_does_not_seal_a_model_that_has_forgotten_such_a_member(swarm, tmp_path):
+    stop = {"members": 2, "minutes": 0.33}
+    nodes, age = await until_bens_rate_is_zero(swarm, tmp_path, seal=True, stop=stop)
+    await asyncio.sleep(30)
+    for node in nodes:
+        result = node.result()
+        assert result.provenance.sealed.seal.is_complete
+        assert result.age == pytest.approx(age, rel=0.1)
+        assert abs(result.weights[0]) < 0.1 < 0.5 < node.state.x[0]

@@ -149,7 +149,7 @@ class Provenance:
         trained_by: names by id of all who have trained it in that run; known to a node that seals.
         has_mean: it describes a checkpoint whose estimate of the mean stands for the swarm. `score`
             is then that of the estimate, and `own_score` that of the node's own model.
-        is_churning: members were coming and going, so the missing ones are not waited for.
+        is_churning: written only by p2pfl 0.6, where the missing members were not waited for.
     """
 
     at: float
@@ -256,9 +256,13 @@ def supersedes(model: Provenance, shared: Provenance) -> bool:
     return model.at >= shared.at and (model.is_shared or not model.contributors)
 
 
-def is_negligible(shared: Provenance, later: Provenance) -> bool:
-    """Whether the swarm parted before it had learnt much, as when a member only looked in."""
-    if not is_behind(shared.age, later.age, NEGLIGIBLE_AGE):
+def is_negligible(shared: Provenance, later: Provenance, missing: float = 1.0) -> bool:
+    """Whether the members that are gone did hardly any of the training, as if they only looked in.
+
+    Args:
+        missing: their share of those who trained `shared`; above 0.
+    """
+    if not is_behind(shared.age, later.age, NEGLIGIBLE_AGE / missing):
         return False
     gained = gain(later, shared)
     return gained is None or gained > _LARGE_GAIN

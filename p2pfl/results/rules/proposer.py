@@ -61,14 +61,14 @@ class Proposer:
         is_due = sealing.pace.is_due(situation.steps, traffic_bytes, situation.now)
         return Step.FRESH if (is_due or sealing.is_wanted()) and sealing.can_seal() else None
 
-    def fresh_candidate(self, model: bytes, trainers: Mapping[str, str]) -> Candidate:
+    def fresh_candidate(self, model: bytes, trainers: Mapping[str, str], age: int) -> Candidate:
         """Return the candidate for `Step.FRESH`, with these weights and their trainers by id."""
         sealing, situation = self._sealing, self._sealing.situation
         self._proposed_at = situation.now
         return self._candidates.fresh(
             model,
             trainers,
-            age=situation.age,
+            age=age,
             today=situation.today,
             drops_missing=sealing.phase is Phase.ENDING and sealing.misses_only_visitors(),
             best=sealing.seals.best,

@@ -101,7 +101,9 @@ class Swarm:
             case Step.FRESH:
                 site.pace.on_proposal(site.situation.steps, 0, 0)
                 trainers = {node: one.name for node, one in self.statements.items()}
-                candidate = proposer.fresh_candidate(self.now.to_bytes(32), trainers)
+                candidate = proposer.fresh_candidate(
+                    self.now.to_bytes(32), trainers, site.situation.age
+                )
             case Step.FINAL:
                 candidate = proposer.final_candidate()
             case _:
