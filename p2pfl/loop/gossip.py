@@ -19,6 +19,7 @@ from p2pfl.loop.learner import ArrayWeights, LoopLearner
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
 from p2pfl.ports import Checkpoint, Evaluation
+from p2pfl.support.pages import page_out
 from p2pfl.support.text import one_line
 
 log = logging.getLogger(__name__)
@@ -186,7 +187,9 @@ class GossipLoop:
         """See `Loop`."""
         weights = self._synced if self._last_shown is None else self._last_shown.weights
         if weights is None and self._keeper.is_best(found):
-            weights = self._weights.read()
+            room = self._thread.node.scratch(self._state.x.nbytes)
+            weights = self._weights.read(room.view("float32"))
+            page_out(weights)
         self._thread.report(found, weights, self._last_shown)
 
     def close(self, cause: CloseCause, *, sync: bool) -> None:

@@ -419,6 +419,7 @@ class Node:
                 recorder=self.recorder,
                 clock=self.clock,
                 executor=self._executor,
+                scratch=self.scratch,
                 saved=saved,
             )
         self.checkpointer = Checkpointer(

@@ -61,15 +61,16 @@ class Serial:
 async def copy_of(weights: Vector, out: Vector | None = None) -> Vector:
     """Copy a model, (d,) float32, without holding up the event loop; into `out` if given."""
     copy = np.empty_like(weights) if out is None else out
-
-    def by_chunks() -> Iterator[None]:
-        for at in chunks(weights.size):
-            copy[at] = weights[at]
-            page_out(copy)
-            yield
-
-    await drive(by_chunks())
+    await drive(copying(weights, copy))
     return copy
+
+
+def copying(weights: Vector, out: Vector) -> Iterator[None]:
+    """Return the work of copying a model, (d,) float32."""
+    for at in chunks(weights.size):
+        out[at] = weights[at]
+        page_out(out)
+        yield
 
 
 async def frozen_copy(weights: Vector, scratch: Scratch) -> Vector:

@@ -31,8 +31,8 @@ from p2pfl.core.results.provenance import (
 )
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.result import Result
-from p2pfl.node.work import copy_of
-from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelStore
+from p2pfl.node.work import frozen_copy
+from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelStore, Scratch
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore
 from p2pfl.results.rules.score_watch import ScoreWatch
@@ -69,6 +69,7 @@ class Keeper:
         recorder: Recorder,
         clock: Clock,
         executor: Executor,
+        scratch: Scratch,
         saved: Checkpoint,
     ) -> None:
         self.watch = ScoreWatch()
@@ -79,6 +80,7 @@ class Keeper:
         self._recorder = recorder
         self._clock = clock
         self._executor = executor
+        self._scratch = scratch
         self._writer = ModelWriter(
             config=config,
             store=store,
@@ -89,7 +91,12 @@ class Keeper:
         )
         shared, self._best = store.earlier(saved)
         self.results = ResultStore(
-            config=config, store=store, writer=self._writer, state=state, learner=learner
+            config=config,
+            store=store,
+            writer=self._writer,
+            state=state,
+            learner=learner,
+            scratch=scratch,
         )
         self.shared = SharedModel(
             me=me,
@@ -194,7 +201,7 @@ class Keeper:
         if choice == MEAN or (choice == SHARED and latest.is_shared):
             if not latest.has_mean:
                 return None
-            return self.results.model(await copy_of(self.present()), latest)
+            return self.results.model(await frozen_copy(self.present(), self._scratch), latest)
         if choice == LATEST:
             return None
         if choice == SHARED and self.has(SHARED):

@@ -12,7 +12,8 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import SEALED, Provenance, Score, Sealed
 from p2pfl.core.results.seal import Seal
 from p2pfl.errors import ConfigError
-from p2pfl.ports import Checkpoint, Evaluation, Learner, ModelStore
+from p2pfl.node.work import copying
+from p2pfl.ports import Checkpoint, Evaluation, Learner, ModelStore, Scratch
 from p2pfl.results.model_writer import ModelWriter
 
 
@@ -32,6 +33,7 @@ class ResultStore:
         writer: ModelWriter,
         state: GossipState,
         learner: Learner,
+        scratch: Scratch,
     ) -> None:
         self._config = config
         self._store = store
@@ -41,6 +43,11 @@ class ResultStore:
         self.sealed: Checkpoint | None = None
         with suppress(ConfigError):
             self.sealed = store.load(SEALED) if store.is_enabled else None
+        if self.sealed is not None:
+            weights = scratch(self.sealed.weights.nbytes).view("float32")
+            for _ in copying(self.sealed.weights, weights):
+                pass
+            self.sealed = replace(self.sealed, weights=weights)
 
     def today(self) -> float:
         """Return the Unix seconds by which stored models are dated."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from itertools import islice
 
 import numpy as np
 import torch
@@ -37,6 +38,7 @@ from p2pfl.learning.pytorch.outputs import module_outputs
 from p2pfl.learning.pytorch.settings import ModuleSettings
 from p2pfl.learning.pytorch.tensors import NamedTensors, abbreviated
 from p2pfl.ports import State
+from p2pfl.support.pages import page_out
 
 FROZEN_BYTES_MAX = 512 << 20
 """A larger frozen base is not copied to the state directory, and so not into exported files."""
@@ -157,7 +159,7 @@ class ModuleWeights:
         """Copy the shared values into `out` or a new vector, (d,) float32."""
         if out is None:
             out = np.empty(self.layout.size, np.float32)
-        for name, view in self._views(out).items():
+        for name, view in self._each(out):
             view.copy_(self[name.removesuffix(SQRT)])
             if name.endswith(SQRT):
                 view.sqrt_()
@@ -167,7 +169,7 @@ class ModuleWeights:
     def write(self, vector: Vector, *, read_back: bool = False) -> None:
         """Set the shared values from (d,) float32; `read_back` rounds it to what the module has."""
         with unmerged(self._adapters):
-            for name, view in self._views(vector).items():
+            for name, view in self._each(vector):
                 tensor = self[name.removesuffix(SQRT)]
                 stored = _stored(name, view, tensor.dtype)
                 overwrite(tensor, stored)
@@ -177,8 +179,8 @@ class ModuleWeights:
     @torch.no_grad()
     def edits(self, written: Vector) -> dict[str, Tensor]:
         """The shared parameters that have moved since `write`, each with its move."""
-        views = self._views(written)
-        moves = ((name, self[name] - views[name].to(self[name])) for name in self._trained)
+        views = islice(self._each(written), len(self._trained))
+        moves = ((name, self[name] - view.to(self[name])) for name, view in views)
         return {name: move for name, move in moves if move.any()}
 
     @torch.no_grad()
@@ -267,6 +269,13 @@ class ModuleWeights:
     def wait(self) -> None:
         """Wait for the work that is queued on an accelerator."""
         self[self._trained[0]].detach().reshape(-1)[:1].cpu()
+
+    def _each(self, vector: Vector) -> Iterator[tuple[str, Tensor]]:
+        """The items of `_views`; a vector in a file is never in memory as a whole."""
+        for item in self._views(vector).items():
+            yield item
+            if vector.size > CHUNK:
+                page_out(vector)
 
     def _views(self, vector: Vector) -> dict[str, Tensor]:
         entries = self.layout.entries

@@ -41,7 +41,7 @@ from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.aggregator import Aggregator
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.stop import Finished, stop_reason
-from p2pfl.node.work import copy_of, drive
+from p2pfl.node.work import copy_of, drive, frozen_copy
 from p2pfl.ports import Clock, Evaluation, Executor, Learner, Scratch, Update, in_memory
 from p2pfl.support.pages import page_out
 
@@ -456,7 +456,7 @@ class Trainer:
         state, keeper, age = self.state, self.keeper, self.state.age
         present = keeper.present() if keeper else state.swarm_model()
         name = LATEST if present is state.x else MEAN
-        weights = await copy_of(present)
+        weights = await frozen_copy(present, self.scratch)  # it may be kept as the best
         if (found := await self._measure(weights)) is None:
             return
         of_kept = None
@@ -480,6 +480,7 @@ class Trainer:
         except (LearnerError, TaskError) as error:
             self._fault_once("evaluation", str(error))
             return None
+        page_out(weights)
         self._fault_once("evaluation", found.fault)
         return found
 
