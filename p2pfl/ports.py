@@ -197,6 +197,7 @@ class Learner(Protocol):
         schedule: is told its learning rates, if its updates do not state their true mean.
         examiner: of models that are sealed; without one they are only evaluated.
         samples: size of the training data; 0 if it is not known.
+        training_bytes: of the CPU's memory that its steps will take besides; 0 if not known.
         evaluation_steps: estimated cost of `evaluate`, in local steps; None if it is never called.
         reload_every_s: pause between calls of `reload`.
     """
@@ -215,6 +216,7 @@ class Learner(Protocol):
     schedule: SharedSchedule | None = None
     examiner: Examiner | None = None
     samples: int = 0
+    training_bytes: int = 0
     evaluation_steps: float | None = 0.0
     reload_every_s: float | None = None
 

@@ -24,6 +24,7 @@ from p2pfl.build.run_report import report_page
 from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import DeviceConfig
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
+from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import NetworkError
@@ -44,16 +45,16 @@ from p2pfl.lan.storage.identity import (
 )
 from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.lan.storage.kept_models import ModelDirectory
-from p2pfl.lan.storage.scratch import ScratchFiles
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import Worker, background
 from p2pfl.node import Node
+from p2pfl.node.memory import check_memory, needed_bytes
 from p2pfl.node.model_change import convert_checkpoint
 from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.status import describe
 from p2pfl.node.training.kept_models import KeptModels
-from p2pfl.ports import Checkpoint, Discovery, Transport
+from p2pfl.ports import Checkpoint, Discovery, Scratch, Transport, in_memory, with_defaults
 from p2pfl.support import system
 from p2pfl.support.atomic_write import atomic_write
 
@@ -122,6 +123,7 @@ async def assemble(
     Raises:
         ConfigError: the certificate, the deny list or TensorBoard's directory cannot be used.
         StateError: the state directory cannot be used.
+        OutOfMemoryError: the node would not fit; nothing was written.
         NetworkError: a port is taken.
     """
     config, role = ready.config, ready.role
@@ -132,6 +134,7 @@ async def assemble(
             lasting = Lasting(stack.enter_context(ExitStack()))
         if ready.budget is not None:
             stack.callback(ready.budget.close)
+        memory_estimate_bytes = _estimate_memory(ready)
         journal = SqliteJournal(path / JOURNAL)
         dashboard = DashboardState(journal)
         network = _open_network(ready, path, dashboard, lasting, stack)
@@ -161,7 +164,8 @@ async def assemble(
             clock=time.monotonic,
             executor=stack.enter_context(closing(Worker())),
             learner_executor=stack.enter_context(closing(Worker(threads=1))),
-            scratch=ScratchFiles(path, config.checkpoint_bytes_per_day),
+            scratch=_scratch(ready, path),
+            memory_estimate_bytes=memory_estimate_bytes,
             rng=np.random.default_rng([ready.seed, state.incarnation]),
             saved=disk.saved,
             models=disk.models if role.keeps_models else None,
@@ -195,6 +199,24 @@ async def assemble(
         yield Assembled(node, services)
         lasting.documents = list(node.documents.store)
         lasting.unsaved = disk.checkpoints.unsaved
+
+
+def _estimate_memory(ready: Prepared) -> int | None:
+    """Return the peak that this process will reach, after checking that it may."""
+    config, learner = ready.config, with_defaults(ready.learner)
+    if (memory := device.memory()) is None:
+        return None
+    if config.check_memory:
+        check_memory(config, learner, memory.free_bytes, memory.limit)
+    return memory.resident_bytes + needed_bytes(config, learner)
+
+
+def _scratch(ready: Prepared, path: Path) -> Scratch:
+    if ready.learner.layout.size <= PART_VALUES or not ready.role.keeps_models:
+        return in_memory
+    from p2pfl.lan.storage.scratch import ScratchFiles
+
+    return ScratchFiles(path, ready.config.checkpoint_bytes_per_day)
 
 
 def _remember_data(node: Node, role: Role, path: Path, first_steps: int) -> None:

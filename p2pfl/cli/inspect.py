@@ -279,6 +279,8 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         f"staleness {status['staleness_cycles']:.2f} cycles"
     )
     yield f"traffic    {size_text(status['bytes_in'])} in, {size_text(status['bytes_out'])} out"
+    if estimate := status.get("memory_estimate_bytes"):
+        yield f"memory     about {size_text(estimate)} at the peak, as estimated at the start"
     if status.get("plan_left") is not None:
         yield f"data plan  {size_text(status['plan_left'])} left"
     for member in status["members"]:

@@ -232,6 +232,9 @@ class DeviceConfig(NodeConfig):
     precision: Literal["float32", "bfloat16", "float16"] = Field(
         "float32", description="mixed precision for training a torch model; weights stay float32"
     )
+    check_memory: bool = Field(
+        True, description="refuse to start if the node's estimated memory does not fit"
+    )
     nice: int = Field(
         0,
         ge=-20,

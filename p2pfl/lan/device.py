@@ -1,4 +1,4 @@
-"""Sampling of the device's local time, battery, CPU load and energy use.
+"""Sampling of the device's local time, battery, CPU load, energy use and memory.
 
     time      in the device's time zone
     battery   psutil; a device without battery information counts as on AC
@@ -12,11 +12,12 @@ Unreadable values are reported as unknown. psutil is needed only for battery and
 from __future__ import annotations
 
 import importlib
+import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfl.config import ThrottleConfig
 from p2pfl.errors import ConfigError
@@ -121,3 +122,68 @@ class Energy:
         except (OSError, ValueError):
             self._last_uj = {}
         return self._total_uj / 1e6 if self._last_uj else None
+
+
+class Memory(NamedTuple):
+    """What this process has, and what the tightest limit leaves it; swap counts as free."""
+
+    resident_bytes: int
+    free_bytes: float
+    limit: str
+
+
+def memory(root: Path = Path("/")) -> Memory | None:
+    """Measure this process's memory; None where neither Linux's files nor psutil tell."""
+    own, machine = _sizes(root / "proc/self/status"), _sizes(root / "proc/meminfo")
+    if "VmRSS" not in own or "MemAvailable" not in machine:
+        with suppress(ImportError, OSError):
+            psutil = importlib.import_module("psutil")
+            # macOS and Windows let their swap grow, so only the whole memory is a limit
+            resident = psutil.Process().memory_info().rss
+            return Memory(resident, psutil.virtual_memory().total - resident, "this device")
+        return None
+    swap = machine.get("SwapFree", 0)
+    rooms = [(machine["MemAvailable"] + swap, "this device")]
+    rooms += [(room, "its cgroup's limit") for room in _cgroup_rooms(root, swap)]
+    limits = _text(root / "proc/self/limits")
+    for name, used, flag in (("data size", "VmData", "-d"), ("address space", "VmSize", "-v")):
+        if found := re.search(rf"Max {name} +(\d+)", limits):
+            rooms.append((int(found[1]) - own.get(used, 0), f"its limit (ulimit {flag})"))
+    free, limit = min(rooms)
+    return Memory(own["VmRSS"], max(free, 0), limit)
+
+
+def _cgroup_rooms(root: Path, swap: int) -> Iterator[int]:
+    """Yield what this process's cgroup and each one above it leave, in version 1 or 2."""
+    for controller, path in re.findall(r":(memory|):/(.*)", _text(root / "proc/self/cgroup")):
+        for level in (Path(path), *Path(path).parents):
+            folder = root / "sys/fs/cgroup" / controller / level
+            stat, prefix = _sizes(folder / "memory.stat"), "total_" if controller else ""
+            cache = stat.get(f"{prefix}active_file", 0) + stat.get(f"{prefix}inactive_file", 0)
+            if controller:
+                room = _left(folder, "limit_in_bytes", "usage_in_bytes") + swap
+                room = min(room, _left(folder, "memsw.limit_in_bytes", "memsw.usage_in_bytes"))
+            else:
+                room = _left(folder, "max", "current")
+                room += min(swap, _left(folder, "swap.max", "swap.current"))
+            yield room + cache
+
+
+def _left(cgroup: Path, limit: str, used: str) -> int:
+    try:
+        return int(_text(cgroup / f"memory.{limit}")) - int(_text(cgroup / f"memory.{used}"))
+    except ValueError:
+        return 1 << 63
+
+
+def _sizes(path: Path) -> dict[str, int]:
+    """Read lines of a name and a size, in bytes."""
+    lines = re.findall(r"^(\w+):?\s+(\d+)( kB)?$", _text(path), re.MULTILINE)
+    return {name: int(size) * (1024 if unit else 1) for name, size, unit in lines}
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text("utf-8", "replace")
+    except OSError:
+        return ""

@@ -134,10 +134,12 @@ class LoopLearner(Learner):
         self._captured: State = {}
         self._optimizers: LoopOptimizers | None = None
         if optimizers := as_list(optimizer):
+            from p2pfl.learning.pytorch.optimizer import training_bytes
             from p2pfl.learning.pytorch.second_moments import shared_moments
             from p2pfl.loop.optimizers import LoopOptimizers
 
             self._optimizers = LoopOptimizers(optimizers)
+            self.training_bytes = sum(map(training_bytes, optimizers))
             self._rate = self._optimizers.learning_rate
             if not isinstance(weights, ArrayWeights):
                 self.moments = shared_moments(lambda: optimizers, weights)

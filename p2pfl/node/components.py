@@ -41,6 +41,7 @@ class Components(Protocol):
     started_at: float
     transport: Transport
     scratch: Scratch
+    memory_estimate_bytes: int | None
     state: GossipState
     members: Membership
     peers: PeerTable

@@ -124,6 +124,7 @@ class Node:
         queued_s: how long the calling thread has waited for a processor so far.
         learner_executor: runs the learner in place of `executor`.
         scratch: gives room for models that are written once.
+        memory_estimate_bytes: the expected peak of its process, for the status.
 
     Raises:
         ConfigError: see `check_config`; or the rate limit is too low for one exchange, or the
@@ -170,6 +171,7 @@ class Node:
         queued_s: Clock = lambda: 0.0,
         learner_executor: Executor | None = None,
         scratch: Scratch = in_memory,
+        memory_estimate_bytes: int | None = None,
     ) -> None:
         check_config(config)
         config = with_draws(config)
@@ -188,6 +190,7 @@ class Node:
         self._executor = executor
         self._learner_executor = learner_executor or executor
         self.scratch = scratch
+        self.memory_estimate_bytes = memory_estimate_bytes
         is_resumed = saved is not None
         if saved is None:
             saved = Checkpoint(learner.initial(), None, None, 0, 0, 0)

@@ -159,6 +159,7 @@ def describe(node: Components) -> dict[str, Any]:
         "pending": len(state.open_exchanges),
         "unresolved": len(state.open_exchanges) - len(state.open_exchanges.in_flight),
         "reply_cache_bytes": state.reply_cache.nbytes,
+        "memory_estimate_bytes": node.memory_estimate_bytes,
         "faults": dict(counters.faults),
         "warnings": [
             *node.incompatible.warnings(),

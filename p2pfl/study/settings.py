@@ -34,7 +34,7 @@ ROSTER_FILE = "roster.toml"
 _OWN = (
     *("name", "state_dir", "bind", "port", "advertise", "peers", "mdns", "interfaces"),
     *("deny", "deny_list", "page", "tensorboard", "kept_models_bytes", "change_protection"),
-    *("checkpoint_every_s", "checkpoint_bytes_per_day", "checkpoint_share"),
+    *("checkpoint_every_s", "checkpoint_bytes_per_day", "checkpoint_share", "check_memory"),
     *("seed", "threads", "device", "precision", "nice", "step_s", "gossip.codec"),
     *("throttle", "limits", "membership", "status", "stop.wait_minutes", "stop.run_number"),
     *("privacy.directory", "privacy.data", "privacy.records", "privacy.hours"),

@@ -23,7 +23,6 @@ from p2pfl.ports import Clock, in_memory
 from p2pfl.support.pages import ScratchMap
 
 _DAY_S = 86_400.0
-_SMALL_BYTES = 16 << 20
 _WRITE_BACK_S = 30.0
 """Linux writes a file only after so long, so one that ends sooner costs no wear."""
 _FREE_MODELS = 8
@@ -31,7 +30,7 @@ _FREE_MODELS = 8
 
 
 class ScratchFiles:
-    """The `Scratch` of a real node.
+    """The `Scratch` of a real node with a large model.
 
     Args:
         directory: on whose disk the files lie.
@@ -53,7 +52,7 @@ class ScratchFiles:
         earned = self._bytes_per_day * (now - self._refilled_at) / _DAY_S
         self._bytes_left = min(self._bytes_left + earned, self._bytes_per_day)
         self._refilled_at = now
-        if not _SMALL_BYTES < nbytes <= self._bytes_left or (mapped := self._map(nbytes)) is None:
+        if nbytes > self._bytes_left or (mapped := self._map(nbytes)) is None:
             return in_memory(nbytes)
         self._bytes_left -= nbytes
         weakref.finalize(mapped, self._on_end, nbytes, now)

@@ -40,7 +40,7 @@ from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
-from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, learning_rate
+from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, learning_rate, training_bytes
 from p2pfl.learning.pytorch.second_moments import shared_moments
 from p2pfl.learning.pytorch.tensors import abbreviated
 from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
@@ -122,6 +122,7 @@ class TorchLearner(Learner):
             self._device.allocating(*_MOMENTS),
         ):
             self._optimizer = Optimizer(task, module, self._device.scaler)
+        self.training_bytes = training_bytes(self._optimizer.inner)
         self.moments = shared_moments(lambda: [self._optimizer.inner], self._weights)
         self._rng = np.random.default_rng((seed, 1))
         self._order_rng = np.random.default_rng(seed)

@@ -30,6 +30,7 @@ WARM_UP_STEPS, CLIP_NORM = 20, 1.0
 """Of `optimizer = "adamw"`, unless the task has its own `scheduler` or `clip_norm`."""
 
 _SCHEDULED = ("lr", "momentum", "betas")
+_OF_A_MOMENT = ("momentum", "amsgrad", "alpha", "centered")
 _MODEL_ARGUMENTS = ("model", "module", "net", "network")
 
 
@@ -135,6 +136,17 @@ def learning_rate(optimizer: Any) -> float:
     """The largest learning rate of an optimizer's parameter groups; 1 if it chooses them itself."""
     rates = (group.get("lr") for group in optimizer.param_groups)
     return max(1.0 if rate is None else float(rate) for rate in rates)
+
+
+def training_bytes(optimizer: Any) -> int:
+    """Estimate the CPU's memory for an optimizer's gradients, and for moments that it lacks yet."""
+    total, state = 0, getattr(optimizer, "state", {})
+    for group in optimizer.param_groups:
+        moments = 2 * ("betas" in group) + sum(bool(group.get(key)) for key in _OF_A_MOMENT)
+        for parameter in group.get("params", ()):
+            if parameter.is_cpu and parameter.requires_grad:
+                total += parameter.nbytes * (1 if parameter in state else 1 + moments)
+    return total
 
 
 class PlainSGD:

@@ -1,0 +1,125 @@
+"""What a node holds in memory and for how long, and whether that fits its device.
+
+Most of it appears only once the node mixes, so a trial alone proves nothing. Not counted:
+- models that are written once, since large ones live in files (`Scratch`): those that are evaluated
+  or shown, the best, a seal's candidates, the sealed one, and the target of a rollback;
+- a model that is downloaded to catch up, or read from the disk, for a moment;
+- the activations of a batch, which the node cannot know.
+
+`benchmarks/memory.py` compares the sum with the peak.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from p2pfl.config import DeviceConfig
+from p2pfl.core.parameters.parts import PART_VALUES
+from p2pfl.errors import OutOfMemoryError
+from p2pfl.ports import Learner
+from p2pfl.support.units import size_text
+
+_PARTS_IN_FLIGHT = 3
+_SAVINGS = _NO_KEPT_MODELS, _NO_CORRECTION, _NO_MOMENTUM = (
+    "kept_models_bytes=0",
+    "train.drift_correction=false",
+    "train.momentum=0",
+)
+
+
+class Held(NamedTuple):
+    """One item of a node's memory.
+
+    Attributes:
+        copies: its size, in models of float32.
+        freed_by: the setting with which the node does without it.
+    """
+
+    what: str
+    copies: float
+    lifetime: str
+    freed_by: str = ""
+
+
+def holdings(config: DeviceConfig, learner: Learner) -> Iterator[Held]:
+    """List what a node needs beyond its learner's model and data."""
+    size = max(learner.layout.size, 1)
+    is_robust = config.fault_model == "byzantine"
+    part = 1 if is_robust else min(PART_VALUES / size, 1)
+    yield Held("the weights x", 1, "always")
+    yield Held("gradients and moments", learner.training_bytes / (4 * size), "from the first step")
+    yield Held("requests and replies", _PARTS_IN_FLIGHT * part, "an exchange")
+    if learner.is_loop and config.stop.members:
+        yield Held("all members' updates", 2 * config.stop.members / 7, "two rounds")
+        yield Held("the model to fall back on", 1, "while a member is absent")
+        return
+    yield Held("the swarm's mean", 1, "from the first flow")
+    if is_robust and config.robust.rule != "clip":
+        yield Held("peers' models, and their stack", 2 * config.robust.window - 1, "a cycle")
+    if learner.has_data:
+        yield from _of_training(config, learner)
+
+
+def _of_training(config: DeviceConfig, learner: Learner) -> Iterator[Held]:
+    learns = config.momentum > 0 or config.corrects_drift
+    width = 0.5 if learner.is_lean else 1
+    # only on the CPU does a task's delta replace gradients, and is a loop's read from its model
+    is_in_place = learner.is_lean and learner.training_bytes > 0
+    if not is_in_place:
+        yield Held("the delta", 1, "until it is added; in a loop, always")
+    if is_in_place or (learner.is_lean and not learner.is_loop):
+        yield Held("the base, from which steps start", 1, "always")
+    else:
+        yield Held("the start of the steps", 1, "always")
+        yield Held("the base", learns, "from the first mix", _NO_MOMENTUM)
+    if learns and is_in_place and learner.is_loop:  # a task has them only after a long pause
+        yield Held("flows that the base has taken in", width, "until the update", _NO_MOMENTUM)
+    if config.momentum:
+        yield Held("momentum", width, "from the first mix", _NO_MOMENTUM)
+    if config.corrects_drift:
+        yield Held("the drift correction", width, "from about the fourth cycle", _NO_CORRECTION)
+        yield Held("flows that it ignores", width, "while a peer starts or rests", _NO_CORRECTION)
+    if config.kept_models_bytes != 0:
+        freed_by = "" if config.stop.members else _NO_KEPT_MODELS
+        yield Held("the shared model", 1, "once all have trained", freed_by)
+
+
+def needed_bytes(config: DeviceConfig, learner: Learner) -> int:
+    """Estimate by how much a process grows, from a new learner to the peak of its node."""
+    return round(4 * learner.layout.size * sum(one.copies for one in holdings(config, learner)))
+
+
+def check_memory(config: DeviceConfig, learner: Learner, free_bytes: float, limit: str) -> None:
+    """Check that a node fits into the bytes that are left by this limit.
+
+    Raises:
+        OutOfMemoryError: it does not; the text names the settings with which it would.
+    """
+    need = least = needed_bytes(config, learner)
+    if need <= free_bytes:
+        return
+    settings = []
+    for setting in _SAVINGS:
+        copies = sum(one.copies for one in holdings(config, learner) if one.freed_by == setting)
+        if copies and least > free_bytes:
+            least -= round(4 * learner.layout.size * copies)
+            settings.append(setting)
+    fix = "free some, or train fewer weights"
+    if least <= free_bytes:
+        fix = f"it needs {size_text(least)} with {_spelt(settings, learner)}"
+    raise OutOfMemoryError(
+        f"this node needs about {size_text(need)} more memory once it mixes, but {limit} leaves "
+        f"{size_text(free_bytes)}: {fix} ({_spelt(['check_memory=false'], learner)} starts it "
+        "anyway)"
+    )
+
+
+def _spelt(settings: list[str], learner: Learner) -> str:
+    """Return settings as options of the command, or as arguments of `join`."""
+    if not learner.is_loop:
+        return " ".join(f"--set {setting}" for setting in settings)
+    settings = [setting.replace("false", "False") for setting in settings]
+    of_train = [one.removeprefix("train.") for one in settings if "." in one]
+    table = [f"train=dict({', '.join(of_train)})"] if of_train else []
+    return ", ".join([*(one for one in settings if "." not in one), *table])

@@ -1,0 +1,74 @@
+"""The estimate of a node's memory, and the refusal of a start that would not fit."""
+
+import re
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+import p2pfl
+from p2pfl.cli.inspect import format_status
+from p2pfl.config import DeviceConfig
+from p2pfl.errors import OutOfMemoryError
+from p2pfl.lan import device
+from p2pfl.node.memory import check_memory, needed_bytes
+from p2pfl.support.units import size_text
+
+SIZE = 25_000_000
+CONFIG = DeviceConfig(task="digits")
+HERE = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
+
+
+@pytest.mark.parametrize("is_lean", [True, False])
+@pytest.mark.parametrize("lacking", [1, 120e6, 190e6])
+def test_the_settings_that_a_refusal_names_make_the_node_fit(is_lean, lacking):
+    traits = {"is_loop": True, "has_data": True, "training_bytes": 4 * SIZE}
+    learner = SimpleNamespace(layout=SimpleNamespace(size=SIZE), is_lean=is_lean, **traits)
+    need = needed_bytes(CONFIG, learner)
+    check_memory(CONFIG, learner, need, "it")
+    with pytest.raises(OutOfMemoryError, match=f"about {size_text(need)} more") as refusal:
+        check_memory(CONFIG, learner, need - lacking, "it")
+    promised, arguments = re.search(r"it needs (.*) with (.*) \(check", str(refusal.value)).groups()
+    least = needed_bytes(eval(f"DeviceConfig(task=CONFIG.task, {arguments})"), learner)
+    assert size_text(least) == promised
+    assert least <= need - lacking
+
+
+def test_a_node_that_cannot_fit_writes_nothing_and_starts_only_on_request(tmp_path, monkeypatch):
+    monkeypatch.setattr(device, "memory", lambda: device.Memory(50_000_000, 2000, "this device"))
+    with pytest.raises(OutOfMemoryError, match=r"this device leaves 2 kB: free some.*memory=False"):
+        p2pfl.join("tight", np.ones(1000), state_dir=tmp_path, **HERE)
+    assert not list(tmp_path.iterdir())
+    with p2pfl.join(
+        "tight", np.ones(1000), state_dir=tmp_path, check_memory=False, **HERE
+    ) as swarm:
+        assert "memory     about 50 MB" in format_status(swarm.status())
+
+
+V2 = {"proc/self/cgroup": "0::/a/b", "a/b/memory.max": "max", "a/memory.max": "9000"}
+V2 |= {"a/memory.current": "8000", "a/memory.stat": "anon 1\nactive_file 20\ninactive_file 300"}
+V1 = {"proc/self/cgroup": "5:cpu:/\n4:memory:/docker/1", "memory/memory.limit_in_bytes": "9000"}
+V1 |= {"memory/memory.usage_in_bytes": "8000", "memory/memory.stat": "total_inactive_file 300"}
+
+
+@pytest.mark.parametrize(
+    ("files", "free", "limit"),
+    [
+        ({}, 101 * 1024, "this device"),
+        (V2, 1320 + 1024, "cgroup"),
+        (V2 | {"a/memory.swap.max": "0", "a/memory.swap.current": "0"}, 1320, "cgroup"),
+        (V1, 1300 + 1024, "cgroup"),
+        ({"proc/self/limits": "Max data size   5000   unlimited   bytes"}, 5000 - 2048, "-d"),
+        ({"proc/self/limits": "Max address space   5000   9000   bytes"}, 5000 - 3072, "-v"),
+    ],
+)
+def test_the_tightest_limit_counts_and_cache_and_swap_are_free(tmp_path, files, free, limit):
+    machine = {"proc/meminfo": "MemFree: 5 kB\nMemAvailable:   100 kB\nSwapFree:  1 kB"}
+    machine["proc/self/status"] = "VmRSS:\t 1 kB\nVmData:\t 2 kB\nVmSize:\t 3 kB"
+    for name, text in (machine | files).items():
+        path = tmp_path / ("" if name.startswith("proc") else "sys/fs/cgroup") / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text + "\n")
+    found = device.memory(tmp_path)
+    assert found[:2] == (1024, free)
+    assert limit in found.limit
