@@ -106,6 +106,7 @@ class _StateFiles:
     invitation: Invitation
     checkpoints: Checkpoints
     models: KeptModels
+    scratch: Scratch
     saved: Checkpoint | None
 
 
@@ -164,7 +165,7 @@ async def assemble(
             clock=time.monotonic,
             executor=stack.enter_context(closing(Worker())),
             learner_executor=stack.enter_context(closing(Worker(threads=1))),
-            scratch=_scratch(ready, path),
+            scratch=disk.scratch,
             memory_estimate_bytes=memory_estimate_bytes,
             rng=np.random.default_rng([ready.seed, state.incarnation]),
             saved=disk.saved,
@@ -282,13 +283,14 @@ def _open_state_directory(
     saved = None
     if role.follower is not None:
         saved = convert_checkpoint(files, learner, role.follower)
-    saved = saved or checkpoints.load()
+    scratch = _scratch(ready, path)
+    saved = saved or checkpoints.load(scratch if with_defaults(learner).is_lean else None)
     models = KeptModels(files, config.kept_models_bytes, time.time)
     if ready.choose_start is not None:
         saved = ready.choose_start(saved, models)
     checkpoints.save_frozen(learner.frozen)
     state_files.save_task(path, role.recipe)
-    return _StateFiles(state, invitation, checkpoints, models, saved)
+    return _StateFiles(state, invitation, checkpoints, models, scratch, saved)
 
 
 def _open_scalars(

@@ -19,7 +19,7 @@ def trim_heap() -> None:
         trim(0)
 
 
-def page_out(array: NDArray[Any]) -> None:
+def page_out(array: object) -> None:
     """Leave an array to its `ScratchMap`, if it has one, until it is next used."""
     owner: Any = array
     while getattr(owner, "base", None) is not None:

@@ -13,6 +13,7 @@ import numpy as np
 
 from p2pfl.core.parameters.parameters import Vector, chunks, read_only
 from p2pfl.core.parameters.parts import Values, values_of
+from p2pfl.support.pages import page_out
 
 
 class Halves:
@@ -36,6 +37,7 @@ class Halves:
         halves = cls(values.size)
         for at in chunks(values.size):
             halves[at] = values[at]
+            page_out(values)
         return halves
 
     def copy(self) -> Halves:

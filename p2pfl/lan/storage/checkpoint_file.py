@@ -26,7 +26,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from hashlib import blake2b
-from itertools import chain
+from itertools import accumulate, chain
 from pathlib import Path
 from threading import Lock
 from typing import Any, BinaryIO
@@ -41,7 +41,7 @@ from p2pfl.core.results.provenance import UNKNOWN
 from p2pfl.core.wire import layout_diff
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
-from p2pfl.ports import OPTIMIZER, Checkpoint, State, StoredModel
+from p2pfl.ports import OPTIMIZER, Checkpoint, Scratch, State, StoredModel
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import open_nonblocking
 from p2pfl.support.pages import page_out
@@ -163,13 +163,13 @@ class Checkpoints:
         self._save_lock = Lock()
         self._is_newest_good: bool | None = None
 
-    def load(self) -> Checkpoint | None:
-        """Load the newest valid checkpoint; None if none was ever saved.
+    def load(self, scratch: Scratch | None = None) -> Checkpoint | None:
+        """Load the newest valid checkpoint; None if none was ever saved. `scratch` as in `read`.
 
         Raises:
             StateError: all files are damaged, or the newest belongs to another swarm or model.
         """
-        found = newest(self._newest.parent)
+        found = newest(self._newest.parent, scratch=scratch)
         self._is_newest_good = found is not None and found.path == self._newest
         if found is None:
             return None
@@ -254,10 +254,12 @@ def _content(
     return layout.views(saved.weights) | more | state, about
 
 
-def newest(directory: Path, *, training: bool = True) -> CheckpointFile | None:
+def newest(
+    directory: Path, *, training: bool = True, scratch: Scratch | None = None
+) -> CheckpointFile | None:
     """Load the newest valid checkpoint of a directory; None if it has no checkpoint files.
 
-    Safe while a node writes there. `training` as in `read`.
+    Safe while a node writes there. The options are as in `read`.
 
     Raises:
         StateError: all checkpoint files are damaged.
@@ -265,7 +267,7 @@ def newest(directory: Path, *, training: bool = True) -> CheckpointFile | None:
     reasons = []
     for path in (directory / NEWEST, directory / PREVIOUS):
         try:
-            found = read(path, training=training)
+            found = read(path, training=training, scratch=scratch)
         except FileNotFoundError:
             continue
         except (OSError, StateError) as error:
@@ -330,12 +332,13 @@ def _chunks(array: NDArray[Any], dtype: str) -> Iterator[bytes]:
         page_out(flat)
 
 
-def read(path: Path, *, training: bool = True) -> CheckpointFile:
+def read(path: Path, *, training: bool = True, scratch: Scratch | None = None) -> CheckpointFile:
     """Read a checkpoint and verify its checksum.
 
     Args:
         path: the file.
         training: whether momentum, previous weights and moments are kept, or only checked.
+        scratch: takes momentum, correction and moments, for a caller that only copies them.
 
     Raises:
         OSError: it cannot be read.
@@ -343,7 +346,7 @@ def read(path: Path, *, training: bool = True) -> CheckpointFile:
     """
     try:
         with open_nonblocking(path) as file:
-            return _read(path, file, os.fstat(file.fileno()).st_size, training=training)
+            return _read(path, file, os.fstat(file.fileno()).st_size, scratch, training=training)
     except (ValueError, TypeError, LookupError, AttributeError, OverflowError) as error:
         raise StateError(f"{path} is damaged: {error}") from None
     except MemoryError:
@@ -373,7 +376,9 @@ def _read_header(file: BinaryIO, total: int) -> bytes:
     return length.to_bytes(8, "little") + file.read(length)
 
 
-def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> CheckpointFile:
+def _read(
+    path: Path, file: BinaryIO, total: int, scratch: Scratch | None, *, training: bool
+) -> CheckpointFile:
     """Implement `read`; a damaged file raises a built-in exception."""
     header = _read_header(file, total)
     fields = from_json(header[8:])
@@ -397,6 +402,7 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
     entries = [Entry(*each) for each in shapes.items() if not each[0].startswith(RESERVED)]
     layout = Layout(tuple(entries))
     digest, more, state = blake2b(header, digest_size=16), {}, {}
+    rooms = {} if scratch is None else _rooms(kinds, scratch)
     weights = _read_array(file, "F32", (layout.size,), digest)
     for name in [name for name in shapes if name.startswith(RESERVED)]:
         is_state = name.startswith(_LEARNER)
@@ -405,9 +411,13 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
             for at in chunks(_nbytes(*kinds[name])):
                 digest.update(file.read(at.stop - at.start))
         elif is_state:
-            state[name.removeprefix(_LEARNER)] = _read_array(file, *kinds[name], digest)
+            state[name.removeprefix(_LEARNER)] = _read_array(
+                file, *kinds[name], digest, rooms.get(name)
+            )
         else:
-            more[name.removeprefix(RESERVED)] = _read_array(file, *kinds[name], digest).ravel()
+            more[name.removeprefix(RESERVED)] = _read_array(
+                file, *kinds[name], digest, rooms.get(name)
+            ).ravel()
     if digest.hexdigest() != about["blake2b"]:
         raise ValueError(f"its checksum is {digest.hexdigest()}, not {about['blake2b']}")
     if about["format"] != FORMAT:
@@ -454,13 +464,25 @@ def read_frozen(path: Path, layout: str) -> State:
     return found.saved.learner
 
 
+def _rooms(kinds: Mapping[str, tuple[str, tuple[int, ...]]], scratch: Scratch) -> State:
+    """Cut one buffer into aligned bytes for each tensor that a lean node copies as it resumes."""
+    copied = _LEARNER + OPTIMIZER, f"{RESERVED}momentum", f"{RESERVED}correction"
+    sizes = {name: _nbytes(*kind) for name, kind in kinds.items() if name.startswith(copied)}
+    *starts, total = accumulate((size + -size % 8 for size in sizes.values()), initial=0)
+    room = scratch(max(total, 1))
+    return {name: room[at : at + sizes[name]] for name, at in zip(sizes, starts, strict=True)}
+
+
 def _read_array(
-    file: BinaryIO, dtype: str, shape: tuple[int, ...], digest: blake2b
+    file: BinaryIO, dtype: str, shape: tuple[int, ...], digest: blake2b, room: Any = None
 ) -> NDArray[Any]:
-    vector = np.empty(math.prod(shape), _DTYPES[dtype])
+    vector = (
+        np.empty(math.prod(shape), _DTYPES[dtype]) if room is None else room.view(_DTYPES[dtype])
+    )
     for at in chunks(vector.size):
         buffer = vector[at].view(np.uint8).data
         if file.readinto(buffer) != buffer.nbytes:  # type: ignore[attr-defined]
             raise ValueError("it became shorter while it was read")
         digest.update(buffer)
+        page_out(vector)
     return vector.reshape(shape)

@@ -12,6 +12,7 @@ from torch import Tensor
 from p2pfl.core.parameters.sparse import INDICES, SHAPE, VALUES, shape_of
 from p2pfl.learning.data.loader import as_tensor
 from p2pfl.ports import State
+from p2pfl.support.pages import page_out
 
 _NUMPY_FLOATS = (torch.float16, torch.float32, torch.float64)
 
@@ -53,6 +54,7 @@ def to_arrays(name: str, tensor: Tensor) -> dict[str, NDArray[Any]]:
 def from_arrays(arrays: State, name: str) -> Tensor:
     """The tensor that `to_arrays` stored, on the CPU and in memory of its own."""
     if name in arrays:
+        page_out(arrays[name])  # with those that were copied before it
         return as_tensor(arrays[name]).clone()
     indices, values = (as_tensor(arrays[name + part]).clone() for part in (INDICES, VALUES))
     shape = shape_of(arrays, name)
