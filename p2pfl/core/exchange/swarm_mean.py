@@ -65,7 +65,9 @@ class SwarmMean:
             age: of x.
         """
         if self.weights is None or not self.is_current(age):
-            self.weights, self.models_seen = x.copy(), 0
+            if self.weights is None:
+                self.weights = np.empty_like(x)
+            self.weights[:], self.models_seen = x, 0
             self._unit_steps = _alike(x, age)
         own, mean = values_of(x, part), values_of(self.weights, part)
         horizon = min(1 + self.models_seen / _YOUTH, _HORIZON_PER_NODE * nodes, _HORIZON_MAX)

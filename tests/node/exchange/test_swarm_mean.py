@@ -11,8 +11,9 @@ from p2pfl.core.events import Exchanged
 from p2pfl.core.exchange import weighting
 from p2pfl.core.wire.messages import Flow
 from p2pfl.errors import ConfigError
+from p2pfl.learning.no_data import NoData
 from p2pfl.node import check_config
-from p2pfl.ports import Response
+from p2pfl.ports import Checkpoint, Response
 from p2pfl.testing import Swarm
 from tests.node.swarm import NAMES, Quadratic, targets, virtual
 
@@ -47,6 +48,27 @@ async def test_it_is_the_own_model_before_any_flow_and_stands_still_after_the_la
     assert (state.swarm_model() == together).all() and (state.x != own).all()
     state.take_over(own, 10**4)
     assert state.swarm_model() is own
+
+
+@virtual
+async def test_a_peer_stands_for_all_the_others_and_one_without_data_for_the_whole_swarm(swarm):
+    node, peer = start_leaning(swarm, targets(2))
+    host = swarm.start("c3", NoData(node.layout))
+    await asyncio.sleep(2)
+    assert node.state.surroundings.share_of_others(peer.id, 4) == 0.75
+    assert node.state.surroundings.share_of_others(host.id, 4) == 1
+    assert host.state.surroundings.share_of_others(node.id, 4) == 1
+
+
+@virtual
+async def test_a_restart_continues_it_with_its_age_and_horizon(swarm):
+    x, mean = targets(2)
+    saved = Checkpoint(x, None, None, 5000, 2500, 120, mean=mean)
+    state = swarm.start("a1", Quadratic(x), saved=saved).state
+    assert (state.swarm_model() == mean).all()
+    assert (state.mean.age, state.mean.models_seen) == (5000, 120)
+    state.age = 20 * 5000 + 1
+    assert state.swarm_model() is state.x
 
 
 @pytest.mark.parametrize("codec", ["near", "int8"])

@@ -1,0 +1,155 @@
+"""The estimate of the swarm's mean against its definition, in swarms whose true mean is known."""
+
+from itertools import cycle, islice
+
+import numpy as np
+import pytest
+
+from p2pfl.core.exchange.swarm_mean import SwarmMean
+from p2pfl.core.exchange.weighting import Pair
+from p2pfl.core.generations import age_of
+from p2pfl.core.parameters.parts import BLOCK, bitmap_of, values_of
+from tests.core.world import gossip_state, initiate, normal, respond, settle
+
+SIZE = 4 * BLOCK
+
+
+def part(*units):
+    return bitmap_of(SIZE, np.array(units))
+
+
+def exchange(anna, ben, codec="float32", covered=b""):
+    pending, request = initiate(anna, "bb", 0.0, codec, covered)
+    settle(anna, pending, respond(ben, request)[0])
+
+
+def full(value):
+    return np.full(SIZE, value, np.float32)
+
+
+def show(mean, sample, *, own=0.0, covered=b"", nodes=2, age=1000):
+    """Give it a flow that shows this sample from the own model; return its value in each unit."""
+    x = full(own)
+    watcher = mean.watch(x, covered, reach=2.0, nodes=nodes, age=age)
+    values = values_of(x, covered)
+    at, flow = slice(0, values.size), full((sample - own) / 2)[: values.size]
+    values[at] += flow
+    watcher(at, flow, 1)
+    return mean.weights[::BLOCK].tolist()
+
+
+def seasoned():
+    """An estimate of 0 from a checkpoint; among two nodes it spans ten models."""
+    return SwarmMean(full(0), 1000, models_seen=1000)
+
+
+@pytest.mark.parametrize("weight", [0.5, 0.2, 0.02])
+@pytest.mark.parametrize("covered", [b"", part(1, 2), part(0, 3)])
+def test_one_flow_of_any_weight_gives_both_ends_their_true_mean(weight, covered):
+    models = normal(SIZE, 0), normal(SIZE, 1)
+    states = [gossip_state(x, mixing_weight=weight) for x in models]
+    exchange(*states, covered=covered)
+    for state, before in zip(states, models, strict=True):
+        expected = np.where(state.x == before, before, np.mean(models, axis=0))
+        assert state.swarm_model() == pytest.approx(expected, abs=1e-5)
+        assert state.mean.is_in_parts == bool(covered)
+        assert state.mean.models_seen == (0.5 if covered else 1)
+
+
+def test_a_ternary_flow_leads_as_far_on_average():
+    own, distance = normal(16 * SIZE, 0), 0.01 * normal(16 * SIZE, 1)
+    anna, ben = gossip_state(own), gossip_state(own + distance)
+    for _ in range(60):  # the codec damps its flows until it has found the range
+        anna.x[:], ben.x[:], anna.mean = own, own + distance, SwarmMean()
+        exchange(anna, ben, "near")
+    assert (anna.swarm_model() - own) @ distance / (distance @ distance) == pytest.approx(0.5, 0.06)
+
+
+def test_a_tiny_weight_is_not_scaled_up_in_full():
+    anna, ben = (gossip_state(full(value), mixing_weight=0.002) for value in (0, 1))
+    exchange(anna, ben)
+    assert anna.swarm_model() == pytest.approx(0.1)
+
+
+class Four(Pair):
+    def degrees(self, peer):
+        return 3, 1
+
+    def share_of_others(self, peer, nodes):
+        return 1 - 1 / nodes
+
+
+@pytest.mark.parametrize("parts", [[b""], [part(0, 2), part(1, 3)]])
+def test_it_finds_the_mean_of_four_models_that_keep_leaning_to_their_own_data(parts):
+    anna = gossip_state(full(0))
+    anna.surroundings = Four()
+    for value, covered in zip(islice(cycle([3, 4, 5]), 120), cycle(parts)):
+        anna.x[:] = 0
+        exchange(anna, gossip_state(full(value)), covered=covered)
+    assert anna.swarm_model() == pytest.approx(3, abs=0.07)
+
+
+def test_a_young_estimate_is_the_polynomial_decay_average_of_its_samples():
+    mean, samples = SwarmMean(), normal(30)
+    found = [show(mean, sample) for sample in samples][-1]
+    weights = [np.prod(np.arange(at + 1, at + 6)) for at in range(30)]
+    assert found == pytest.approx([np.average(samples, weights=weights)] * 4, abs=1e-5)
+
+
+@pytest.mark.parametrize(("nodes", "horizon"), [(2, 10), (4, 20), (16, 25)])
+def test_after_a_restart_it_goes_on_with_the_horizon_of_its_swarm(nodes, horizon):
+    found = show(seasoned(), 1, own=7, nodes=nodes, covered=part(1))
+    assert found == pytest.approx([0, 1 / horizon, 0, 0])
+
+
+@pytest.mark.parametrize(
+    ("own", "age", "rate"), [(0, 1001, 0.1), (0.75, 1001, 0.4), (0.99, 1001, 1), (0.75, 1000, 0.1)]
+)
+def test_it_hastens_only_while_training_leaves_it_farther_behind_than_models_lean(own, age, rate):
+    assert show(seasoned(), 1, own=own, age=age)[0] == pytest.approx(rate)
+
+
+def test_one_sample_near_the_own_model_does_not_hasten_it():
+    mean = seasoned()
+    show(mean, 1, age=1001)
+    assert show(mean, 1, own=0.99, age=1002)[0] == pytest.approx(0.19)
+
+
+@pytest.mark.parametrize("age", [2001, age_of(1, 10)])
+def test_it_begins_anew_in_place_once_it_lacks_half_the_training_or_after_a_restore(age):
+    mean = seasoned()
+    array = mean.weights
+    assert mean.is_current(2000) and not mean.is_current(age)
+    assert show(mean, 1, own=7, covered=part(0), age=age) == [1, 7, 7, 7]
+    assert mean.is_current(age) and mean.weights is array
+    assert show(mean, 1, own=8, covered=part(0), age=age + 2)[1] == (7 if age == 2001 else 8)
+
+
+def test_a_unit_that_lacks_half_the_training_is_set_to_the_own_model_once():
+    mean = seasoned()
+    assert show(mean, 0, own=7, covered=part(0), age=2000) == [0, 0, 0, 0]
+    assert show(mean, 0, own=7, covered=part(1), age=2100) == [0, 0, 7, 7]
+    assert (mean.weights[2 * BLOCK :] == 7).all()
+    # a flow has brought each of the first two only a tenth of what it lacked
+    assert show(mean, 0, own=9, covered=part(1), age=2300) == [9, 0, 7, 7]
+
+
+def test_whole_flows_keep_all_units_current():
+    mean = seasoned()
+    show(mean, 0, own=7, age=2000)
+    assert show(mean, 0, own=7, covered=part(0), age=2100) == [0, 0, 0, 0]
+
+
+def test_until_flows_have_covered_one_model_a_tenth_of_the_training_outdates_a_unit():
+    mean = SwarmMean()
+    assert not (mean.age or mean.models_seen or mean.is_in_parts or mean.is_current(0))
+    show(mean, 1, own=5, covered=part(0))
+    assert show(mean, 1, own=6, covered=part(0), age=1100) == [1, 5, 5, 5]
+    assert show(mean, 1, own=7, covered=part(0), age=1120) == [1, 7, 7, 7]
+    assert show(mean, 1, own=8, covered=part(0), age=1500) == [1, 7, 7, 7]
+
+
+def test_a_model_that_has_overflowed_leaves_no_trace():
+    mean = seasoned()
+    assert show(mean, 1e30, age=1001) == [0, 0, 0, 0]
+    assert show(mean, 1, age=1002)[0] == pytest.approx(0.1)
