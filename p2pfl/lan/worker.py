@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -32,6 +33,13 @@ class Worker:
 
     def __init__(self, threads: int = 2) -> None:
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="p2pfl-worker")
+        # all threads start now, since the last checkpoint needs one also when memory has run out
+        have_started = threading.Event()
+        try:
+            for _ in range(threads):
+                self._pool.submit(have_started.wait)
+        finally:
+            have_started.set()
 
     def __call__(self, function: Callable[..., T], /, *args: Any) -> Awaitable[T]:
         """Await `function(*args)`, run in a thread; its exception is raised here."""

@@ -9,6 +9,7 @@ departure, with timeouts on all requests.
 from __future__ import annotations
 
 import asyncio
+import mmap
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from typing import Any
 from p2pfl.core import events
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.generations import steps_of
+from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.node.components import Components
 from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.peering import Peering
@@ -34,6 +36,9 @@ from p2pfl.ports import (
 _UPKEEP_S = 0.2
 _SETTLING_S = 1.0
 _GOODBYES = 3
+_RESERVE_BYTES = 32 << 20
+"""Given back at the end, so that a large model is saved also at the process's limit of memory.
+Without it, Python may hang in starting a thread. It is never touched, and so takes no RAM."""
 
 
 class PeerTasks:
@@ -110,6 +115,8 @@ class Lifetime:
         """See `Node.run`."""
         node = self.node
         reason = "cancelled"
+        is_large = node.layout.size > LARGE_VALUES
+        reserve = mmap.mmap(-1, _RESERVE_BYTES, access=mmap.ACCESS_COPY) if is_large else None
         async with node.transport.serve(node.responder):
             node.recorder.record(
                 events.Started(
@@ -140,6 +147,7 @@ class Lifetime:
             except* Finished as finished:
                 reason = str(finished.exceptions[0])
             finally:
+                del reserve
                 self.tasks.group = None
                 try:
                     await self._shut_down(reason)

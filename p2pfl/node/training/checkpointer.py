@@ -13,8 +13,9 @@ from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.update.rest import Rest
+from p2pfl.errors import OutOfMemoryError, memory_errors
 from p2pfl.node.recorder import Recorder
-from p2pfl.ports import Checkpoint, Clock, Executor, Learner, Store
+from p2pfl.ports import Checkpoint, Clock, Executor, Learner, State, Store
 
 log = logging.getLogger(__name__)
 
@@ -94,10 +95,18 @@ class Checkpointer:
             self.recorder.fault("checkpoint", f"not written, the previous one is intact: {error}")
             return 0
 
+    def _learners_state(self) -> State:
+        try:
+            with memory_errors():
+                return self.learner.state()
+        except OutOfMemoryError:
+            log.warning("memory is short, so this checkpoint lacks the optimizer's moments")
+            return self.learner.state_without_moments()
+
     def _write(self, store: Store, saved: Checkpoint) -> int:
         """Add the learner's state and write; large moments are left to the last checkpoint."""
         if saved.is_last or not self._has_large_moments:
-            state = self.learner.state()
+            state = self._learners_state()
             self._has_large_moments = not self.pace.has_room(sum(a.nbytes for a in state.values()))
         if self._has_large_moments and not saved.is_last:
             state = self.learner.state_without_moments()
