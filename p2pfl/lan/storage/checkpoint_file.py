@@ -343,14 +343,13 @@ def read(path: Path, *, training: bool = True, scratch: Scratch | None = None) -
     Raises:
         OSError: it cannot be read.
         StateError: the file is damaged; the message says how.
+        MemoryError: it does not fit, which is no reason to fall back to an older one.
     """
     try:
         with open_nonblocking(path) as file:
             return _read(path, file, os.fstat(file.fileno()).st_size, scratch, training=training)
     except (ValueError, TypeError, LookupError, AttributeError, OverflowError) as error:
         raise StateError(f"{path} is damaged: {error}") from None
-    except MemoryError:
-        raise StateError(f"{path} is damaged: this device has no memory for its size") from None
 
 
 def read_about(path: Path) -> dict[str, str]:
