@@ -30,3 +30,29 @@ async def test_an_equal_model_is_only_sampled_and_a_changed_one_is_mixed(swarm):
     node.state.x[7] += 1  # a sample would hardly find it
     node.state.own_steps += 1
     assert await models_sent() > 1
+
+
+@virtual(latency_s=0.002)
+async def test_an_update_that_the_peers_exchange_has_averaged_is_not_sent_again(swarm):
+    options = {"train": {"cycle_min_s": 1000}, "gossip": {"codec": "float32"}}
+    weights = [normal(LARGE_VALUES, seed) for seed in (0, 1)]
+    node, peer = swarm.start_all_averaging(weights, **options)
+    await asyncio.sleep(2)
+
+    def update(one):
+        one.state.x += 1
+        one.state.own_steps += 1
+
+    for updates_again in (False, True):
+        update(node)
+        update(peer)
+        assert await peer.initiator.exchange(node.id)
+        if updates_again:
+            update(node)
+        before = node.transport.traffic.bytes_out
+        assert await node.initiator.exchange(peer.id)
+        assert (
+            round((node.transport.traffic.bytes_out - before) / node.state.x.nbytes)
+            == updates_again
+        )
+        assert np.allclose(node.state.x, peer.state.x, atol=1e-5)

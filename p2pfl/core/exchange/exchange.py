@@ -478,6 +478,9 @@ class GossipState(Replica):
         if self._may_over_relax(request):
             weight *= near.OVER_RELAXATION
         self._budget.answered(weight * carried)
+        self.link_policy.repeats.on_flow(
+            peer, request.payload.part, self.own_steps, equalises=weight * carried == 0.5
+        )
         self._absences.on_flow(peer, request.age - self.age, request)
         self._raise_age(request.age)
         self.mixes += 1

@@ -1,8 +1,9 @@
 """Avoids sending a large model to a peer that has the same already.
 
-A node's first exchange after an update of its own has something to tell. Any further one begins
-with a random sample of the model, which is an ordinary exchange of a part. The rest follows only if
-the sample shows a distance that is worth it. Peers need to know nothing of this.
+A node's first exchange after an update of its own has something to tell, except in the parts that
+the peer's own exchange has averaged since. Any further one begins with a random sample of the
+model, which is an ordinary exchange of a part. The rest follows only if the sample shows a distance
+that is worth it. Peers need to know nothing of this.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import numpy as np
 from p2pfl.core.codecs import NEAR
 from p2pfl.core.links.links import Choice
 from p2pfl.core.parameters import LARGE_VALUES
-from p2pfl.core.parameters.parts import bitmap_of, size_of, units_in
+from p2pfl.core.parameters.parts import bitmap_of, size_of, units_in, units_of
 
 _SAMPLED_UNITS = 64
 _NEGLIGIBLE = 0.05
@@ -29,6 +30,23 @@ class Repeats:
         self._told_steps = -1
         self._sample = b""
         self._distance = math.inf
+        self._averaged_with: tuple[str, int] | None = None
+        self._averaged = np.zeros(units_in(size) if size >= LARGE_VALUES else 0, bool)
+
+    def on_flow(self, peer: str, part: bytes, own_steps: int, *, equalises: bool) -> None:
+        """Record a flow that this node answers with after so many own steps."""
+        if self._size < LARGE_VALUES:
+            return
+        if self._averaged_with != (peer, own_steps):
+            self._averaged_with = peer, own_steps
+            self._averaged[:] = False
+        self._averaged[units_of(self._size, part)] = equalises
+
+    def is_averaged(self, peer: str, part: bytes, own_steps: int) -> bool:
+        """Whether a first exchange can leave this part out; the peer tells its own news itself."""
+        if self._averaged_with != (peer, own_steps) or own_steps == self._told_steps:
+            return False
+        return bool(self._averaged[units_of(self._size, part)].all())
 
     def sample(self, choice: Choice, own_steps: int, rng: np.random.Generator) -> bytes:
         """Return the part to exchange first; empty if the exchange needs no sample."""
