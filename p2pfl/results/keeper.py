@@ -108,6 +108,7 @@ class Keeper:
             learner=learner,
             peers=peers,
             clock=clock,
+            scratch=scratch,
             saved=saved,
             model=shared,
             on_new_company=self._make_history_due,
@@ -205,7 +206,7 @@ class Keeper:
         if choice == LATEST:
             return None
         if choice == SHARED and self.has(SHARED):
-            return self.shared.lend()
+            return self.shared.model
         await self.flush()
         return await self._executor(self._store.load, choice)
 
@@ -247,7 +248,7 @@ class Keeper:
         """Return the evaluation, age and name of a kept model that is the result, but for seals."""
         if not self.has(SHARED) or self._learner.has_private or self.latest().is_shared:
             return None
-        shared = self.shared.lend()  # the choice may depend on its score
+        shared = self.shared.model  # the choice may depend on its score
         if shared is not None and self._evaluation_of(SHARED, shared.provenance) is None:
             if (found := await evaluate(shared.weights)) is None:
                 return None

@@ -31,8 +31,8 @@ from p2pfl.core.results.provenance import (
     Provenance,
     is_negligible,
 )
-from p2pfl.node.work import copy_of
-from p2pfl.ports import Checkpoint, Clock, Evaluation, Learner, ModelStore
+from p2pfl.node.work import frozen_copy
+from p2pfl.ports import Checkpoint, Clock, Evaluation, Learner, ModelStore, Scratch
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore
 from p2pfl.results.rules.contributors import Contributors
@@ -48,8 +48,8 @@ _CATCH_UP_SHARE = 0.1
 class SharedModel:
     """The last model that the whole swarm trained.
 
-    The copy's buffer is used again for the next copy, unless the model was handed out through
-    `lend`.
+    Each copy is a new array that nobody changes. That of a large model lies in a scratch file,
+    which the next copy usually ends before the system has written it.
 
     Args:
         me: this node's id.
@@ -77,6 +77,7 @@ class SharedModel:
         learner: Learner,
         peers: PeerTable,
         clock: Clock,
+        scratch: Scratch,
         saved: Checkpoint,
         model: Checkpoint | None,
         on_new_company: Callable[[], None],
@@ -90,6 +91,7 @@ class SharedModel:
         self._learner = learner
         self._peers = peers
         self._clock = clock
+        self._scratch = scratch
         self._on_new_company = on_new_company
         if not store.is_enabled and saved.provenance.contributors:
             model = _without_weights(saved.provenance)
@@ -102,7 +104,6 @@ class SharedModel:
         self.scores = {LATEST: before.own_score, before.present: score}
         self.run_number = saved.provenance.run
         self._is_written = False
-        self._is_lent = False
         self._is_together = model is not None and saved.provenance.is_shared
         self._late_updates = 0
         self._mixes_at_copy = state.mixes
@@ -120,15 +121,10 @@ class SharedModel:
         """Describe the shared model, if there is one."""
         return self.model.provenance if self.model else None
 
-    def lend(self) -> Checkpoint | None:
-        """Hand out the shared model; its weights will not be overwritten."""
-        self._is_lent = True
-        return self.model
-
     def add_to_history(self) -> None:
         """Have the shared model written as one of the history."""
-        if (model := self.lend()) is not None:
-            self._writer.pending.setdefault(HISTORY, model)
+        if self.model is not None:
+            self._writer.pending.setdefault(HISTORY, self.model)
 
     async def tick(self) -> None:
         """Wait for a moment, and then take a copy that no update of this node will prompt."""
@@ -259,19 +255,17 @@ class SharedModel:
             self.latest().of_model(MEAN), contributors=self.contributors.last, steps_apart=0
         )
         if self._store.is_enabled:
-            reusable = None if self._is_lent or before is None else before.weights
-            weights = await copy_of(state.swarm_model(), reusable)
+            weights = await frozen_copy(state.swarm_model(), self._scratch)
             self.model = self._results.model(weights, provenance)
         else:
             self.model = _without_weights(provenance)
-        self._is_lent = False
         self._is_together = True
         if before is None or self._is_written:  # no model of these contributors is on the disk
             self._on_new_company()
         self._is_written = False
 
     def on_evaluation(self, model: Checkpoint, found: Evaluation) -> None:
-        """Take an evaluation of what `lend` returned."""
+        """Take an evaluation of what was `model`."""
         if model is self.model and (score := self._results.score_of(found)):
             self.model = replace(model, provenance=replace(model.provenance, score=score))
             self._is_written = False
@@ -282,10 +276,10 @@ class SharedModel:
     async def write(self) -> None:
         """Write the shared model, unless it is on the disk already."""
         shared = self.model
-        if shared is not None and self._is_unwritten():
-            self._is_lent = True
-            if await self._writer.write(shared, SHARED) and shared is self.model:
-                self._is_written = True
+        if shared is None or not self._is_unwritten():
+            return
+        if await self._writer.write(shared, SHARED) and shared is self.model:
+            self._is_written = True
 
 
 def _without_weights(provenance: Provenance) -> Checkpoint:

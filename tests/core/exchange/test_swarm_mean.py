@@ -132,6 +132,7 @@ def test_a_unit_that_lacks_half_the_training_is_set_to_the_own_model_once():
     assert (mean.weights[2 * BLOCK :] == 7).all()
     # a flow has brought each of the first two only a tenth of what it lacked
     assert show(mean, 0, own=9, covered=part(1), age=2300) == [9, 0, 7, 7]
+    assert show(mean, 0, own=9, covered=part(1), age=4000) == [9, 0, 7, 7]
 
 
 def test_whole_flows_keep_all_units_current():
