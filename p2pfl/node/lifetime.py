@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import mmap
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
@@ -149,8 +150,14 @@ class Lifetime:
             finally:
                 del reserve
                 self.tasks.group = None
+                has_failed = isinstance(sys.exception(), Exception)
                 try:
                     await self._shut_down(reason)
+                except asyncio.CancelledError:
+                    if not has_failed:
+                        raise
+                    # what made the node fail, such as a lack of memory, has ended its program too
+                    await self.save(is_last=True)
                 finally:
                     self.tasks.close_unstarted()
         return reason

@@ -472,6 +472,8 @@ class Listener:
     def _filter_log(self, record: logging.LogRecord) -> bool:
         """Filter aiohttp's log: malformed HTTP is counted as a peer's fault instead of logged."""
         error = record.exc_info[1] if record.exc_info else None
+        if isinstance(error, MemoryError):  # the service has seen it, and stops the node
+            return False
         if not isinstance(error, HttpProcessingError):
             return log.isEnabledFor(record.levelno)
         remote = record.args[0] if isinstance(record.args, tuple) and record.args else ""

@@ -273,6 +273,9 @@ class Responder:
         self._arriving[sender] += nbytes
         try:
             yield self.state.snapshots.buffers.take(nbytes)
+        except MemoryError as error:
+            self._record_bug("a request of", sender, error)
+            raise
         finally:
             cache.arriving_bytes -= nbytes
             self._arriving[sender] -= nbytes
