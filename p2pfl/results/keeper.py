@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -299,7 +300,8 @@ class Keeper:
 
     async def before_checkpoint(self) -> Provenance:
         """Write the shared model if a checkpoint no longer is one; describe that checkpoint."""
-        await self.shared.copy_if_shared()
+        with suppress(MemoryError):  # the checkpoint matters more, and needs no copy
+            await self.shared.copy_if_shared()
         latest = self.latest()
         if not latest.is_shared:
             await self.shared.write()
