@@ -14,6 +14,7 @@ nav:
   - Home: index.md
   - Guide:
       - Installation: install.md
+      - How a node works: node.md
       - Tutorial: tutorial.md
       - Choose a way to train: modes.md
       - Prepare your data: data.md

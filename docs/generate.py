@@ -42,6 +42,9 @@ codec = "int8"
 ```
 """
 
+TRAIN = """ The stages of [the update rule](optimizer.md#a-cycle) are on by default, and off
+with privacy or in robust mode. `momentum = 0` switches off those that are `"auto"`."""
+
 SCENARIO_HEAD = """# Scenario keys
 
 These are the keys of a [scenario](scenarios.md). Those marked *who*
@@ -104,6 +107,7 @@ def page() -> str:
         model = field.annotation
         if isinstance(model, type) and issubclass(model, BaseModel):
             what = (model.__doc__ or "").strip().splitlines()[0]
+            what += TRAIN if name == "train" else ""
             tables += ["", f"## `[{name}]`", "", what, "", *rows(model)]
     return "\n".join(tables) + "\n"
 

@@ -51,19 +51,16 @@ class TrainConfig(WithAuto):
     drift_correction: bool = Field(
         True,
         description="learn from the exchanges how own data pull away from the swarm, and cancel "
-        "that in every step; costs a copy of the model in memory. Off with privacy or the "
-        "byzantine fault model. auto: true unless `momentum = 0`",
+        "that in every step",
     )
     share_schedule: bool = Field(
         True,
         description="tell peers how far the learning rate has decayed, so that momentum and "
-        "correction follow a schedule, and a rate near zero counts as absence. Off with "
-        "privacy or the byzantine fault model. auto: true unless `momentum = 0`",
+        "correction follow a schedule, and a rate near zero counts as absence",
     )
     share_moments: bool = Field(
         True,
-        description="average Adam's second moments with peers, for 6 to 13 % more bytes. Off with "
-        "privacy or the byzantine fault model. auto: true unless `momentum = 0`",
+        description="average Adam's second moments with peers, for 6 to 13 % more bytes",
     )
     evaluate_every_s: Positive = Field(
         2.0,
@@ -72,8 +69,7 @@ class TrainConfig(WithAuto):
     weighting: Literal["equal", "linear", "sqrt"] = Field(
         "linear",
         description="share of its own update that a node applies, from 0.1 to 1, by r = its "
-        "samples / the mean: linear (2 r), sqrt, or equal (1). Always "
-        "equal with privacy or the byzantine fault model. auto: linear unless `momentum = 0`",
+        "samples / the mean: linear (2 r), sqrt, or equal (1). auto: linear",
     )
     rest_s: NonNegative = Field(
         120.0,
@@ -117,8 +113,8 @@ class GossipConfig(WithAuto):
     )
     staleness_exponent: NonNegative = Field(
         0.5,
-        description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; 0 switches off "
-        "all rules for staleness",
+        description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; with 0 a "
+        "late model counts in full",
     )
     missed_cycles: NonNegative = Field(
         60.0,

@@ -1,4 +1,4 @@
-"""Templates, examples and the learner that docs/extending.md shows learn as they are."""
+"""Templates and examples learn as they are."""
 
 import json
 import runpy
@@ -14,7 +14,6 @@ from p2pfl.learning.task import build_learner, find_task
 from p2pfl.learning.task.template import TEMPLATES, write_template
 from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.spec import Scenario
-from tests.docs.reading import blocks
 
 pytestmark = pytest.mark.slow
 
@@ -48,11 +47,8 @@ def learnt(path, steps=200):
 
 
 def test_each_task_learns_and_imports_only_what_it_uses(tmp_path):
-    template, own = tmp_path / "my_task.py", tmp_path / "logistic_task.py"
+    template, own = tmp_path / "my_task.py", EXAMPLES / "own_learner.py"
     write_template(template, "numpy")
-    shown = blocks((ROOT / "docs/extending.md").read_text(encoding="utf-8"))
-    (block,) = (one for one in shown if one.content.startswith(f"# {own.name}"))
-    own.write_text(block.content)
     expected = {
         "digits-numpy": ([], 4, []),
         "breast-cancer": ([], 4, []),
