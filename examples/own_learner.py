@@ -25,7 +25,7 @@ def model():
     return lambda weights, x: x @ weights[:-1] + weights[-1]
 
 
-class learner(Learner):
+class Logistic(Learner):
     layout = Layout((Entry("coef", (30,)), Entry("intercept", (1,))))
 
     def __init__(self, model, train, test, swarm_seed, seed):
@@ -56,3 +56,6 @@ class learner(Learner):
     def score(self, weights, x, y):
         margin = (2 * y - 1) * self.model(weights, x)
         return Evaluation(np.logaddexp(0, -margin).mean(), (margin > 0).mean(), len(y))
+
+
+learner = Logistic
