@@ -69,12 +69,12 @@ def test_the_loop_that_ends_first_gets_the_last_update_of_the_other():
         with torch.no_grad():
             model.ballast += is_late
         swarm.step()
-        assert swarm.result().ballast.min() > 0  # an average over the latest exchanges
-        return swarm._state.x.mean()
+        assert swarm.result().ballast.min() > 0.2  # the mean also averages over earlier exchanges
+        return swarm.result("latest").ballast.mean().item()
 
     early, late = Loops().together(a=lambda: program(False), b=lambda: program(True))
     assert early == pytest.approx(late, abs=0.01)
-    assert early >= 0.49
+    assert early == pytest.approx(GAIN / 2, abs=0.01)
 
 
 @pytest.mark.slow
