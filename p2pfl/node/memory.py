@@ -1,8 +1,8 @@
 """What a node holds in memory and for how long, and whether that fits its device.
 
 Most of it appears only once the node mixes, so a trial alone proves nothing. Not counted:
-- models that are written once, since large ones live in files (`Scratch`): those that are evaluated
-  or shown, the best, a seal's candidates, the sealed one, and the target of a rollback;
+- large models that are written once, since they live in files (`Scratch`): the evaluated, shown,
+  shared, best and sealed ones, a seal's candidates, and the target of a rollback;
 - a model that is downloaded to catch up, or read from the disk, for a moment;
 - the activations of a batch, which the node cannot know.
 
@@ -80,9 +80,9 @@ def _of_training(config: DeviceConfig, learner: Learner) -> Iterator[Held]:
     if config.corrects_drift:
         yield Held("the drift correction", width, "from about the fourth cycle", _NO_CORRECTION)
         yield Held("flows that it ignores", width, "while a peer starts or rests", _NO_CORRECTION)
-    if config.kept_models_bytes != 0:
+    if config.kept_models_bytes != 0 and learner.layout.size <= PART_VALUES:
         freed_by = "" if config.stop.members else _NO_KEPT_MODELS
-        yield Held("the shared model", 1, "once all have trained", freed_by)
+        yield Held("the shared, best and sealed models", 3, "until the next", freed_by)
 
 
 def needed_bytes(config: DeviceConfig, learner: Learner) -> int:

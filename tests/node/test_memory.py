@@ -42,7 +42,7 @@ def test_a_node_that_cannot_fit_writes_nothing_and_starts_only_on_request(tmp_pa
     with p2pfl.join(
         "tight", np.ones(1000), state_dir=tmp_path, check_memory=False, **HERE
     ) as swarm:
-        assert "memory     about 50 MB" in format_status(swarm.status())
+        assert "memory     about 50.1 MB" in format_status(swarm.status())
 
 
 V2 = {"proc/self/cgroup": "0::/a/b", "a/b/memory.max": "max", "a/memory.max": "9000"}
