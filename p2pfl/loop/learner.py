@@ -50,9 +50,9 @@ Weights: TypeAlias = "ModuleWeights | ArrayWeights"
 
 T = TypeVar("T")
 
-_WAIT_SHARE = 1 / 3
-"""Of the wait for the node's pass, that counts as a hand-over's cost: about what forming the delta
-takes. The rest is the node's own work, for which `HandOverPace` has allowed already."""
+_LENDING_COST = 2
+"""Lending a model takes the loop half the passes of giving a delta, and counts so many times, so
+that both have one pace. Counting the wait instead made it six times rarer on a busy machine."""
 
 
 class Channel(Protocol[T]):
@@ -290,14 +290,14 @@ class LoopLearner(Learner):
         began_at, began = self._clock(), self._cpu_clock()
         steps_in_company = self._steps if self.has_peers else 0
         self._leave_base_if_moved()
-        waited_s = 0.0
+        waited_s, factor = 0.0, 1
         if self._shares_base:
-            waited_s = self._lend_model(mixed, loss)
+            waited_s, factor = self._lend_model(mixed, loss), _LENDING_COST
         else:
             self._give_delta(mixed, loss, keeps_own=keeps_own)
-        cpu_s = self._cpu_clock() - began + _WAIT_SHARE * waited_s
-        began_at += (1 - _WAIT_SHARE) * waited_s
-        self._pace.on_hand_over(steps_in_company, began_at, self._clock(), cpu_s)
+        cpu_s, now = factor * (self._cpu_clock() - began), self._clock()
+        wall_s = factor * (now - began_at - waited_s)
+        self._pace.on_hand_over(steps_in_company, now - wall_s, now, cpu_s)
 
     def _leave_base_if_moved(self) -> None:
         """A model on an accelerator, or in 16 bits, needs a start of its own."""

@@ -19,6 +19,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 import numpy as np
@@ -55,6 +56,7 @@ _WAKE_S = 0.25
 _LARGE_GOOD_EVERY = 100
 """In cycles; and in steps while the model is young, so that a rollback costs at most half."""
 _TRIES_BEFORE_ROLL_BACK = 3
+_CHUNKS_PER_TURN = 8
 _LATE_S = 30.0
 _BRIEF_S = 0.5
 """A first evaluation that is expected to be shorter follows the first cycle."""
@@ -412,8 +414,10 @@ class Trainer:
         learning_rate = rule.factors.rate * update.learning_rate
         scale = rule.factors.gain * rule.factors.share
         adding = state.apply(delta, update.steps, learning_rate, lineage, scale, cycle_steps)
-        await drive(adding)
-        if update.movement is not None:
+        if update.movement is None:
+            await drive(adding)
+        else:  # a loop stands still, so exchanges get fewer turns
+            await drive(islice(adding, 0, None, _CHUNKS_PER_TURN))
             update.movement.release()
         self._pace.record_update(self.clock() - began)
 
