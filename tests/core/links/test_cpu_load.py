@@ -51,6 +51,13 @@ def test_a_busy_processor_at_either_end_is_not_taken_for_a_slow_link(size, loads
     assert not link.times.is_slow
 
 
+@pytest.mark.parametrize(("bytes_per_s", "is_exact"), [(LOOPBACK, True), (1e6, False)])
+def test_a_new_peer_gets_the_exact_model_once_one_link_has_proved_fast(bytes_per_s, is_exact):
+    link = Link(100_000)
+    link.exchanges(2, bytes_per_s)
+    assert (link.policy.choose("other", 0.2, None)[:2] == ("float32", 1)) == is_exact
+
+
 @pytest.mark.parametrize("latency_s", [0.0, 0.3])
 def test_a_slow_link_is_compressed_after_one_small_trial(latency_s):
     link = Link(100_000)
