@@ -107,15 +107,19 @@ def address(name: str, value: Any) -> str:
 
     An IPv6 zone (`%eth0`) is local to the sender and is removed.
     """
-    if isinstance(value, str) and len(value) <= _ADDRESS_CHARS:
-        bare = _ZONE.sub("]", value)
-        host, _, port = bare.rpartition(":")
-        if _PORT.fullmatch(port) and int(port) <= 65_535 and _is_canonical(host):
-            return bare
+    if isinstance(value, str) and len(value) <= _ADDRESS_CHARS and (bare := _bare_address(value)):
+        return bare
     raise WireError(f"{name} is {brief_repr(value)}, expected IP:port as in 10.0.0.5:4000")
 
 
 @lru_cache(1024)
+def _bare_address(text: str) -> str:
+    """Return a valid address without its zone; else nothing."""
+    bare = _ZONE.sub("]", text)
+    host, _, port = bare.rpartition(":")
+    return bare if _PORT.fullmatch(port) and int(port) <= 65_535 and _is_canonical(host) else ""
+
+
 def _is_canonical(host: str) -> bool:
     try:
         if not host.startswith("["):

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import aiohttp
+import numpy as np
 from aiohttp import payload
 
 from p2pfl.config import LimitsConfig
@@ -58,7 +59,7 @@ def tune_allocator() -> None:
     one larger block raises the threshold (mallopt(3), M_MMAP_THRESHOLD). The block is never
     touched, so it uses no memory; other C libraries are unaffected.
     """
-    bytes(_ALLOCATOR_HINT_BYTES)
+    np.empty(_ALLOCATOR_HINT_BYTES, np.uint8)
 
 
 class TransferDeadline:

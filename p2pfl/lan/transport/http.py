@@ -23,6 +23,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import lru_cache
 from http import HTTPStatus
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -94,6 +95,7 @@ _UPGRADE = "install the newer p2pfl on both devices"
 _ANY_HOST = "0.0.0.0"  # noqa: S104 (not bound: receivers put in the packet's source)
 _JSON = "application/json"
 _PAUSED = web.RequestKey("paused", bool)
+_built_url = lru_cache(1024)(URL.build)
 
 STALLED_BYTES = 2 << 20
 """Upper bound on the memory that one inbound connection can hold.
@@ -278,7 +280,7 @@ class HttpTransport:
         scheme = "https" if self.authenticates else "http"
         try:
             host, port = parse(address)
-            return URL.build(scheme=scheme, host=host, port=port, path=f"/v1/{kind}")
+            return _built_url(scheme=scheme, host=host, port=port, path=f"/v1/{kind}")
         except (ConfigError, ValueError):
             raise PeerUnreachable(f"'{address[:80]}' is not host:port") from None
 

@@ -67,7 +67,7 @@ def own_search_path(task: Path) -> Iterator[None]:
     sys.path[:] = [entry for entry in sys.path if entry not in hidden]
     for entry, kept in _added_by_tasks.items():
         _forget(Path(entry).absolute(), kept)
-    before, imported = {*sys.path, str(task.parent)}, _packages(sys.modules.copy())
+    before, imported = {*sys.path, str(task.parent)}, list(sys.modules)
 
     def find_hidden(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
         return PathFinder.find_spec(name, hidden) if path is None else None
@@ -78,7 +78,7 @@ def own_search_path(task: Path) -> Iterator[None]:
     finally:
         for entry in set(sys.path) - before:
             if not is_installed(entry):
-                _added_by_tasks[entry] = imported
+                _added_by_tasks[entry] = _packages(imported)
         sys.path.extend([entry for entry in hidden if entry not in sys.path])
 
 
@@ -141,14 +141,19 @@ def _prefer_neighbours(path: Path) -> None:
 
 def _files(packages: set[str]) -> dict[str, str]:
     """The file of each imported module of these packages."""
-    loaded = {n: one for n, one in sys.modules.copy().items() if n.partition(".")[0] in packages}
+    loaded = {name: sys.modules.get(name) for name in _modules_of(packages)}
     return {name: file for name, one in loaded.items() if (file := getattr(one, "__file__", ""))}
 
 
 def _unload(packages: set[str]) -> None:
-    for name in sys.modules.copy():
-        if name.partition(".")[0] in packages:
-            del sys.modules[name]
+    for name in _modules_of(packages):
+        del sys.modules[name]
+
+
+def _modules_of(packages: set[str]) -> list[str]:
+    if not packages:  # as for most tasks, while torch alone has thousands of modules
+        return []
+    return [name for name in list(sys.modules) if name.partition(".")[0] in packages]
 
 
 def _neighbours(folder: Path) -> set[str]:
