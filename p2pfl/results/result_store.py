@@ -44,10 +44,7 @@ class ResultStore:
         with suppress(ConfigError):
             self.sealed = store.load(SEALED) if store.is_enabled else None
         if self.sealed is not None:
-            weights = scratch(self.sealed.weights.nbytes).view("float32")
-            for _ in copying(self.sealed.weights, weights):
-                pass
-            self.sealed = replace(self.sealed, weights=weights)
+            self.sealed = in_scratch(self.sealed, scratch)
 
     def today(self) -> float:
         """Return the Unix seconds by which stored models are dated."""
@@ -114,6 +111,14 @@ class ResultStore:
             has_all_classes=found.has_all_classes,
             is_private=self._config.hides_test_results,
         )
+
+
+def in_scratch(model: Checkpoint, scratch: Scratch) -> Checkpoint:
+    """Move the weights of a model that was loaded at the start out of memory, if it is large."""
+    weights = scratch(model.weights.nbytes).view("float32")
+    for _ in copying(model.weights, weights):
+        pass
+    return replace(model, weights=weights)
 
 
 def _finite(figure: float | None) -> float | None:

@@ -34,7 +34,7 @@ from p2pfl.core.results.provenance import (
 from p2pfl.node.work import frozen_copy
 from p2pfl.ports import Checkpoint, Clock, Evaluation, Learner, ModelStore, Scratch
 from p2pfl.results.model_writer import ModelWriter
-from p2pfl.results.result_store import ResultStore
+from p2pfl.results.result_store import ResultStore, in_scratch
 from p2pfl.results.rules.contributors import Contributors
 
 TICK_S = 0.5
@@ -95,7 +95,7 @@ class SharedModel:
         self._on_new_company = on_new_company
         if not store.is_enabled and saved.provenance.contributors:
             model = _without_weights(saved.provenance)
-        self.model = model
+        self.model = model and in_scratch(model, scratch)
         self.outdated: Provenance | None = None
         last = model.provenance.contributors if model else {}
         self.contributors = Contributors(me, last, peers, clock())
