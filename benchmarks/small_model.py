@@ -236,7 +236,7 @@ async def watch_node(folder: Path, at: int, clock: ParentsClock, **options: Any)
             cpu_s = time.process_time() - uncounted_s - clock.polling_s
             # apart from the heap, where it would make the node's own arrays fault in new pages
             copy = np.frombuffer(mmap.mmap(-1, node.state.x.nbytes), np.float32)
-            copy[:] = node.state.swarm_model()
+            copy[:] = node.result().weights
             weights = list(node.layout.views(copy).values())
             samples.append(Sample(time.monotonic(), cpu_s, steps, sent, weights))
             uncounted_s += time.thread_time() - began

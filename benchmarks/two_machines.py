@@ -74,19 +74,19 @@ class Settings(NamedTuple):
 
 TUNED = {
     "fast": {
-        "p2pfl": Settings(0.001, 128),
+        "p2pfl": Settings(0.001, 64),
         "ddp": Settings(0.004, 128),
         "local": Settings(0.002, 128, 2),
         "balanced": Settings(0.002, 128, 2),
     },
     "capped": {
-        "p2pfl": Settings(0.001, 128),
+        "p2pfl": Settings(0.001, 64),
         "ddp": Settings(0.002, 512),
         "local": Settings(0.001, 128, 32),
         "balanced": Settings(0.001, 128, 32),
     },
 }
-"""Chosen on seeds 0 and 1, by the steps and averagings that they need and by what those cost."""
+"""Chosen on seeds 0 and 1 by the cost of their steps and averagings; p2pfl's on the fast line."""
 
 
 class Run(NamedTuple):
@@ -182,14 +182,18 @@ def gossip(machine: Machine, run: Run, folder: Path) -> Arrival:
         state_dir=folder / str(rank),
         quiet=True,
     )
+    thread = swarm._started()  # `swarm.mixed()` would add an exchange to the race
+
+    async def copy_result() -> Tensor:
+        return torch.tensor(thread.node.result().weights)
+
     dist.barrier()
     began = time.perf_counter()
     for due_s in np.arange(SCORE_EVERY_S, run.gossip_s, SCORE_EVERY_S):
         while (seconds := time.perf_counter() - began) < due_s:
             machine.step()
             swarm.step()
-        # `swarm.mixed()` would add an exchange to the race
-        results.append((Arrival(seconds, machine.steps), torch.tensor(swarm._state.swarm_model())))
+        results.append((Arrival(seconds, machine.steps), thread.call(copy_result)))
     dist.barrier()
     swarm.close(sync=False)
     for arrival, weights in results:
@@ -297,7 +301,7 @@ def main() -> None:
     parser.add_argument("runners", nargs="*", metavar="RUNNER", default=list(TUNED["fast"]))
     parser.add_argument("--lines", nargs="+", choices=LINES, default=list(LINES))
     parser.add_argument("--seeds", nargs="+", type=int, default=[101, 102])
-    parser.add_argument("--seconds", type=float, default=14.0, help="for which p2pfl trains")
+    parser.add_argument("--seconds", type=float, default=18.0, help="for which p2pfl trains")
     for name, kind in ("rate", float), ("batch", int), ("period", int):
         parser.add_argument(f"--{name}", type=kind, help="in place of the tuned one")
     parser.add_argument("--data", type=Path, default="/usr/share/datasets/fashion-mnist")
