@@ -238,8 +238,8 @@ class LinkPolicy:
         if not is_cpu_bound and sent.codec != NEAR and self._times.is_slow:
             self._trusted_for = _REMEASURE_EVERY  # each try of a higher rate jams a slow line
         self._times.on_transfer(peer, nbytes, seconds, is_cpu_bound=is_cpu_bound)
-        # or a fast line would carry only parts until some peer is picked a second time
-        self._latest_budget = max(self._latest_budget, self.budget_bytes(peer, 0.0))
+        if sent.size < self._size:  # or parts would go on until some peer is picked a second time
+            self._latest_budget = max(self._latest_budget, self.budget_bytes(peer, 0.0))
         if is_cpu_bound and sent.codec == "float32":
             link.headroom = _HEADROOM
         elif link.headroom:
