@@ -75,7 +75,7 @@ class Encoded:
     @property
     def nbytes(self) -> int:
         """The encoded size; valid before `data` has arrived."""
-        return codec_of(self.codec).nbytes(self.size)
+        return _nbytes(self.codec, self.size)
 
     def chunk(self, at: slice) -> Bytes:
         """The bytes of the values `at`, whose start is a multiple of the codec's block."""
@@ -216,6 +216,11 @@ def standalone(configured: str) -> str:
 
 
 @lru_cache(64)
+def _nbytes(name: str, size: int) -> int:
+    return codec_of(name).nbytes(size)
+
+
+@lru_cache(64)
 def round_trip_nbytes(name: str, size: int) -> int:
     """The payload bytes of a request of `size` values and of its reply."""
     return codec_of(name).nbytes(size) + codec_of(TERNARY if name == NEAR else name).nbytes(size)
@@ -333,7 +338,7 @@ class Snapshots:
 
     def blank(self, codec: str, size: int, part: bytes = b"") -> Encoded:
         """Return an uninitialised payload of `size` values."""
-        return Encoded(codec, size, self.buffers.take(codec_of(codec).nbytes(size)), part)
+        return Encoded(codec, size, self.buffers.take(_nbytes(codec, size)), part)
 
     def _encode(self, x: Vector, encoded: Encoded) -> Iterator[None]:
         for at in chunks(x.size, codec_of(encoded.codec).chunk):

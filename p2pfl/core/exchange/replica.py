@@ -149,7 +149,7 @@ class Replica:
         return near.Ranges(self.x)
 
     def _values(self, part: bytes) -> Values:
-        return values_of(self.x, part)
+        return values_of(self.x, part) if part else self.x
 
     def model(self, codec: str, part: bytes = b"") -> tuple[Model, Mixing | None]:
         """Reply to a `Pull` with the weights, or without a payload while the model is untrained."""

@@ -69,7 +69,8 @@ class SwarmMean:
                 self.weights = np.empty_like(x)
             self.weights[:], self.models_seen = x, 0
             self._unit_steps = _alike(x, age)
-        own, mean = values_of(x, part), values_of(self.weights, part)
+        own = values_of(x, part) if part else x
+        mean = values_of(self.weights, part) if part else self.weights
         horizon = min(1 + self.models_seen / _YOUTH, _HORIZON_PER_NODE * nodes, _HORIZON_MAX)
         self.models_seen += own.size / x.size
         self.is_in_parts = own.size < x.size

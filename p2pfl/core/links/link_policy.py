@@ -175,7 +175,7 @@ class LinkPolicy:
         # an exchange cannot be much shorter than the latency, however small it is
         seconds = max(seconds, links.SHORTEST_S, link.latency_s / 2)
         # nor should it be too short to measure the link
-        seconds = max(seconds, _CPU_MARGIN * self._cpu_s(peer, "float32", 0))
+        seconds = max(seconds, _CPU_MARGIN * self._cpu_s(link, "float32", 0))
         if rate >= links.FAST_BYTES_PER_S:
             seconds = max(seconds, links.FAST_S)
         budget = rate * min(seconds, links.LONGEST_S)
@@ -190,9 +190,9 @@ class LinkPolicy:
         """Compressing on slow processors pays only on links that are as much slower."""
         return max(self.meter.load.slowdown, link.load.slowdown if link else 0.0, 1.0)
 
-    def _cpu_s(self, peer: str, codec: str, size: int) -> float:
+    def _cpu_s(self, link: links.PeerRtt | None, codec: str, size: int) -> float:
         """The time of an exchange that the processors of both ends explain."""
-        own, link = self.meter.load, self._times.known(peer)
+        own = self.meter.load
         own_s = own.exchange_s(codec, size) if own != IDLE else 0.0
         return own_s + (link.load.exchange_s(codec, size) if link and link.load != IDLE else 0.0)
 
@@ -221,7 +221,7 @@ class LinkPolicy:
 
     def _on_transfer(self, peer: str, sent: Encoded, nbytes: int, seconds: float) -> None:
         link = self._times.of(peer)
-        cpu_s = _CPU_MARGIN * self._cpu_s(peer, sent.codec, sent.size)
+        cpu_s = _CPU_MARGIN * self._cpu_s(link, sent.codec, sent.size)
         is_trial = self._is_untried and (sent.codec != "float32" or sent.size < self._size)
         self._is_untried = False
         if is_trial and seconds - cpu_s < _TRIAL_S:
@@ -268,8 +268,9 @@ class LinkPolicy:
         longest = config.exchange_timeout_s + 2 * nbytes / self._limits.body_min_bytes_per_s
         longest = min(longest, config.dedup_window_s)
         usual = self._times.timeout_s(peer, whole=nbytes > 0)
+        link = self._times.known(peer)
         # a rate that was raised for busy processors does not allow for them
-        busy_s = 2 * _CPU_MARGIN * self._cpu_s(peer, "float32", nbytes // 4) if nbytes else 0.0
+        busy_s = 2 * _CPU_MARGIN * self._cpu_s(link, "float32", nbytes // 4) if nbytes else 0.0
         if usual == 0:
             first = _FIRST_TIMEOUT_S + 2 * nbytes / _FIRST_RATE_BYTES_PER_S
             return min(first * 2.0 ** self._times.of(peer).whole.misses + busy_s, longest)
