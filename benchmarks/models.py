@@ -1,34 +1,26 @@
 """What a node costs a large model, against a plain training loop in the same run.
 
-    python benchmarks/models.py [loop] [memory] [--json]
+    python benchmarks/models.py [--json]
 
-loop      steps per second of a loop with 10M weights, joined to a peer and not
-memory    peak memory with 40M weights and AdamW, of two nodes that exchange and of a plain loop
+Steps per second of a loop with 10M weights, joined to a peer and not. `memory.py` has the memory.
 """
 
 from __future__ import annotations
 
-import asyncio
 import multiprocessing
 import tempfile
 import time
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor
-from dataclasses import replace
-from pathlib import Path
 from statistics import median
 from typing import Any
 
 import numpy as np
-import psutil
 import torch
-from _nodes import free_port
 from _report import run_parts
 from torch import nn
 
 import p2pfl
 from p2pfl.learning.datasets import digits
-from p2pfl.learning.task import BUILT_IN
 
 Rows = list[dict[str, Any]]
 LOCAL = {"bind": "127.0.0.1", "mdns": False}
@@ -101,42 +93,5 @@ def loop() -> Rows:
     return [{"plain steps/s": plain.mean(), **ratio, **cost}]
 
 
-def peak_models(options: dict[str, Any] | None) -> tuple[float, int]:
-    """Peak memory above that of the imports, in models of 40M weights; and the exchanges."""
-    plain_loop(8)[2]()
-    start_node, width, mixes = p2pfl.start_node, 2000, 0
-    before_bytes = psutil.Process().memory_info().rss
-    BUILT_IN["large"] = replace(
-        BUILT_IN["digits"], model=lambda: wide(width), optimizer="adamw", learning_rate=1e-5
-    )
-
-    async def run(folder: str) -> int:
-        async with start_node(task="large", state_dir=folder, **LOCAL, **options) as node:
-            await node.stopped()
-            return node.node.state.mixes
-
-    if options is None:
-        step = plain_loop(width)[2]
-        for _ in range(4):
-            step()
-    else:
-        with tempfile.TemporaryDirectory() as folder:
-            mixes = asyncio.run(run(folder))
-    peak_kb = int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
-    return (1024 * peak_kb - before_bytes) / (4 * 10 * width**2), mixes
-
-
-def memory() -> Rows:
-    port = free_port()
-    pair = [{"cycles": 10, "port": port}, {"cycles": 10, "peers": [f"127.0.0.1:{port}"]}]
-    rows: Rows = []
-    for name, each in {"plain loop": [None], "two nodes": pair}.items():
-        with ProcessPoolExecutor(len(each), SPAWN) as pool:
-            models, mixes = max(pool.map(peak_models, each))
-        ratio = models / rows[0]["models"] if rows else 1.0
-        rows.append({"what": name, "models": models, "ratio": ratio, "exchanges": mixes})
-    return rows
-
-
 if __name__ == "__main__":
-    run_parts(__doc__, (loop, memory), packages=("numpy", "torch"))
+    run_parts(__doc__, (loop,), packages=("numpy", "torch"))
