@@ -20,7 +20,6 @@ from p2pfl.build.next_run import save_mark
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.build.role import Job, Role
-from p2pfl.build.run_report import report_page
 from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import DeviceConfig
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
@@ -186,7 +185,7 @@ async def assemble(
             node.trust.ban(offender)
         node.documents.activate(lasting.documents or load_documents(path))
         dashboard.data = DataReport(node)
-        dashboard.make_report = partial(report_page, path)
+        dashboard.make_report = partial(_report_page, path)
         if config.roster is not None:
             from p2pfl.dashboard.questions import roster_view
 
@@ -218,6 +217,12 @@ def _scratch(ready: Prepared, path: Path) -> Scratch:
     from p2pfl.lan.storage.scratch import ScratchFiles
 
     return ScratchFiles(path, ready.config.checkpoint_bytes_per_day)
+
+
+def _report_page(path: Path, model_id: str) -> str | None:
+    from p2pfl.build.run_report import report_page  # most nodes end without an open page
+
+    return report_page(path, model_id)
 
 
 def _remember_data(node: Node, role: Role, path: Path, first_steps: int) -> None:

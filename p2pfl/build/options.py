@@ -16,7 +16,6 @@ from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.identity import (
     default_path,
 )
-from p2pfl.lan.topology_files import is_topology_file, load_rule
 
 TASK_OPTIONS = (
     "task",
@@ -76,8 +75,11 @@ def config_from_options(
                 plain = {**found[name], **plain}  # the table's other keys keep their values
             put(found, OPTIONS_IN_TABLES.get(name, name), plain)
     _refuse_secrets(found, where)
-    if is_topology_file(str(found.get("topology", ""))):
-        found["topology"] = load_rule(found["topology"]).text
+    if "topology" in found:
+        from p2pfl.lan.topology_files import is_topology_file, load_rule
+
+        if is_topology_file(str(found["topology"])):
+            found["topology"] = load_rule(found["topology"]).text
     config = from_mapping({"name": host_name()} | found, DeviceConfig, where=where)
     if "name" not in found:
         config.model_fields_set.discard("name")  # a default, which may change between starts

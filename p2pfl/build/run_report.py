@@ -6,6 +6,9 @@ import time
 from pathlib import Path
 
 from p2pfl.errors import P2pflError
+from p2pfl.lan.storage.model_file import read_model
+from p2pfl.report.content import make_report
+from p2pfl.report.page import render
 
 
 def report_page(state_dir: Path, model_id: str) -> str | None:
@@ -14,11 +17,6 @@ def report_page(state_dir: Path, model_id: str) -> str | None:
     It is made from the seal, which every member has, and so tells a reader of the dashboard nothing
     more of this site's rows. A member without data never has one.
     """
-    # imported here, because most nodes end without an open page
-    from p2pfl.lan.storage.model_file import read_model
-    from p2pfl.report.content import make_report
-    from p2pfl.report.page import render
-
     try:
         report = make_report(read_model(state_dir, saves_first=False), state_dir, time.time())
     except (P2pflError, OSError):

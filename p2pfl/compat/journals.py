@@ -9,8 +9,6 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Mapping
 
-SCHEMA_OF_0_1 = 1
-
 _IS_NOTICE = "(peer IS NOT NULL OR kind IN ('held', 'rescued'))"
 
 _QUERIES: Mapping[str, str] = {

@@ -37,7 +37,6 @@ from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 import numpy as np
 from pydantic import BaseModel, Json, ValidationError, create_model
 
-from p2pfl.compat import journals as old_journals
 from p2pfl.core.events import Event, Fault
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan import addresses
@@ -58,7 +57,8 @@ _TRANSIENT = frozenset(
     getattr(sqlite3, f"SQLITE_{name}")
     for name in ("BUSY", "CANTOPEN", "FULL", "IOERR", "LOCKED", "PERM", "PROTOCOL", "READONLY")
 )
-_READABLE = (0, old_journals.SCHEMA_OF_0_1, SCHEMA)  # 0 while a node is creating the file
+_SCHEMA_OF_0_1 = 1
+_READABLE = (0, _SCHEMA_OF_0_1, SCHEMA)  # 0 while a node is creating the file
 _INT_MAX = 2**63 - 1
 _SQL = {float: "REAL", int: "INTEGER", bool: "INTEGER"}
 
@@ -258,7 +258,9 @@ def _connect(path: Path, *, check: bool) -> sqlite3.Connection:
         db.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")
         with db:
             db.execute("BEGIN IMMEDIATE")
-            if version == old_journals.SCHEMA_OF_0_1:
+            if version == _SCHEMA_OF_0_1:
+                from p2pfl.compat import journals as old_journals
+
                 old_journals.set_old_tables_aside(db)
             for table in TABLES.values():
                 columns = ["id INTEGER PRIMARY KEY", *map(" ".join, table.columns.items())]
@@ -267,7 +269,7 @@ def _connect(path: Path, *, check: bool) -> sqlite3.Connection:
                 for name, kind in table.columns.items():
                     if name not in present:
                         db.execute(f"ALTER TABLE {table.name} ADD COLUMN {name} {kind}")
-            if version == old_journals.SCHEMA_OF_0_1:
+            if version == _SCHEMA_OF_0_1:
                 old_journals.restore_rows(db)
             db.execute(f"PRAGMA user_version = {SCHEMA}")
     except BaseException as error:
@@ -332,7 +334,9 @@ def read(path: Path, table: str, *, after: int = 0) -> list[dict[str, Any]]:
             (schema,) = db.execute("PRAGMA user_version").fetchone()
             if schema not in _READABLE:
                 raise ValueError(f"{_SchemaError(schema)}; read it with that version")
-            if schema == old_journals.SCHEMA_OF_0_1:
+            if schema == _SCHEMA_OF_0_1:
+                from p2pfl.compat import journals as old_journals
+
                 old_journals.overlay(db, table)
             present = {row[1] for row in db.execute(f"PRAGMA table_xinfo({table})")}
             names = [name for name in ("id", *TABLES[kinds[table]].columns) if name in present]

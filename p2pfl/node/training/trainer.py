@@ -39,7 +39,6 @@ from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.node.hooks import Keeping
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
-from p2pfl.node.training.aggregator import Aggregator
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.stop import Finished, stop_reason
 from p2pfl.node.work import copy_of, drive, frozen_copy
@@ -47,6 +46,7 @@ from p2pfl.ports import Clock, Evaluation, Executor, Learner, Scratch, Update, i
 from p2pfl.support.pages import page_out
 
 if TYPE_CHECKING:
+    from p2pfl.node.training.aggregator import Aggregator
     from p2pfl.node.training.privacy import Spending
 
 log = logging.getLogger(__name__)
@@ -151,12 +151,15 @@ class Trainer:
     _base_is_fresh_until: float = -math.inf
     _evaluations: int = 0
     _faults: dict[str, str] = field(default_factory=dict)
-    _aggregator: Aggregator = field(init=False)
+    _aggregator: Aggregator | None = None
 
     def __post_init__(self) -> None:
-        self._aggregator = Aggregator(
-            self.state, self.neighbours, self.executor, self.recorder, self.clock
-        )
+        if self.state.robust is not None:
+            from p2pfl.node.training.aggregator import Aggregator
+
+            self._aggregator = Aggregator(
+                self.state, self.neighbours, self.executor, self.recorder, self.clock
+            )
         self._pace = StepController(self.config.train)
         if self.learner.budget is not None:
             from p2pfl.node.training.privacy import Spending, study_hours
@@ -301,7 +304,8 @@ class Trainer:
         await asyncio.sleep(min(pause_s, wait_s))
         if pause_s < wait_s:
             self.after_cycle()
-            await self._aggregator.aggregate()
+            if self._aggregator is not None:
+                await self._aggregator.aggregate()
 
     async def _pause(self) -> None:
         await self.before_pause()
@@ -368,7 +372,8 @@ class Trainer:
         now = done.ended_at
         self._pace.record_cycle(done.steps, max(done.seconds - done.queued_s, 0.0))
         self._step_s = done.seconds / done.steps
-        await self._aggregator.aggregate()
+        if self._aggregator is not None:
+            await self._aggregator.aggregate()
         state.on_cycle(now - self.progress.last_cycle_at, done.learning_rate, now)
         self.progress.cycles_of_run += 1
         loss = math.nan if self.spending else done.loss
