@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from p2pfl.build import Prepared, banner, run_node
-from p2pfl.errors import lack_of_memory
+from p2pfl.errors import OutOfMemoryError, lack_of_memory
 from p2pfl.lan.worker import background
 from p2pfl.loop.learner import Timing
 from p2pfl.node import Node
@@ -53,6 +53,10 @@ class Runner(Protocol):
         """Shut the node down, and wait for that."""
         ...
 
+    def check_memory(self) -> None:
+        """Raise `OutOfMemoryError`, once, if that has stopped the node."""
+        ...
+
 
 class ThreadRunner:
     """Runs a node on an event loop in its own thread; the constructor waits until it is up.
@@ -70,6 +74,7 @@ class ThreadRunner:
 
     def __init__(self, ready: Prepared, attend: Attend, on_end: Callable[[], None]) -> None:
         self.is_running = False
+        self._lack: OutOfMemoryError | None = None
         self._ready = ready
         self._attend = attend
         self._on_end = on_end
@@ -92,6 +97,14 @@ class ThreadRunner:
         self._stop.cancel()
         self._thread.join()
 
+    def check_memory(self) -> None:
+        """See `Runner`."""
+        if not self.is_running:
+            self._thread.join()  # it saves before it fails
+            lack, self._lack = self._lack, None
+            if lack is not None:
+                raise lack.with_traceback(None)
+
     def _main(self) -> None:
         try:
             with suppress(asyncio.CancelledError):
@@ -100,7 +113,8 @@ class ThreadRunner:
             if not self._up.done():
                 self._up.set_exception(error)
             elif lack := lack_of_memory(error):
-                log.error("the node has stopped, and training goes on alone: %s", lack)
+                log.error("the node has stopped: %s", lack)
+                self._lack = lack
             else:
                 log.exception("the node has failed; training goes on alone")
         finally:

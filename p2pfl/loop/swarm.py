@@ -221,7 +221,8 @@ def _label_count(model: Any) -> int:
 class Swarm:
     """A training loop's handle to its node; `join` makes it, and a `with` block closes it.
 
-    When the node has stopped (`minutes=`, `close`), the loop goes on by itself.
+    When the node has stopped (`minutes=`, `close`), the loop goes on by itself. If it has run out
+    of memory, the next call raises `OutOfMemoryError` first, since no result of the swarm follows.
     """
 
     def __init__(
@@ -294,6 +295,7 @@ class Swarm:
             )
         if not self._is_closed:
             self._note_harmless_errors()
+            self._thread.check_memory()
             self._loop.step(loss)
             self._close_if_finished()
 
@@ -322,6 +324,7 @@ class Swarm:
             if not (self._quiet or spending.is_stepping) and told != spending.activity:
                 told = spending.activity
                 sys.stderr.write(f"privacy: {told}\n")
+        thread.check_memory()
         return False
 
     @memory_errors()
@@ -349,7 +352,7 @@ class Swarm:
         if not isinstance(self._weights, ArrayWeights):
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
         self._note_harmless_errors()
-        if cast(GossipLoop, self._loop).take_arrays(weights, int(steps), loss):
+        if cast(GossipLoop, self._started_loop()).take_arrays(weights, int(steps), loss):
             self._close_if_finished()
         return self._weights.tree()
 
@@ -382,7 +385,9 @@ class Swarm:
         Raises:
             ConfigError: there is no such model.
         """
-        return self._started_loop().result(model, is_urgent=self._new_error() is not None)
+        result = self._started_loop().result(model, is_urgent=self._new_error() is not None)
+        self._started().check_memory()  # this may be the program's last call
+        return result
 
     @contextmanager
     def mixed(self, model: str | None = None) -> Iterator[Any]:
@@ -441,6 +446,8 @@ class Swarm:
         del self._runtime.joined[self._identity]
         self._harmless_errors = ()
         self._loop.close(cause, sync=sync)
+        if cause in ("call", "exit"):
+            self._thread.check_memory()
 
     def __enter__(self) -> Swarm:
         return self
@@ -465,7 +472,7 @@ class Swarm:
             self.close()
 
     def _started_loop(self) -> Loop:
-        self._started()
+        self._started().check_memory()
         return self._loop
 
     def _started(self) -> NodeThread:

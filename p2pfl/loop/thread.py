@@ -140,6 +140,10 @@ class NodeThread:
         """Shut the node down, and wait for that."""
         self._runner.stop()
 
+    def check_memory(self) -> None:
+        """See `Runner`."""
+        self._runner.check_memory()
+
     async def _attend(self, node: Node) -> None:
         if node.lockstep is not None:  # it has nothing to watch, and each waking costs the loop
             await asyncio.Event().wait()

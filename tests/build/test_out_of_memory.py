@@ -103,6 +103,19 @@ def test_a_loop_saves_its_weights_without_room_for_the_moments(tmp_path, monkeyp
     assert "lacks the optimizer's moments" in caplog.text
 
 
+@pytest.mark.parametrize("call", ["mix", "sync", "result", "close"])
+def test_a_loop_goes_on_alone_only_if_it_catches_its_nodes_error(tmp_path, monkeypatch, call):
+    with p2pfl.join("tight", np.zeros(2), state_dir=tmp_path, quiet=True, **LOCAL) as swarm:
+        [node] = (one for one in threading.enumerate() if one.name == "p2pfl-node")
+        monkeypatch.setattr("p2pfl.node.lifetime.OneWayLinks.tick", exhaust)
+        node.join(120)
+        arguments = [np.ones(2)] if call == "mix" else []
+        with pytest.raises(OutOfMemoryError, match=SENTENCE):
+            getattr(swarm, call)(*arguments)
+        assert newest(tmp_path).saved.is_last
+        assert swarm.mix(np.ones(2)).tolist() == [1, 1]
+
+
 async def test_a_worker_starts_no_thread_later(monkeypatch):
     with closing(Worker()) as worker, monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", exhaust)

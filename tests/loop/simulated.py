@@ -150,3 +150,6 @@ class SimulatedRunner:
         """See `Runner`."""
         if self.is_running:
             wait(partial(self._world.stop, self._host))
+
+    def check_memory(self) -> None:
+        """A simulated host has enough."""
