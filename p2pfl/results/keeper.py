@@ -38,6 +38,8 @@ from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore
 from p2pfl.results.rules.score_watch import ScoreWatch
 from p2pfl.results.shared_model import SharedModel
+from p2pfl.support.text import one_line
+from p2pfl.support.units import list_text
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +80,8 @@ class Keeper:
         self._store = store
         self._state = state
         self._learner = learner
+        self._me = me
+        self._peers = peers
         self._recorder = recorder
         self._clock = clock
         self._executor = executor
@@ -116,6 +120,7 @@ class Keeper:
         )
         self._evaluated: dict[str, tuple[float, Evaluation]] = {}
         self._listed: tuple[Provenance, Listing] | None = None
+        self._told_idle: set[str] = set()
         self._history_age = state.age
         self._started_at = clock()
         self._history_due = clock() + config.checkpoint_every_s
@@ -281,6 +286,19 @@ class Keeper:
                 if not score.is_private:
                     self._recorder.notice(kind, text)
 
+    def _tell_of_idle(self) -> None:
+        """Say once why the result stands still, although a member is here and takes steps."""
+        untold = self.shared.idle() - self._told_idle
+        if not (untold and self.latest().has_drifted and self.choose(sealed=False).name == SHARED):
+            return
+        self._told_idle |= untold
+        names = {peer.node: peer.name for peer in self._peers.peers()} | {self._me: "this node"}
+        log.warning(
+            "the learning rate of %s has fallen far below the others', so the result stays the "
+            "model from before; start the schedules together, and give them the same duration",
+            one_line(list_text(sorted(names.get(node, node) for node in untold))),
+        )
+
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score by kind; none if the test data are private."""
         return {} if self._config.hides_test_results else dict(self.watch.warnings)
@@ -292,6 +310,7 @@ class Keeper:
         while True:
             await self.shared.tick()
             if self._store.is_enabled:
+                self._tell_of_idle()
                 await self._write_due()
 
     async def before_update(self) -> None:

@@ -460,12 +460,13 @@ async def until_bens_rate_is_zero(swarm, folder, **options):
 
 @pytest.mark.slow
 @virtual
-async def test_a_member_whose_rate_is_zero_counts_as_gone_until_it_rises(swarm, tmp_path):
+async def test_a_member_whose_rate_is_zero_counts_as_gone_until_it_rises(swarm, tmp_path, caplog):
     nodes, age = await until_bens_rate_is_zero(swarm, tmp_path)
     await asyncio.sleep(12)
     for node in nodes:
         assert node.result().age == pytest.approx(age, rel=0.1)
         assert abs(node.result().weights[0]) < 0.1 < 0.5 < node.state.x[0]
+    assert [caplog.text.count(f"rate of {who} has fallen") for who in ("b2", "this node")] == [1, 1]
     nodes[1].learner.learning_rate = 0.01
     await asyncio.sleep(5)
     assert [node.result().name for node in nodes] == ["mean", "mean"]
@@ -482,3 +483,17 @@ async def test_a_run_does_not_seal_a_model_that_has_forgotten_such_a_member(swar
         assert result.provenance.sealed.seal.is_complete
         assert result.age == pytest.approx(age, rel=0.1)
         assert abs(result.weights[0]) < 0.1 < 0.5 < node.state.x[0]
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_site_that_never_had_a_rate_does_not_hold_the_seal_at_the_start(swarm, tmp_path):
+    sites = {"a1": Decayed(1.0, 0.01), "b2": Decayed(-1.0, 0.0)}
+    sites["b2"].schedule.peak = 0.0
+    stop = {"members": 2, "minutes": 0.2}
+    nodes = [start(swarm, tmp_path, *site, seal=True, stop=stop) for site in sites.items()]
+    await asyncio.sleep(20)
+    for node in nodes:
+        assert node.result().provenance.sealed.is_final
+        assert node.keeper.shared.model is None
+        assert node.result().age > node.state.age / 2  # a run need not end with its last seal

@@ -22,6 +22,10 @@ from p2pfl.core.wire.messages import Body, Exchange, Flow, Packet
 
 LEVEL_MIN = PACE_MIN
 """Also the lowest level by which anything is divided, since the rate may return to its peak."""
+_IDLE_BELOW = 0.999 * LEVEL_MIN
+"""Many schedules step to a tenth, and rounding must not decide whether that is idle."""
+_PAUSED_CYCLES = 10
+"""After so many without a step, a node has no level; its last one would make its peers idle."""
 _ALIKE = 2.0
 """What was learnt at one rate is safe at up to so many times that rate."""
 _LEVEL_EXTENSION, _IDLE_EXTENSION = "level", "idle"
@@ -84,16 +88,21 @@ class Schedule(Stage):
         self._limit = limit
         self._learnt_at = saved[1] if saved else 0.0
         self._level = 0.0
+        self._level_until = math.inf
         self._steps = self._update_steps = 0
         self._shortfall = 0.0
         # of the exchanges since the previous update; without any, of the latest that had some
         self._peers_level = 0.0
         self._has_silent_peer = False
-        self._has_news = False
+        self._has_news = self._has_exchanged = False
 
     @property
     def is_idle(self) -> bool:
         """Whether this node's steps have been too short, beside its peers', to count."""
+        if self.is_shared and self._steps and not self._own.peak:
+            # From its first packet on, or the untrained model would be the last one of all.
+            # But learners without a rate state 0 on every node.
+            return self._peers_level > 0 or not self._has_exchanged
         return self._shortfall > 0
 
     @property
@@ -123,16 +132,21 @@ class Schedule(Stage):
         self._has_news = False
         if not swarm.trainers:
             self._peers_level = 0.0
-        missing = self._update_steps * (LEVEL_MIN * self._peers_level - self._level)
+        missing = self._update_steps * (_IDLE_BELOW * self._peers_level - self._level)
         self._shortfall = max(self._shortfall + missing, 0.0)
         is_known = self.is_shared and not self._has_silent_peer
         highest = max(self._level, self._peers_level, LEVEL_MIN) if is_known else 1.0
         factors.rate = highest / self._level if self._level else 0.0
 
+    def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
+        """Note for how long the level holds."""
+        self._level_until = now + _PAUSED_CYCLES * cycle_s
+
     def extensions(self, body: Body, request: Packet | None, now: float) -> dict[str, bytes]:
         """The level with the weights, and in any packet that the node is idle."""
         found = {_IDLE_EXTENSION: b"\x01"} if self.is_idle else {}
-        if self.is_shared and self._steps and isinstance(body, Exchange | Flow):
+        has_level = self._steps > 0 and now <= self._level_until
+        if self.is_shared and has_level and isinstance(body, Exchange | Flow):
             found[_LEVEL_EXTENSION] = _FORMAT.pack(self._level, self._steps)
         return found
 
@@ -144,6 +158,7 @@ class Schedule(Stage):
             self.idle_peers.pop(packet.sender, None)
         if not (self.is_shared and isinstance(packet.body, Exchange | Flow)):
             return
+        self._has_exchanged = True
         if not self._has_news:
             self._has_news, self._peers_level, self._has_silent_peer = True, 0.0, False
         data = packet.extensions.get(_LEVEL_EXTENSION, b"")

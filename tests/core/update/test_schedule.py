@@ -114,3 +114,28 @@ def test_a_loops_rate_is_the_mean_of_an_updates_steps():
     rates.on_steps(1, 0.1)
     rates.on_update()
     assert (rates.rate, rates.peak) == pytest.approx((0.1, 0.8))
+
+
+@pytest.mark.parametrize("tenth", [0.01, 0.1 * 0.1])
+def test_a_step_to_a_tenth_is_not_idle_however_it_is_rounded(tenth):
+    own = after(0.1)
+    hear(own, after(0.1))
+    divisor(own, tenth)
+    assert not own.is_idle
+
+
+@pytest.mark.parametrize(("now", "is_idle"), [(2.0, True), (60.0, False)])
+def test_a_peer_that_has_stopped_stepping_makes_nobody_idle(now, is_idle):
+    own, peer = after(1), after(1)
+    peer.on_cycle(5, 1.0, 0.0, now=0.0)
+    hear(own, peer.extensions(REQUEST, None, now))
+    divisor(own, 0.01)
+    assert own.is_idle == is_idle
+
+
+@pytest.mark.parametrize("peers_rate", [0, 1])
+def test_a_node_that_never_had_a_rate_is_idle_unless_its_peers_have_none_either(peers_rate):
+    own = after(0)
+    assert own.is_idle
+    hear(own, after(peers_rate))
+    assert own.is_idle == bool(peers_rate)
