@@ -135,6 +135,8 @@ async def assemble(
         if ready.budget is not None:
             stack.callback(ready.budget.close)
         memory_estimate_bytes = _estimate_memory(ready)
+        # members can read the status, and the estimate includes the data that are loaded
+        hides_size = config.roster is not None or config.privacy.is_on or not config.shares_stats
         journal = SqliteJournal(path / JOURNAL)
         dashboard = DashboardState(journal)
         network = _open_network(ready, path, dashboard, lasting, stack)
@@ -165,7 +167,7 @@ async def assemble(
             executor=stack.enter_context(closing(Worker())),
             learner_executor=stack.enter_context(closing(Worker(threads=1))),
             scratch=disk.scratch,
-            memory_estimate_bytes=memory_estimate_bytes,
+            memory_estimate_bytes=None if hides_size else memory_estimate_bytes,
             rng=np.random.default_rng([ready.seed, state.incarnation]),
             saved=disk.saved,
             models=disk.models if role.keeps_models else None,
