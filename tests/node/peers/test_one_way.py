@@ -141,10 +141,7 @@ async def test_loss_on_a_lan_makes_nobody_outbound_only_and_adds_no_byte(swarm):
             assert packet.extensions.keys() <= {"degree"}  # which every exchange tells
             return await self.inner.request(address, packet, *args)
 
-    train = {
-        "drift_correction": False,
-        "share_schedule": False,
-    }  # which has an extension of its own
+    train = {"drift_correction": False, "share_schedule": False}  # which have their own extensions
     nodes = swarm.start_all(4, Quadratic(GOAL, 0.02), around=NoExtensions, train=train)
     await asyncio.sleep(15)
     assert [node.peers.reachability.outbound_only for node in nodes] == [{}] * 4
