@@ -96,10 +96,10 @@ class Annealed(NumpyLearner):
 
     def __init__(self, parts: LoadedTask, train: Rows, seed: int, *, seconds: float) -> None:
         super().__init__(parts, train, seed)
-        self._peak, self._seconds = parts.task.rate, seconds
+        self._peak, self.seconds = parts.task.rate, seconds
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
-        done = min(asyncio.get_running_loop().time() / self._seconds, 1)
+        done = min(asyncio.get_running_loop().time() / self.seconds, 1)
         rate = self._peak * math.cos(math.pi / 2 * done) ** 2
         self._task = replace(self._task, learning_rate=rate)
         return super().step(weights, steps, momentum)

@@ -1,7 +1,7 @@
 """What each stage and special case of the update rule gains: it is switched off, alone.
 
     python benchmarks/ablation.py               all parts, about 20 minutes
-    python benchmarks/ablation.py correction    one of race, stages, momentum, correction, staleness
+    python benchmarks/ablation.py correction    one part; they are listed at the end
 
 The part `race` has the figures of `race.py` on two of its fleets. The others provoke what a guard
 is for, with a perceptron on digits. There a run's score is the nodes' mean accuracy over
@@ -57,7 +57,7 @@ CASES = {
 """Changes of `optimizer.SCENARIO`, in which five nodes have two classes each."""
 UPDATE = "p2pfl.core.update."
 FULL_WEIGHT = {"p2pfl.core.exchange.weighting.mixing_weight": lambda tau, weight, **_: weight}
-RACE_SECONDS = {"spread": 8, "churn": 30}
+RACE_SECONDS = {"lan": 3, "spread": 8, "churn": 30}
 
 
 @dataclass(frozen=True)
@@ -144,10 +144,20 @@ def race() -> list[dict[str, Any]]:
     found = []
     for change, (tables, names) in changes.items():
         progress(change)
-        for fleet in RACE_SECONDS:
+        for fleet in ("spread", "churn"):
             runs = [race_figures(fleet, seed, tables, names) for seed in SEEDS]
             mean = Figures(*np.mean(runs, axis=0))
             found.append({"change": change, "fleet": fleet, **mean._asdict()})
+    return found
+
+
+def cycles() -> list[dict[str, Any]]:
+    """What mixing more often gains on equal devices with fast lines, and what it sends."""
+    found = []
+    for cycle_s in 0.1, 0.03:
+        train = {"cycle_target_s": cycle_s, "cycle_min_s": cycle_s}
+        runs = [race_figures("lan", seed, {"train": train}, {}) for seed in SEEDS]
+        found.append({"cycle_s": cycle_s, **Figures(*np.mean(runs, axis=0))._asdict()})
     return found
 
 
@@ -222,4 +232,4 @@ def staleness() -> list[dict[str, Any]]:
 
 
 if __name__ == "__main__":
-    run_parts(__doc__, [race, sleeper, stages, momentum, correction, staleness], ["numpy"])
+    run_parts(__doc__, [race, cycles, sleeper, stages, momentum, correction, staleness], ["numpy"])
