@@ -7,8 +7,10 @@ honest exchange goes on, and the model stays finite and learns.
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 import secrets
+import socket
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
@@ -18,6 +20,7 @@ from typing import Any
 
 import aiohttp
 import numpy as np
+import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
@@ -54,6 +57,7 @@ MIB = 2**20
 MEMORY_MAX = 48 * MIB
 """What any attack may add to a node that held about 80 MiB: its tables are bounded."""
 HOST = "127.0.0.1"
+ATTACHING_ITERATIONS = 6
 
 
 @dataclass
@@ -379,6 +383,23 @@ async def serving(
     """A server on loopback, whatever is asked of it; its address."""
     async with RawTestServer(handler) as server:
         yield f"{HOST}:{server.port}"
+        # The nodes go on calling. asyncio takes a few iterations to attach a connection that it has
+        # accepted, and leaks it if the server closes meanwhile; so stop accepting first.
+        (site,) = server.runner.sites
+        for listening in site._server.sockets:
+            asyncio.get_running_loop().remove_reader(listening)
+        for _ in range(ATTACHING_ITERATIONS):
+            await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("iterations", range(ATTACHING_ITERATIONS))
+async def test_the_liars_server_closes_a_connection_that_comes_as_it_ends(iterations: int) -> None:
+    with socket.socket() as caller:
+        async with serving(lambda _: None) as address:
+            caller.connect((HOST, int(address.rpartition(":")[2])))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+    gc.collect()  # which warns of an unclosed socket
 
 
 def lies(stranger: Stranger, sent: Packet) -> list[web.StreamResponse | bytes | Body]:
