@@ -16,6 +16,7 @@ from contextlib import (
     suppress,
 )
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -48,7 +49,7 @@ from p2pfl.core.wire.messages import (
     payload_of,
 )
 from p2pfl.errors import NetworkError, PeerTimeout, PeerUnreachable, WireError
-from p2pfl.lan.transport import cache
+from p2pfl.lan.transport import cache, listener
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.transport.listener import ACCEPTS_PER_S, address_group
 from p2pfl.ports import HandlerResult, Relay, Response
@@ -858,16 +859,22 @@ def test_the_addresses_that_one_device_may_take_count_as_one() -> None:
 
 
 @needs_loopback_network
-async def test_the_connection_rate_is_limited_per_address() -> None:
-    boris = FakeService()
-    async with two(boris, LimitsConfig(connections=1000, idle_timeout_s=60.0)) as (client, server):
-        async with asyncio.timeout(PATIENCE_S):
-            while len(boris.faults) < ACCEPTS_PER_S / 2:
+async def test_the_connection_rate_is_limited_per_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The test moves the listener's clock, since a busy machine may never reach the rate."""
+    boris, now, rate = FakeService(), 1000.0, int(ACCEPTS_PER_S)
+    monkeypatch.setattr(listener, "time", SimpleNamespace(monotonic=lambda: now))
+    async with serving(boris, limits=LimitsConfig(connections=1000)) as server:
+        for allowed in (2 * rate, rate):  # a burst, and what a second adds
+            for _ in range(allowed + 5):
                 async with connected(server, "127.0.0.66"):
                     pass
-        await client.request(server.address, packet(Probe()))
-        assert set(boris.faults) == {("127.0.0.66:0", "more than 64 connections a second")}
-        assert len(boris.received) == 1
+            async with connected(server) as (reader, writer):
+                writer.write(post(PROBE, "probe"))
+                assert isinstance((await read_reply(reader)).body, Ack)
+            await come_true(lambda: len(boris.faults) >= 5)
+            assert boris.faults == 5 * [("127.0.0.66:0", "more than 64 connections a second")]
+            boris.faults.clear()
+            now += 1
 
 
 # --- pipelining, pulls and oversized requests ----------------------------------------------------
