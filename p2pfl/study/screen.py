@@ -346,6 +346,8 @@ def _of_task(config: DeviceConfig) -> Iterator[str]:
             "If the program trains with Adam, its second moments, which show the classes and "
             "words that this site has."
         )
+    if config.shares_schedule:
+        yield "How far the learning rate has decayed."
     yield (
         "The names of classes and columns that the program gives and, if it sets swarm_scaling, "
         f"sums of squares, and counts and means of groups of {CELL_ROWS} rows or more."

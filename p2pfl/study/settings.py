@@ -66,8 +66,8 @@ def configure(study: Study, data: Path | None, own: Mapping[str, Any]) -> Device
     """
     given = dict(_flattened(own))
     given["name"] = site = _site(study, given.get("name"))
-    given.setdefault("state_dir", str(state_dir_for(study, site)))
-    fixed = _of_study(study, data, Path(given["state_dir"]))
+    given["state_dir"] = given.get("state_dir") or str(state_dir_for(study, site))
+    fixed = _of_study(study, data, Path(str(given["state_dir"])))
     agreed = _config(fixed | {"name": site})
     values = dict(fixed)
     for key, value in given.items():
@@ -264,5 +264,5 @@ def _shown(value: Any) -> str:
     if value == "":
         return "empty"
     if isinstance(value, list | tuple):
-        return list_text([str(one) for one in value], 8)
+        return list_text([_shown(one) for one in value], 8)
     return f"{value:g}" if isinstance(value, float) else str(value)

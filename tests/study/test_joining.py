@@ -61,6 +61,8 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
         ({}, {"table": {"ignore": ["pulse,Age"]}}, "--ignore names 'age', but the study uses"),
         ({}, {"table": {"subgroup": ["ward"]}}, "table.subgroup is ward"),
         ({"missing": ["-9"]}, {"table": {"not_missing": ["age=-9"]}}, "counts '-9' as missing"),
+        ({}, {"table": {"subgroup": [""]}}, "table.subgroup is empty, but"),
+        ({}, {"state_dir": 5}, "'state_dir' is 5"),
         ({}, {"swarm": "other"}, "swarm is other"),
         ({}, {"no_data": True}, "no_data is True"),
         ({}, {"roster": "r.toml"}, "roster is r.toml"),
@@ -109,6 +111,13 @@ def test_no_empty_or_respelled_value_changes_what_a_study_fixes(tmp_path, study)
     for empty in ("", []):
         site = checked(tmp_path, invitation, rows=rows, table={"missing": empty})
         assert "-9" in site.config.table.missing
+
+
+def test_an_empty_state_directory_is_the_usual_one(tmp_path):
+    site = checked(tmp_path, invitation_to(), state_dir="")
+    site.approve()
+    assert site.state_dir.is_relative_to(tmp_path)
+    assert Path(site.config.table.outline).is_relative_to(site.state_dir)
 
 
 def test_a_site_names_its_own_group_only_if_its_table_lacks_the_studys(tmp_path):
@@ -597,6 +606,7 @@ async def test_what_a_partly_spent_budget_pays_for_is_known_before_the_approval(
 
 
 @pytest.mark.parametrize("epsilon", [None, 3])
-def test_the_screen_names_adams_moments_if_they_are_sent(tmp_path, epsilon):
+def test_the_screen_names_adams_moments_and_the_level_if_they_are_sent(tmp_path, epsilon):
     site = checked(tmp_path, invitation_to(**task_keys(TASK, epsilon=epsilon)))
-    assert ("second moments" in said(site, "Leaves")) == (epsilon is None)
+    for sent in ("second moments", "learning rate"):
+        assert (sent in said(site, "Leaves")) == (epsilon is None)

@@ -114,6 +114,7 @@ def test_privacy_and_robust_mode_switch_both_off():
     for options in ({"privacy": {"epsilon": 3}}, {"fault_model": "byzantine"}):
         config = NodeConfig.model_validate(options)
         assert not (config.shares_moments or config.corrects_drift or config.momentum_among(5))
+        assert not config.shares_schedule
 
 
 def test_default_momentum_multiplies_the_rate_by_the_members_at_most():
