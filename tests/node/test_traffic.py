@@ -205,6 +205,7 @@ def test_private_nodes_learn_as_much_through_near_as_through_float32():
     # seeds lie ten points apart in any codec, so each is compared with itself
     assert near == pytest.approx(accuracies("float32"), abs=0.015)
     assert np.mean(near) > 0.8
+    assert min(near) > 0.75
 
 
 @virtual
