@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import Literal
 
+from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.learning.task.modules import late_imports
 from p2pfl.scenario.engine.director import Director
 from p2pfl.scenario.engine.injectors import fault
@@ -18,6 +19,7 @@ from p2pfl.support.system import require_posix
 __all__ = ["Director", "Run", "Show", "expected_s", "fault", "play"]
 
 
+@one_thread()
 @late_imports()
 def play(
     scenario: Scenario,

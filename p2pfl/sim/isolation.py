@@ -7,18 +7,25 @@ from the event loop, so it cannot be swallowed.
 
 from __future__ import annotations
 
+import socket
+import subprocess  # nosec B404 # only to refuse it
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, NoReturn
 
 from p2pfl.sim.loop import Escape, VirtualLoop
 
 _CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns")
-_EVENTS = {"socket.__new__": "a socket is made", "subprocess.Popen": "a process is started"}
-"""Audit events of the interpreter; those of threads come with Python 3.12 only."""
+_GUARDED: list[tuple[Any, str, str]] = [
+    (threading.Thread, "start", "a thread is started"),
+    (socket.socket, "__init__", "a socket is made"),
+    (subprocess.Popen, "__init__", "a process is started"),
+    *((time, name, f"time.{name}() is read") for name in _CLOCKS),
+]
+"""They are replaced for a world's lifetime; an audit hook could never be removed again."""
 _MAY_READ_CLOCKS = frozenset(
     {"logging", "torch", "numpy", "rich", "threading", "concurrent", "queue", "gc", "ray"}
 )
@@ -31,18 +38,12 @@ _here = threading.local()
 @contextmanager
 def isolated(loop: VirtualLoop) -> Iterator[None]:
     """Make threads, sockets, processes and real clocks raise `Escape` within this context."""
-    replaced: list[tuple[Any, str, Callable[..., Any]]] = [
-        (threading.Thread, "start", threading.Thread.start),
-        *((time, name, getattr(time, name)) for name in _CLOCKS),
-    ]
-    with _watched(loop):
-        for owner, name, original in replaced:
-            setattr(owner, name, _guarded(name, original))
-        try:
-            yield
-        finally:
-            for owner, name, original in replaced:
-                setattr(owner, name, original)
+    with _watched(loop), ExitStack() as restoring:
+        for owner, name, what in _GUARDED:
+            original = getattr(owner, name)
+            restoring.callback(setattr, owner, name, original)
+            setattr(owner, name, _guarded(original, what, is_clock=owner is time))
+        yield
 
 
 @contextmanager
@@ -61,28 +62,18 @@ def _watched(loop: VirtualLoop | None) -> Iterator[None]:
         _here.loop = before
 
 
-def _guarded(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
+def _guarded(original: Callable[..., Any], what: str, *, is_clock: bool) -> Callable[..., Any]:
     """Wrap a function so that it raises `Escape` when called from a simulation."""
 
-    def guarded(*args: Any) -> Any:
+    def guarded(*args: Any, **named: Any) -> Any:
         if getattr(_here, "loop", None) is not None:
             frame = sys._getframe(1)
             package = str(frame.f_globals.get("__name__", "")).partition(".")[0]
-            if name == "start":
-                _escape("a thread is started", frame)
-            if package not in _MAY_READ_CLOCKS:
-                _escape(f"time.{name}() is read", frame)
-        return original(*args)
+            if not (is_clock and package in _MAY_READ_CLOCKS):
+                _escape(what, frame)
+        return original(*args, **named)
 
     return guarded
-
-
-def _audit(event: str, _: tuple[Any, ...]) -> None:
-    if event in _EVENTS and getattr(_here, "loop", None) is not None:
-        _escape(_EVENTS[event], sys._getframe(1))
-
-
-sys.addaudithook(_audit)  # cannot be removed, but is inactive outside a simulation
 
 
 def _escape(what: str, frame: Any) -> NoReturn:

@@ -10,11 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from p2pfl.learning.torch_threads import torch_threads_restored
+
 
 @contextmanager
 def one_thread() -> Iterator[None]:
     """Let numpy's matrix products use one thread in here."""
     from threadpoolctl import threadpool_limits
 
-    with threadpool_limits(limits=1, user_api="blas"):
+    with threadpool_limits(limits=1, user_api="blas"), torch_threads_restored():
         yield

@@ -35,6 +35,7 @@ from p2pfl.learning.task.loading import (
     setting_value,
 )
 from p2pfl.learning.task_type import Task
+from p2pfl.learning.torch_threads import set_torch_threads
 from p2pfl.learning.user_code import UserLearner, user_errors
 from p2pfl.learning.validation import describe
 from p2pfl.ports import Learner, Reloadable
@@ -216,7 +217,7 @@ def prepare(
     if task.learner is None and not is_module(model):
         _check_without_torch(task, model)
     if is_module(model) and threads is not None:
-        sys.modules["torch"].set_num_threads(threads)
+        set_torch_threads(threads)
     with user_errors("preprocessing()", task.path):
         preprocessing = setting_value(task.preprocessing)
         facts = schema.facts(preprocessing)
