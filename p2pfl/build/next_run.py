@@ -57,7 +57,6 @@ class FinishedRun:
     """
 
     number: int
-    model_id: str
     has_new_data: bool | None
     text: str
     day: str
@@ -76,7 +75,7 @@ def finished_run(state_dir: Path, data: DataMark | None) -> FinishedRun | None:
     has_new_data, change = _compare(_load_mark(state_dir, stored.run), data)
     day = time.strftime("%Y-%m-%d", time.localtime(stored.at))
     text = f"Run {stored.run} ended on {day} with model {seal.model_id}. {change}"
-    return FinishedRun(stored.run, seal.model_id, has_new_data, text, day)
+    return FinishedRun(stored.run, has_new_data, text, day)
 
 
 def save_mark(state_dir: Path, run: int, mark: DataMark) -> None:

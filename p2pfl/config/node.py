@@ -174,7 +174,7 @@ class NodeConfig(Frozen):
 
     @property
     def shares_schedule(self) -> bool:
-        """Whether updates make up for the peers' learning rates."""
+        """Whether peers learn how far the learning rate has decayed."""
         return self.train.share_schedule and self._allows("share_schedule")
 
     @property

@@ -21,7 +21,7 @@ from pydantic import BaseModel
 from p2pfl.errors import P2pflError, StateError
 from p2pfl.lan.storage.identity import default_path
 from p2pfl.study.approval import read_approval
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.atomic_write import write_private
 from p2pfl.support.files import read_bounded
 
 FOLDER = "join-page"
@@ -95,12 +95,6 @@ class Kept:
             yield
         except OSError as error:
             raise StateError(f"{self._folder} cannot be written: {error.strerror}") from None
-
-
-def write_private(path: Path, text: str) -> None:
-    """Replace a file that only this user can read."""
-    with atomic_write(path, private=True) as file:
-        file.write(text.encode())
 
 
 def states_root() -> Path:

@@ -19,7 +19,8 @@ from filelock import FileLock, Timeout
 from yarl import URL
 
 from p2pfl.errors import StateError
-from p2pfl.join_page.kept import states_root, write_private
+from p2pfl.join_page.kept import states_root
+from p2pfl.support.atomic_write import write_private
 
 _TIMEOUT_S = 20.0
 

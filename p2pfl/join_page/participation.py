@@ -21,7 +21,7 @@ from p2pfl.errors import P2pflError, StateError, SumError
 from p2pfl.join_page import progress, results
 from p2pfl.join_page.choices import Choices, merged
 from p2pfl.join_page.commands import NodeProcess, end_of_log, errors_in, remarks_in
-from p2pfl.join_page.kept import Joined, Kept, write_private
+from p2pfl.join_page.kept import Joined, Kept
 from p2pfl.join_page.uploads import Upload
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.storage.identity import JOURNAL, is_in_use
@@ -32,6 +32,7 @@ from p2pfl.lan.transport.status_request import request_statuses
 from p2pfl.report.answers_page import read_answers
 from p2pfl.study import check, read_invitation
 from p2pfl.sums.rules.wording import AGAIN
+from p2pfl.support.atomic_write import write_private
 
 _STATUS_KEPT_S = 15.0
 """A node does not answer while it changes to the model that the sites have agreed on."""

@@ -489,7 +489,6 @@ class Node:
             rpc=self.rpc,
             recorder=self.recorder,
             clock=self.clock,
-            rng=self._rng,
             spawn=self._spawn,
         )
         self.responder = Responder(

@@ -39,7 +39,7 @@ from p2pfl.lan.storage.identity import (
 from p2pfl.study.own_choices import OwnChoices
 from p2pfl.study.study import Study, parse_study
 from p2pfl.study.task_file import place_data
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.atomic_write import write_private
 from p2pfl.support.files import read_bounded
 from p2pfl.tables.spec.spec_file import spec_text
 from p2pfl.tables.task.resuming import EMBEDDINGS
@@ -149,8 +149,8 @@ def store_approval(
         )
         folder = state_dir / STUDY_FOLDER
         folder.mkdir(mode=0o700, exist_ok=True)
-        _write(folder / STUDY_FILE, study.text)
-        _write(folder / APPROVAL, approval.model_dump_json(indent=2))
+        write_private(folder / STUDY_FILE, study.text)
+        write_private(folder / APPROVAL, approval.model_dump_json(indent=2))
 
 
 def write_node_files(state_dir: Path, study: Study, data: Path | None) -> None:
@@ -162,11 +162,11 @@ def write_node_files(state_dir: Path, study: Study, data: Path | None) -> None:
     folder = state_dir / STUDY_FOLDER
     with locked(state_dir):
         if study.spec is not None:
-            _write(folder / SPEC_FILE, spec_text(study.spec))
+            write_private(folder / SPEC_FILE, spec_text(study.spec))
             return
         folder /= TASK_FOLDER
         folder.mkdir(mode=0o700, exist_ok=True)
-        _write(folder / Path(str(study.task)).name, study.code)
+        write_private(folder / Path(str(study.task)).name, study.code)
         if data is not None:
             place_data(folder / (study.data or data.name), data)
 
@@ -194,8 +194,3 @@ def _set_aside(state_dir: Path, study: Study, found: tuple[str, ...], data: Path
     protection.carry_to_amended_study(state_dir)
     change_swarm(state_dir, study.swarm)
     (state_dir / STUDY_FOLDER).rename(folder / STUDY_FOLDER)
-
-
-def _write(path: Path, text: str) -> None:
-    with atomic_write(path, private=True) as file:
-        file.write(text.encode())

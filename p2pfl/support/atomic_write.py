@@ -16,7 +16,7 @@ from typing import BinaryIO
 
 from p2pfl.support.system import inherit_owner, replace_file, sync_directory, sync_file
 
-__all__ = ["TEMPORARY", "FileWatch", "atomic_write", "sync_directory"]
+__all__ = ["TEMPORARY", "FileWatch", "atomic_write", "sync_directory", "write_private"]
 
 TEMPORARY = ".p2pfl-*.tmp"
 """Glob pattern of temporary files; a crash can leave them behind."""
@@ -51,6 +51,12 @@ def atomic_write(
         sync_directory(path.parent)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def write_private(path: Path, text: str) -> None:
+    """Replace a file that only this user can read."""
+    with atomic_write(path, private=True) as file:
+        file.write(text.encode())
 
 
 class FileWatch:

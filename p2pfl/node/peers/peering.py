@@ -18,8 +18,6 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass, field
 
-import numpy as np
-
 from p2pfl.config import NodeConfig
 from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
@@ -81,7 +79,6 @@ class Peering:
     rpc: Rpc
     recorder: Recorder
     clock: Clock
-    rng: np.random.Generator
     spawn: Spawn
     _static: dict[str, str | None] = field(default_factory=dict)
     """Static address -> id of the node that last replied there."""

@@ -27,12 +27,10 @@ class Listed:
     """One question of a study.
 
     Attributes:
-        line: as the study has it.
         title: what is asked, in plain words.
         references, increases: how its result is stated; see `Fit.restated`.
     """
 
-    line: str
     question: Question
     title: str
     references: Mapping[str, str] = field(default_factory=dict)
@@ -108,7 +106,7 @@ def _listed(line: str, spec: Spec, budget: float | None, earlier: Sequence[Liste
     checked = planner.check(Question(program, arguments), spec)
     if budget is not None and not isinstance(checked, Train):
         raise ConfigError("in a study with epsilon, sites answer only train")
-    return Listed(line, checked.question(), planner.title(checked, spec), references, increases)
+    return Listed(checked.question(), planner.title(checked, spec), references, increases)
 
 
 def _needed_by(earlier: Sequence[Listed], number: int) -> list[str]:
