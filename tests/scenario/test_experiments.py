@@ -18,6 +18,7 @@ from p2pfl.scenario.checks import figures, nodes_up
 from p2pfl.scenario.load import load, topology_rule
 from p2pfl.scenario.play import play
 from p2pfl.scenario.replay import read_manifest, write_manifest
+from p2pfl.scenario.sweep import sweep_table
 from p2pfl.scenario.sweep.sweep import outdated, plan_sweep, read_summaries
 from p2pfl.scenario.sweep.sweep_curves import over_seeds
 from p2pfl.scenario.sweep.sweep_table import estimate
@@ -189,6 +190,16 @@ def test_runs_of_0_5_are_kept_unless_corrected_or_compared_with_new_ones(over, f
     assert len(outdated(Path("out"), runs, done)) == repeated
     done = {name: {"versions": {"p2pfl": "0.6.0"}} for name in done}
     assert len(outdated(Path("out"), runs, done)) == (finished if finished < len(runs) else 0)
+
+
+@pytest.mark.parametrize(
+    ("version", "expected"), [("0.5.0", ["own models"]), ("0.6.0", ["the mean"]), ("0.7.0", [])]
+)
+def test_kept_runs_of_an_earlier_release_say_what_they_scored(version, expected):
+    sweep = plan_sweep("apart.py", [])
+    summary = {"versions": {"p2pfl": version}, "figures": {}, "wall_s": 1, "ok": True}
+    (row,) = sweep_table.rows(sweep, {run.id: summary for run in sweep.runs})
+    assert all(words in note for words, note in zip(expected, row.notes, strict=True))
 
 
 def test_what_a_script_sets_on_the_tasks_module_holds_for_its_scenario_only(caplog):

@@ -339,7 +339,7 @@ def outdated(path: Path, runs: Sequence[Run], done: Mapping[str, Summary]) -> di
 
     finished = (run for run in runs if run.id in done)
     reasons = {run.id: why(run.cell.scenario, done[run.id].get("inputs")) for run in finished}
-    old = [run for run in runs if run.id in done and _is_before_0_7(done[run.id])]
+    old = [run for run in runs if run.id in done and is_before_0_7(done[run.id])]
     for run in old:
         if is_before_0_6(done[run.id]):
             reasons[run.id] = reasons[run.id] or _correction(run.cell.scenario)
@@ -354,7 +354,7 @@ def is_before_0_6(summary: Summary) -> bool:
     return re.match(r"0\.[1-5]\.", version_of(summary)) is not None
 
 
-def _is_before_0_7(summary: Summary) -> bool:
+def is_before_0_7(summary: Summary) -> bool:
     """Whether a run has an earlier update rule, and did not score the nodes' results."""
     return re.match(r"0\.[1-6]\.", version_of(summary)) is not None
 

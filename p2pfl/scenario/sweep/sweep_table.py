@@ -30,8 +30,8 @@ from scipy.special import stdtrit
 from p2pfl.scenario.output import wording
 from p2pfl.scenario.output.tables import json_number
 from p2pfl.scenario.spec import Bound
-from p2pfl.scenario.spec.measures import BASELINES, METRIC
-from p2pfl.scenario.sweep.sweep import Axis, Cell, Sweep, is_before_0_6, version_of
+from p2pfl.scenario.spec.measures import METRIC
+from p2pfl.scenario.sweep.sweep import Axis, Cell, Sweep, is_before_0_6, is_before_0_7, version_of
 from p2pfl.scenario.sweep.workers import Summary
 from p2pfl.support.units import count_text
 
@@ -165,9 +165,10 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
                 "runs from before 0.6 score the nodes' own models and lack later corrections; a "
                 "new --out computes them anew"
             )
-        if any(map(_lacks_baseline_curves, summaries)):
+        elif any(map(is_before_0_7, summaries)):
             said.append(
-                "baselines from before 0.7 have no curves and no loss; a new --out computes them"
+                "runs of 0.6 score the mean even where nodes have left, and have no curves or loss "
+                "of baselines; a new --out computes them anew"
             )
         hashes = tuple(summary.get("event_hash", "") for summary in summaries)
         if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
@@ -183,11 +184,6 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
             )
         )
     return found
-
-
-def _lacks_baseline_curves(summary: Summary) -> bool:
-    asked = summary.get("config", {}).get("measure", {})
-    return any(asked.get(name) and f"{name}_loss" not in summary["figures"] for name in BASELINES)
 
 
 def _notes_of(summaries: Iterable[Summary]) -> list[str]:
