@@ -15,7 +15,8 @@ from typing import Any
 from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors_text
 from p2pfl.errors import ConfigError
-from p2pfl.loop.learner import ArrayWeights, LoopLearner
+from p2pfl.loop.arrays import ArrayWeights
+from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
 from p2pfl.ports import Checkpoint, Evaluation
@@ -208,8 +209,9 @@ class GossipLoop:
                     )
         finally:
             self._edits = {}
+            has_failed = not self._thread.is_running  # then it lacks what the loop has learnt since
             self._thread.stop()
-        if not sync or self._learner.has_steps or not self._state.mixes:
+        if not sync or has_failed or self._learner.has_steps or not self._state.mixes:
             return
         # exchanges have gone on until the node stopped
         if self._shown is None:

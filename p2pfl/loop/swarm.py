@@ -31,8 +31,9 @@ from p2pfl.learning.data.data import Schema, as_data
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.private.private_data import revealing_values
 from p2pfl.learning.task import is_module
+from p2pfl.loop.arrays import ArrayWeights
 from p2pfl.loop.gossip import GossipLoop
-from p2pfl.loop.learner import ArrayWeights, LoopLearner, as_list
+from p2pfl.loop.learner import LoopLearner, as_list
 from p2pfl.loop.lockstep import LockstepLoop, Share, lockstep_config, share_of
 from p2pfl.loop.protocol import CloseCause, Loop
 from p2pfl.loop.runtime import RUNTIME, Runtime

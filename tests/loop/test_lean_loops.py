@@ -1,7 +1,10 @@
 """Loops that start from the node's base, and let it read their movement in place."""
 
+import asyncio
 import copy
 import math
+import threading
+from functools import partial
 
 import pytest
 import torch
@@ -9,6 +12,7 @@ from torch import nn
 
 from p2pfl.core.parameters.halves import Halves
 from tests.loop.programs import Loops, join, meet
+from tests.sim.threads import VirtualQueue
 
 pytestmark = pytest.mark.slow
 
@@ -69,7 +73,7 @@ def test_two_loops_meet_between_their_optima(mishap):
                 state.take_over(state.x + 1, state.age)
             train(model, optimizer, swarm, target, 150)
             assert isinstance(state.correction.term, Halves)
-            assert (swarm._learner._delta is None) == (mishap != "cast")
+            assert (swarm._learner._copy._delta is None) == (mishap != "cast")
         return model.float()
 
     for model in Loops().together(a=lambda: program(1, mishap), b=lambda: program(3, None)):
@@ -77,17 +81,54 @@ def test_two_loops_meet_between_their_optima(mishap):
         assert model[1].running_var.tolist() == pytest.approx([9] * 4, abs=0.1)
 
 
-def test_a_loop_whose_node_stops_during_a_hand_over_keeps_its_weights():
-    def program():
-        model = network()
-        swarm = join(model)
-        learner = swarm._learner
-        learner._await_request(1)
-        learner._send = lambda *_, **__: learner._is_read.put(False)
-        model[0].weight.data += 1
-        swarm.step()
-        assert learner._x is None
-        assert (model[0].weight == 1).all()
-        swarm.close(sync=False)
+def test_a_loop_whose_node_fails_during_a_hand_over_keeps_what_it_learns_alone():
+    def fail(*_):
+        raise MemoryError
 
+    def program(fails):
+        model = network()
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
+        with join(model, optimizer) as swarm:
+            meet(swarm)
+            train(model, optimizer, swarm, 1, 40)
+            if fails:
+                swarm._state.apply = fail
+                train(model, optimizer, swarm, 5, 200)
+                assert not swarm.is_running
+        return model
+
+    async def script():
+        return await asyncio.gather(*(loops.run(n, partial(program, n == "a")) for n in "ab"))
+
+    loops = Loops()
+    model, _ = loops.world.play(script)
+    torch.testing.assert_close(model[0].weight, 5 * PATTERN)
+
+
+@pytest.mark.parametrize("has_answer", [False, True])
+def test_a_loop_that_goes_on_after_ctrl_c_in_a_hand_over_loses_no_step(monkeypatch, has_answer):
+    get, interrupted = VirtualQueue.get, []
+
+    def get_or_interrupt(queue, *, timeout=None):
+        if timeout is None and threading.current_thread() in interrupted:
+            interrupted.clear()
+            if has_answer:
+                get(queue)
+            raise KeyboardInterrupt
+        return get(queue, timeout=timeout)
+
+    def program():
+        with join(model := network()) as swarm:
+            swarm.sync()
+            interrupted.append(threading.current_thread())
+            model[0].weight.data += 1
+            with pytest.raises(KeyboardInterrupt):
+                swarm.step()
+            for _ in range(5):
+                model[0].weight.data += 1
+                swarm.step()
+        assert (model[0].weight == 6).all()
+        assert (swarm._state.x[: PATTERN.numel()] == 6).all()
+
+    monkeypatch.setattr(VirtualQueue, "get", get_or_interrupt)
     Loops().together(a=program)

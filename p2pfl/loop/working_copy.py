@@ -1,0 +1,210 @@
+"""The weights z that a loop trains, and how their movement reaches the node's weights x.
+
+In a *hand-over*,
+
+    delta = z - start        goes to the node, which adds it to x
+    z = start = x + delta    so the loop goes on from all that was mixed in meanwhile
+
+That happens in one of two ways:
+
+- The loop *gives* a delta, and goes on at once. `start` and the delta are copies of the model.
+- A lean model in float32 on the CPU needs neither. It starts from the node's base
+  (`core/update/base.py`), and is *lent*: it stands still while the node reads z - base from it.
+
+The loop reads x while exchanges change it, which does no harm, because each value of x is valid by
+itself and z is set anew every time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
+
+import numpy as np
+
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.update.base import Base, Movement
+from p2pfl.loop.arrays import ArrayWeights
+
+if TYPE_CHECKING:
+    from p2pfl.learning.pytorch.weights import ModuleWeights
+    from p2pfl.loop.learner import Channel, Timing
+
+Weights: TypeAlias = "ModuleWeights | ArrayWeights"
+
+_LENDING_COST = 2
+"""Lending a model takes the loop half the passes of giving a delta, and counts so many times, so
+that both have one pace. Counting the wait instead made it six times rarer on a busy machine."""
+
+
+class WorkingCopy:
+    """z and its `start`; all but `close` runs in the loop's thread.
+
+    Args:
+        accept: checks z, given as flat arrays; False if the steps have diverged.
+        send: passes an update to the node; None stands for one that was not accepted.
+    """
+
+    def __init__(
+        self,
+        weights: Weights,
+        timing: Timing,
+        accept: Callable[[list[Vector]], bool],
+        send: Callable[[Vector | Movement | None], None],
+        *,
+        is_lean: bool,
+    ) -> None:
+        self._weights = weights
+        self._timing = timing
+        self._accept = accept
+        self._send = send
+        self._start = Base()
+        self._shares_base = is_lean
+        self._delta: Vector | None = None
+        # The x that z stems from; a catch-up replaces that array. None while z and `start`
+        # disagree, so that after an interrupt the loop starts again from x.
+        self._origin: Vector | None = None
+        self._mixes = 0
+        self._wake: Channel[None] = timing.channel()
+        self._is_lent = self._is_closed = False
+
+    def load(self, mixed: GossipState) -> None:
+        """Set z to x; requires that the node has all steps."""
+        x, self._origin, self._mixes = mixed.x, None, mixed.mixes
+        is_own = not (mixed.age or mixed.mixes)  # x is the model itself, rounded to float32
+        if self._shares_base:
+            self._start = mixed.rule.base
+        self._leave_base_if_moved()
+        for _ in self._start.restart(x):
+            pass
+        if is_own:
+            self._weights.read(self._start.weights)
+        else:
+            self._weights.load(self._start.weights, in_place=True)
+        self._origin = x
+
+    def refresh(self, x: Vector) -> None:
+        """Move z and `start` by what was mixed into x; the delta stays as it is."""
+        if x is self._origin and self._weights.is_exact:
+            self._origin = None
+            cast("ModuleWeights", self._weights).move(partial(self._start.follow, x))
+            self._origin = x
+
+    def edits(self) -> dict[str, Any]:
+        """The parameters of a module that differ from `start`, each with its move."""
+        if self._origin is None or isinstance(self._weights, ArrayWeights):
+            return {}
+        return self._weights.edits(self._start.weights)
+
+    def is_current(self, mixed: GossipState) -> bool:
+        """Whether nothing was mixed into x since z was set."""
+        return mixed.x is self._origin and mixed.mixes == self._mixes
+
+    def hand_over(
+        self, mixed: GossipState, *, is_alone: bool, keeps_own: bool
+    ) -> tuple[float, float]:
+        """Give or lend; return what that has cost the loop, in seconds of wall and of CPU time.
+
+        Args:
+            keeps_own: z stays as it is; only for arrays.
+        """
+        clock, cpu_clock = self._timing.clock, self._timing.cpu_clock
+        began_at, began = clock(), cpu_clock()
+        self._leave_base_if_moved()
+        if not self._shares_base:
+            self._give(mixed, is_alone=is_alone, keeps_own=keeps_own)
+            return clock() - began_at, cpu_clock() - began
+        began_at += self._lend(mixed, is_alone=is_alone)
+        return _LENDING_COST * (clock() - began_at), _LENDING_COST * (cpu_clock() - began)
+
+    def close(self) -> None:
+        """Let a lent model go on as it is, since the node has stopped."""
+        self._is_closed = True
+        self._wake.put(None)
+
+    def _leave_base_if_moved(self) -> None:
+        """A model on an accelerator, or in 16 bits, needs a start of its own."""
+        if self._shares_base and not self._weights.is_viewable:
+            own = Base()
+            own.weights = self._start.weights.copy()
+            self._start, self._shares_base = own, False
+
+    # --- giving a delta ---------------------------------------------------------------------------
+
+    def _give(self, mixed: GossipState, *, is_alone: bool, keeps_own: bool) -> None:
+        x, start = mixed.x, self._start.weights
+        is_current = is_alone and self.is_current(mixed)
+        # the node has asked again, so it is done with the previous delta
+        delta = self._delta = self._weights.read(self._delta)
+        origin, self._origin, mixes = self._origin, None, mixed.mixes
+        if not (is_valid := self._accept([delta])):
+            origin = None
+        if origin is x:
+            self._subtract_start(delta, None if is_current or keeps_own else x)
+        else:
+            delta[:], start[:], is_current = 0, x, False
+        self._send(delta if is_valid else None)
+        if keeps_own:
+            self._origin = origin
+        else:
+            if not is_current:
+                self._weights.write(start, read_back=True)
+            self._origin, self._mixes = x, mixes
+
+    def _subtract_start(self, z: Vector, x: Vector | None) -> None:
+        """Turn z into the delta, and `start` into x + delta (z if x is None), in one pass."""
+        for at in chunks(z.size):
+            start = self._start.weights[at]
+            if x is None:
+                delta = z[at] - start
+                start[:] = z[at]
+                z[at] = delta
+            else:
+                z[at] -= start
+                np.add(x[at], z[at], out=start)
+
+    # --- lending the model ------------------------------------------------------------------------
+
+    def _lend(self, mixed: GossipState, *, is_alone: bool) -> float:
+        """Return the seconds for which the loop has waited."""
+        weights = cast("ModuleWeights", self._weights)
+        if not self._accept(weights.flat_views()):
+            self.load(mixed)
+            self._send(None)
+            return 0.0
+        if self._origin is not mixed.x:
+            self.load(mixed)
+        movement = Movement(weights.flat_views(), self._start.weights, self._release)
+        is_current = is_alone and self.is_current(mixed)
+        take_back = partial(self._take_back, mixed, self._origin, is_current=is_current)
+        self._origin, self._mixes, self._is_lent = None, mixed.mixes, True
+        self._send(movement)
+        try:
+            return take_back()
+        except (KeyboardInterrupt, SystemExit):
+            take_back()  # the program's handler may change the model, or train on
+            raise
+
+    def _release(self) -> None:
+        self._is_lent = False
+        self._wake.put(None)
+
+    def _take_back(self, mixed: GossipState, origin: Vector | None, *, is_current: bool) -> float:
+        """Wait until the node has read z, set it, and return the wait; this may be repeated."""
+        since = self._timing.clock()
+        while self._is_lent:
+            if self._is_closed:
+                return 0.0
+            self._wake.get()
+        waited_s = self._timing.clock() - since
+        if self._start.keeps_flows:  # the node has moved the base to x + delta
+            self._weights.write(self._start.weights)
+            self._origin = origin
+        elif is_current:  # z stays, so a loop alone takes exactly the steps of a plain one
+            self._weights.read(self._start.weights)
+            self._origin = origin
+        else:
+            self.load(mixed)
+        return waited_s
