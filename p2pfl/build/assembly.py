@@ -134,7 +134,7 @@ async def assemble(
             lasting = Lasting(stack.enter_context(ExitStack()))
         if ready.budget is not None:
             stack.callback(ready.budget.close)
-        memory_estimate_bytes = _estimate_memory(ready)
+        memory_estimate_bytes = _estimate_memory(ready, path)
         # members can read the status, and the estimate includes the data that are loaded
         hides_size = config.roster is not None or config.privacy.is_on or not config.shares_stats
         journal = SqliteJournal(path / JOURNAL)
@@ -203,14 +203,18 @@ async def assemble(
         lasting.unsaved = disk.checkpoints.unsaved
 
 
-def _estimate_memory(ready: Prepared) -> int | None:
+def _estimate_memory(ready: Prepared, path: Path) -> int | None:
     """Return the peak that this process will reach, after checking that it may."""
     config, learner = ready.config, with_defaults(ready.learner)
     if (memory := device.memory()) is None:
         return None
+    if has_files := learner.layout.size > PART_VALUES:
+        from p2pfl.lan.storage.scratch import has_disk
+
+        has_files = has_disk(path, 4 * learner.layout.size)
     if config.check_memory:
-        check_memory(config, learner, memory.free_bytes, memory.limit)
-    return memory.resident_bytes + needed_bytes(config, learner)
+        check_memory(config, learner, memory.free_bytes, memory.limit, has_files=has_files)
+    return memory.resident_bytes + needed_bytes(config, learner, has_files=has_files)
 
 
 def _scratch(ready: Prepared, path: Path) -> Scratch:

@@ -12,7 +12,9 @@ Unreadable values are reported as unknown. psutil is needed only for battery and
 from __future__ import annotations
 
 import importlib
+import os
 import re
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -151,6 +153,20 @@ def memory(root: Path = Path("/")) -> Memory | None:
             rooms.append((int(found[1]) - own.get(used, 0), f"its limit (ulimit {flag})"))
     free, limit = min(rooms)
     return Memory(own["VmRSS"], max(free, 0), limit)
+
+
+def is_in_memory(folder: Path) -> bool:
+    """Whether Linux keeps this folder's files in memory, as it often does those of /tmp."""
+    if sys.platform != "linux":
+        return False
+    number = folder.stat().st_dev
+    mount = rf" {os.major(number)}:{os.minor(number)} .* - (tmpfs|ramfs) "
+    return bool(re.search(mount, _text(Path("/proc/self/mountinfo"))))
+
+
+def unwritten_bytes() -> int:
+    """How much this process has deleted of files before Linux wrote them; 0 if it is not known."""
+    return _sizes(Path("/proc/self/io")).get("cancelled_write_bytes", 0)
 
 
 def _cgroup_rooms(root: Path, swap: int) -> Iterator[int]:

@@ -1,7 +1,7 @@
 """What a node holds in memory and for how long, and whether that fits its device.
 
 Most of it appears only once the node mixes, so a trial alone proves nothing. Not counted:
-- large models that are written once, since they live in files (`Scratch`): the evaluated, shown,
+- large models that are written once, where they live in files (`Scratch`): the evaluated, shown,
   shared, best and sealed ones, a seal's candidates, and the target of a rollback;
 - a model that is downloaded to catch up, or read from the disk, for a moment;
 - the activations of a batch, which the node cannot know.
@@ -42,8 +42,8 @@ class Held(NamedTuple):
     freed_by: str = ""
 
 
-def holdings(config: DeviceConfig, learner: Learner) -> Iterator[Held]:
-    """List what a node needs beyond its learner's model and data."""
+def holdings(config: DeviceConfig, learner: Learner, *, has_files: bool) -> Iterator[Held]:
+    """List what a node needs beyond its learner's model and data, with scratch files or without."""
     size = max(learner.layout.size, 1)
     is_robust = config.fault_model == "byzantine"
     part = 1 if is_robust else min(PART_VALUES / size, 1)
@@ -59,6 +59,9 @@ def holdings(config: DeviceConfig, learner: Learner) -> Iterator[Held]:
         yield Held("peers' models, and their stack", 2 * config.robust.window - 1, "a cycle")
     if learner.has_data:
         yield from _of_training(config, learner)
+    if learner.has_data and config.kept_models_bytes != 0 and not has_files:
+        freed_by = "" if config.stop.members else _NO_KEPT_MODELS
+        yield Held("the shared, best and sealed models", 3, "until the next", freed_by)
 
 
 def _of_training(config: DeviceConfig, learner: Learner) -> Iterator[Held]:
@@ -80,28 +83,29 @@ def _of_training(config: DeviceConfig, learner: Learner) -> Iterator[Held]:
     if config.corrects_drift:
         yield Held("the drift correction", width, "from about the fourth cycle", _NO_CORRECTION)
         yield Held("flows that it ignores", width, "while a peer starts or rests", _NO_CORRECTION)
-    if config.kept_models_bytes != 0 and learner.layout.size <= PART_VALUES:
-        freed_by = "" if config.stop.members else _NO_KEPT_MODELS
-        yield Held("the shared, best and sealed models", 3, "until the next", freed_by)
 
 
-def needed_bytes(config: DeviceConfig, learner: Learner) -> int:
+def needed_bytes(config: DeviceConfig, learner: Learner, *, has_files: bool) -> int:
     """Estimate by how much a process grows, from a new learner to the peak of its node."""
-    return round(4 * learner.layout.size * sum(one.copies for one in holdings(config, learner)))
+    held = holdings(config, learner, has_files=has_files)
+    return round(4 * learner.layout.size * sum(one.copies for one in held))
 
 
-def check_memory(config: DeviceConfig, learner: Learner, free_bytes: float, limit: str) -> None:
+def check_memory(
+    config: DeviceConfig, learner: Learner, free_bytes: float, limit: str, *, has_files: bool
+) -> None:
     """Check that a node fits into the bytes that are left by this limit.
 
     Raises:
         OutOfMemoryError: it does not; the text names the settings with which it would.
     """
-    need = least = needed_bytes(config, learner)
+    need = least = needed_bytes(config, learner, has_files=has_files)
     if need <= free_bytes:
         return
+    held = list(holdings(config, learner, has_files=has_files))
     settings = []
     for setting in _SAVINGS:
-        copies = sum(one.copies for one in holdings(config, learner) if one.freed_by == setting)
+        copies = sum(one.copies for one in held if one.freed_by == setting)
         if copies and least > free_bytes:
             least -= round(4 * learner.layout.size * copies)
             settings.append(setting)

@@ -1,6 +1,7 @@
 """The estimate of a node's memory, and the refusal of a start that would not fit."""
 
 import re
+import sys
 from types import SimpleNamespace
 
 import numpy as np
@@ -19,17 +20,20 @@ CONFIG = DeviceConfig(task="digits")
 HERE = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
 
 
+@pytest.mark.parametrize("has_files", [True, False])
 @pytest.mark.parametrize("is_lean", [True, False])
 @pytest.mark.parametrize("lacking", [1, 120e6, 190e6])
-def test_the_settings_that_a_refusal_names_make_the_node_fit(is_lean, lacking):
+def test_the_settings_that_a_refusal_names_make_the_node_fit(is_lean, lacking, has_files):
     traits = {"is_loop": True, "has_data": True, "training_bytes": 4 * SIZE}
     learner = SimpleNamespace(layout=SimpleNamespace(size=SIZE), is_lean=is_lean, **traits)
-    need = needed_bytes(CONFIG, learner)
-    check_memory(CONFIG, learner, need, "it")
+    need = needed_bytes(CONFIG, learner, has_files=has_files)
+    check_memory(CONFIG, learner, need, "it", has_files=has_files)
     with pytest.raises(OutOfMemoryError, match=f"about {size_text(need)} more") as refusal:
-        check_memory(CONFIG, learner, need - lacking, "it")
+        check_memory(CONFIG, learner, need - lacking, "it", has_files=has_files)
     promised, arguments = re.search(r"it needs (.*) with (.*) \(check", str(refusal.value)).groups()
-    least = needed_bytes(eval(f"DeviceConfig(task=CONFIG.task, {arguments})"), learner)
+    least = needed_bytes(
+        eval(f"DeviceConfig(task=CONFIG.task, {arguments})"), learner, has_files=has_files
+    )
     assert size_text(least) == promised
     assert least <= need - lacking
 
@@ -43,6 +47,21 @@ def test_a_node_that_cannot_fit_writes_nothing_and_starts_only_on_request(tmp_pa
         "tight", np.ones(1000), state_dir=tmp_path, check_memory=False, **HERE
     ) as swarm:
         assert "memory     about 50.1 MB" in format_status(swarm.status())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+def test_kept_models_count_where_files_would_save_no_memory(tmp_path, monkeypatch):
+    def needed_mb(*, is_in_memory, disk_bytes):
+        monkeypatch.setattr(device, "is_in_memory", lambda _: is_in_memory)
+        monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=disk_bytes))
+        with pytest.raises(OutOfMemoryError) as refusal:
+            p2pfl.join("tight", np.zeros(5_000_000), state_dir=tmp_path / "new", **HERE)
+        return float(re.search(r"about (\S+) MB", str(refusal.value))[1])
+
+    monkeypatch.setattr(device, "memory", lambda: device.Memory(0, 0, "this device"))
+    with_files = needed_mb(is_in_memory=False, disk_bytes=1e9)
+    assert needed_mb(is_in_memory=True, disk_bytes=1e9) == with_files + 3 * 20
+    assert needed_mb(is_in_memory=False, disk_bytes=1e8) == with_files + 3 * 20
 
 
 V2 = {"proc/self/cgroup": "0::/a/b", "a/b/memory.max": "max", "a/memory.max": "9000"}

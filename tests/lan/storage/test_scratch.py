@@ -9,12 +9,19 @@ import pytest
 
 from p2pfl.core.replication.blobs import Blobs, Need
 from p2pfl.core.results.seal import model_digest
-from p2pfl.lan.storage.scratch import ScratchFiles
+from p2pfl.lan import device
+from p2pfl.lan.storage.scratch import ScratchFiles, has_disk
 from p2pfl.node.work import frozen_copy
 from p2pfl.support.pages import page_out
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 NBYTES = 17 << 20
+
+
+@pytest.fixture(autouse=True)
+def needs_a_disk(tmp_path):
+    if device.is_in_memory(tmp_path):
+        pytest.skip("needs a temporary directory on a disk")
 
 
 def resident_kb(folder):
@@ -39,9 +46,14 @@ async def test_a_model_is_copied_hashed_and_received_without_staying_in_memory(t
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize(("lifetime_s", "files"), [(5, 6), (60, 2), (50_000, 6)])
-def test_files_that_reach_the_disk_stay_within_the_budget(tmp_path, lifetime_s, files):
+@pytest.mark.parametrize(
+    ("is_written", "lifetime_s", "files"), [(False, 60, 6), (True, 5, 2), (True, 50_000, 6)]
+)
+def test_files_that_reach_the_disk_stay_within_the_budget(
+    tmp_path, monkeypatch, is_written, lifetime_s, files
+):
     now = made = 0
+    monkeypatch.setattr(device, "unwritten_bytes", lambda: 0 if is_written else made * NBYTES)
     scratch = ScratchFiles(tmp_path, 2 * NBYTES, lambda: now)
     for _ in range(6):
         buffer = scratch(NBYTES)
@@ -49,6 +61,19 @@ def test_files_that_reach_the_disk_stay_within_the_budget(tmp_path, lifetime_s, 
         now += lifetime_s
         del buffer
     assert made == files
+
+
+def test_a_device_without_memory_exceeds_the_budget_and_says_so_once(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(device, "memory", lambda: device.Memory(0, NBYTES, "this device"))
+    scratch = ScratchFiles(tmp_path, NBYTES)
+    buffers = [scratch(NBYTES) for _ in range(3)]
+    assert len(resident_kb(tmp_path)) == len(buffers)
+    assert caplog.text.count("beyond checkpoint_bytes_per_day") == 1
+
+
+def test_a_file_system_in_memory_is_no_disk(tmp_path):
+    assert has_disk(tmp_path / "not" / "yet", 1)
+    assert not has_disk(Path("/dev/shm/not/yet"), 1)
 
 
 def test_memory_stands_in_for_a_disk_that_fails(tmp_path):
