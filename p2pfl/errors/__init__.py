@@ -171,4 +171,5 @@ def memory_errors() -> Iterator[None]:
     except Exception as error:
         if (lack := lack_of_memory(error)) is None:
             raise
-        raise lack.with_traceback(None) from None  # the last allocation is not the cause
+        # The last allocation is not the cause. contextlib gives an old error its traceback back.
+        raise OutOfMemoryError(*lack.args) from None

@@ -40,8 +40,10 @@ def test_the_settings_that_a_refusal_names_make_the_node_fit(is_lean, lacking, h
 
 def test_a_node_that_cannot_fit_writes_nothing_and_starts_only_on_request(tmp_path, monkeypatch):
     monkeypatch.setattr(device, "memory", lambda: device.Memory(50_000_000, 2000, "this device"))
-    with pytest.raises(OutOfMemoryError, match=r"this device leaves 2 kB: free some.*memory=False"):
+    sentence = r"this device leaves 2 kB: free some.*memory=False"
+    with pytest.raises(OutOfMemoryError, match=sentence) as refusal:
         p2pfl.join("tight", np.ones(1000), state_dir=tmp_path, **HERE)
+    assert not any("asyncio" in str(frame.path) for frame in refusal.traceback)
     assert not list(tmp_path.iterdir())
     with p2pfl.join(
         "tight", np.ones(1000), state_dir=tmp_path, check_memory=False, **HERE
