@@ -126,6 +126,11 @@ class Energy:
         return self._total_uj / 1e6 if self._last_uj else None
 
 
+_UNTOUCHED_BYTES = 64 << 20
+"""The stacks of a node's threads, and its reserve for the last checkpoint: only `ulimit` counts
+them. A loop's data segment was measured to grow by 53 to 57 MB more than its resident memory."""
+
+
 class Memory(NamedTuple):
     """What this process has, and what the tightest limit leaves it; swap counts as free."""
 
@@ -150,7 +155,8 @@ def memory(root: Path = Path("/")) -> Memory | None:
     limits = _text(root / "proc/self/limits")
     for name, used, flag in (("data size", "VmData", "-d"), ("address space", "VmSize", "-v")):
         if found := re.search(rf"Max {name} +(\d+)", limits):
-            rooms.append((int(found[1]) - own.get(used, 0), f"its limit (ulimit {flag})"))
+            room = int(found[1]) - own.get(used, 0) - _UNTOUCHED_BYTES
+            rooms.append((room, f"its limit (ulimit {flag})"))
     free, limit = min(rooms)
     return Memory(own["VmRSS"], max(free, 0), limit)
 

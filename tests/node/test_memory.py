@@ -66,6 +66,7 @@ def test_kept_models_count_where_files_would_save_no_memory(tmp_path, monkeypatc
     assert needed_mb(is_in_memory=False, disk_bytes=1e8) == with_files + 3 * 20
 
 
+LIMIT = 5000 + (64 << 20)  # with room for stacks and the reserve
 V2 = {"proc/self/cgroup": "0::/a/b", "a/b/memory.max": "max", "a/memory.max": "9000"}
 V2 |= {"a/memory.current": "8000", "a/memory.stat": "anon 1\nactive_file 20\ninactive_file 300"}
 V1 = {"proc/self/cgroup": "5:cpu:/\n4:memory:/docker/1", "memory/memory.limit_in_bytes": "9000"}
@@ -79,8 +80,12 @@ V1 |= {"memory/memory.usage_in_bytes": "8000", "memory/memory.stat": "total_inac
         (V2, 1320 + 1024, "cgroup"),
         (V2 | {"a/memory.swap.max": "0", "a/memory.swap.current": "0"}, 1320, "cgroup"),
         (V1, 1300 + 1024, "cgroup"),
-        ({"proc/self/limits": "Max data size   5000   unlimited   bytes"}, 5000 - 2048, "-d"),
-        ({"proc/self/limits": "Max address space   5000   9000   bytes"}, 5000 - 3072, "-v"),
+        ({"proc/self/limits": f"Max data size   {LIMIT}   unlimited   bytes"}, 5000 - 2048, "-d"),
+        (
+            {"proc/self/limits": f"Max address space  {LIMIT}  {2 * LIMIT}  bytes"},
+            5000 - 3072,
+            "-v",
+        ),
     ],
 )
 def test_the_tightest_limit_counts_and_cache_and_swap_are_free(tmp_path, files, free, limit):
