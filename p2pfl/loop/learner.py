@@ -8,13 +8,11 @@ of its time (`hand_over_pace.py`). In between, a large model is refreshed by wha
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from dataclasses import dataclass
-from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from queue import Empty
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,42 +26,12 @@ from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.errors import LearnerError
 from p2pfl.loop.arrays import ArrayWeights
 from p2pfl.loop.hand_over_pace import HandOverPace
+from p2pfl.loop.timing import Channel, Timing
 from p2pfl.loop.working_copy import Weights, WorkingCopy
-from p2pfl.ports import Clock, Evaluation, Learner, State, Update
+from p2pfl.ports import Evaluation, Learner, State, Update
 
 if TYPE_CHECKING:
     from p2pfl.loop.optimizers import LoopOptimizers
-
-T = TypeVar("T")
-
-
-class Channel(Protocol[T]):
-    """What is used of a `queue.SimpleQueue`."""
-
-    def put(self, item: T) -> None:
-        """Add an item."""
-        ...
-
-    def empty(self) -> bool:
-        """Whether there is no item."""
-        ...
-
-    def get(self, *, timeout: float | None = None) -> T:
-        """Wait for the oldest item; raises `queue.Empty` after `timeout` seconds."""
-        ...
-
-
-@dataclass(frozen=True, slots=True)
-class Timing:
-    """How a loop tells the time, and waits for its node; the defaults are those of a device.
-
-    Attributes:
-        cpu_clock: seconds for which the calling thread has computed.
-    """
-
-    clock: Clock = time.perf_counter  # `monotonic` counts in ticks of 1/64 s on Windows
-    cpu_clock: Clock = time.thread_time
-    channel: Callable[[], Channel[Any]] = SimpleQueue
 
 
 class LoopLearner(Learner):

@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 from p2pfl.build import Prepared, banner, run_node
 from p2pfl.errors import OutOfMemoryError, lack_of_memory
 from p2pfl.lan.worker import background
-from p2pfl.loop.learner import Timing
+from p2pfl.loop.timing import Timing
 from p2pfl.node import Node
 from p2pfl.support import system
 

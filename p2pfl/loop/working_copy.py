@@ -27,10 +27,10 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.update.base import Base, Movement
 from p2pfl.loop.arrays import ArrayWeights
+from p2pfl.loop.timing import Channel, Timing
 
 if TYPE_CHECKING:
     from p2pfl.learning.pytorch.weights import ModuleWeights
-    from p2pfl.loop.learner import Channel, Timing
 
 Weights: TypeAlias = "ModuleWeights | ArrayWeights"
 

@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 
 from p2pfl.build import Prepared
 from p2pfl.errors import StateError
-from p2pfl.loop.learner import Timing
 from p2pfl.loop.runtime import RUNTIME, Attend, Runtime
+from p2pfl.loop.timing import Timing
 from p2pfl.sim.host import Host, Process
 from p2pfl.sim.program import Program
 from p2pfl.sim.world import World
