@@ -161,25 +161,6 @@ def cycles() -> list[dict[str, Any]]:
     return found
 
 
-def sleeper() -> list[dict[str, Any]]:
-    """What replacing a model gains after one of four devices on fast lines has slept for long."""
-    wakes_at, later_s = 9, np.array([0.5, 1, 2, 3, 4])
-
-    def accuracies(seed: int, **gossip: float) -> Any:
-        course = Course(FLEETS["lan"]._replace(devices=4), seed, 0.1, DEBIAN_DATA)
-        course.moments = wakes_at + later_s
-        course.devices[0].sleeps.append((1.5, wakes_at))
-        with one_thread():
-            curve = _race_swarm.run(course, NodeConfig.model_validate({"gossip": gossip}))[OURS]
-        return np.array([100 * sample.accuracy for sample in curve])
-
-    gains = [accuracies(seed) - accuracies(seed, missed_cycles=0) for seed in range(70, 78)]
-    return [
-        {"seconds later": at, "points": fmean(of), "error": stdev(of) / math.sqrt(len(of))}
-        for at, of in zip(later_s, np.transpose(gains), strict=True)
-    ]
-
-
 def stages() -> list[dict[str, Any]]:
     """The stages that the simulator's tasks have."""
     others = "drift_correction=true", "share_moments=true", "weighting=linear"
@@ -232,4 +213,4 @@ def staleness() -> list[dict[str, Any]]:
 
 
 if __name__ == "__main__":
-    run_parts(__doc__, [race, cycles, sleeper, stages, momentum, correction, staleness], ["numpy"])
+    run_parts(__doc__, [race, cycles, stages, momentum, correction, staleness], ["numpy"])

@@ -116,11 +116,7 @@ class GossipConfig(WithAuto):
         description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; with 0 a "
         "late model counts in full",
     )
-    missed_cycles: NonNegative = Field(
-        60.0,
-        description="a model that stood still while a peer's age grew by so many cycles of steps "
-        "is replaced, not averaged; off if this, `staleness_exponent` or `catch_up_ratio` is 0",
-    )
+    missed_cycles: NonNegative = Field(60.0, description="has no effect, and warns of that")
     catch_up_ratio: float = Field(
         0.1,
         ge=0,

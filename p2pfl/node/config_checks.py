@@ -98,10 +98,8 @@ def _idle_keys(config: NodeConfig) -> Iterator[tuple[str, str]]:
     else:
         yield "robust.max_distance robust.quantile robust.rescue_after", with_rule
         yield "gossip.mixing_weight gossip.fresh_cycles gossip.staleness_exponent", with_rule
-    if is_robust:
-        yield "gossip.missed_cycles", in_mode
-    elif not (gossip.staleness_exponent and gossip.catch_up_ratio):
-        yield "gossip.missed_cycles", "if gossip.staleness_exponent or catch_up_ratio is 0"
+    if gossip.missed_cycles:
+        yield "gossip.missed_cycles", "any more, since a model that has slept is averaged"
     if not gossip.staleness_exponent and gossip.mixing_rule == "staleness":
         yield "gossip.fresh_cycles", "with gossip.staleness_exponent = 0"
     if config.privacy.is_on:

@@ -239,7 +239,6 @@ class Node:
             robust=config.robust if config.fault_model == "byzantine" else None,
             age=min(saved.age, AGE_MAX),
             own_steps=saved.own_steps,
-            steps_apart=saved.provenance.steps_unshared,
             first_seq=first_seq,
         )
         self.state.mean = SwarmMean(saved.mean, self.state.age, models_seen=saved.cycles)

@@ -75,7 +75,6 @@ def gossip_state(
     config: GossipConfig | None = None,
     kind: type[GossipState] = GossipState,
     robust: RobustConfig | None = None,
-    steps_apart: int = 0,
     **options: object,
 ) -> GossipState:
     """A state that owns a copy of `x`: (d,)."""
@@ -87,7 +86,6 @@ def gossip_state(
         np.random.default_rng(seed),
         robust=robust,
         age=age,
-        steps_apart=steps_apart,
     )
 
 

@@ -395,12 +395,12 @@ async def test_checkpoints_name_their_contributors_though_no_models_are_kept(swa
     await swarm.stop_all()
     together = store.load().provenance
     assert sorted(together.contributors.values()) == ["a1", "b2"]
-    assert together.steps_unshared == 0
+    assert together.steps_apart == 0
     start_keeping_none("a1", incarnation=2)
     await asyncio.sleep(5)
     await swarm.stop_all()
     alone = store.load().provenance
-    assert alone.steps_unshared == alone.age - together.age > 0
+    assert alone.steps_apart == alone.age - together.age > 0
     assert not (tmp_path / "a1/models").exists()
 
 

@@ -100,14 +100,14 @@ NODE_CHANGES = {
 """Likewise for `[node]`. Many of its keys are bounds, which do nothing until they are reached."""
 NODE_TOLD = {
     "": """
-        swarm=a node.name=a node.topology=ring gossip.mixing_rule=none
+        swarm=a node.name=a node.topology=ring gossip.mixing_rule=none gossip.missed_cycles=1
         train.share_moments=true train.weighting=sqrt limits.connections=1 limits.idle_timeout_s=1
         throttle.quiet_hours=['22:00-07:00'] throttle.only_on_ac=true repair_topology=false
         throttle.only_when_load_below=0.5 privacy.directory=a stop.target_accuracy=0.5
         stop.wait_minutes=1 stop.sites=['a'] stop.next_run=true stop.run_number=2 gossip.part=0.5
     """,
     ROBUST: """
-        robust.window=3 robust.byzantine_fraction=0.1 gossip.missed_cycles=1
+        robust.window=3 robust.byzantine_fraction=0.1
         train.drift_correction=true
     """,
     MEDIAN: """
@@ -115,7 +115,7 @@ NODE_TOLD = {
         gossip.fresh_cycles=0.001 gossip.staleness_exponent=9
     """,
     PRIVATE: "train.steps_max=3 train.cycle_target_s=0.01 train.weighting=sqrt privacy.data=a",
-    "gossip.staleness_exponent=0": "gossip.fresh_cycles=0.001 gossip.missed_cycles=1",
+    "gossip.staleness_exponent=0": "gossip.fresh_cycles=0.001",
     DATA: "train.share_moments=true",
     "train.steps_max=1": "train.cycle_target_s=0.5",
     "stop.cycles=3": "train.rest_s=1",

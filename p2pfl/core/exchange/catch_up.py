@@ -63,7 +63,7 @@ class CatchUpState:
         return is_behind(age, others_age, 1 if self._is_behind else self._ratio)
 
     def fall_behind(self) -> None:
-        """A crash or an absence cost much training, or the model may stem from a revoked node."""
+        """A crash has cost much training, or the model may stem from a revoked node."""
         self._is_behind = True
 
     def on_current(self) -> None:

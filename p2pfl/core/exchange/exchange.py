@@ -91,7 +91,7 @@ class GossipState(Replica):
         robust: settings of robust mode; None under the crash fault model.
         correction: drift correction, restored or fresh; None switches it off.
         age, own_steps: u and h, when continuing from a checkpoint.
-        steps_apart: see `Absences`.
+        steps_apart: has no effect; released programs pass it.
         first_seq: see `OpenExchanges`.
 
     Attributes:
@@ -124,7 +124,6 @@ class GossipState(Replica):
             robust=robust,
             age=age,
             own_steps=own_steps,
-            steps_apart=steps_apart,
         )
         is_adaptive = config.codec == AUTO and not self.filter.needs_whole
         slow_rate = slow_bytes_per_s(weights.size) if is_adaptive else 0.0
@@ -244,8 +243,6 @@ class GossipState(Replica):
         if isinstance(reply, Flow) and reply.payload.part != exchange.part:
             self.open_exchanges.close(exchange)
             return MixResult(rejected(Reason.SHAPE)), None
-        if isinstance(reply, CatchUp):
-            self._notice_absence(exchange.peer, reply.age)
         if isinstance(reply, Cancelled) and self.should_catch_up(reply.age):
             self.catching_up.on_older_model(exchange.peer, reply.age)
         times = self.times.of(exchange.peer)
@@ -258,7 +255,6 @@ class GossipState(Replica):
         if isinstance(reply, Flow) and exchange.lineage == self.lineage:
             limit = ROUNDING * exchange.weight * exchange.clip if exchange.clip else math.inf
             norm = FlowNorm(limit)
-            self._absences.on_flow(exchange.peer, reply.age - self.age)
             self._raise_age(reply.age)
             self.distances.record_acceptance(exchange.peer)
             self.mixes += 1
@@ -426,9 +422,6 @@ class GossipState(Replica):
             return Busy(_NO_HISTORY_RETRY_S), MixResult(Outcome.BUSY), None
         is_ahead = generations.is_behind(request.age, self.age, self._config.catch_up_ratio)
         is_whole = not request.payload.part and request.payload.codec != NEAR
-        if is_whole:  # waiting for a download would cost more than averaging a stale part
-            self._notice_absence(peer, request.age)
-            is_ahead |= self._absences.should_offer(peer, request, self.age - request.age)
         is_behind = self.should_catch_up(request.age)
         if not (is_ahead or is_behind):
             return None
@@ -481,7 +474,6 @@ class GossipState(Replica):
         self.link_policy.repeats.on_flow(
             peer, request.payload.part, self.own_steps, equalises=weight * carried == 0.5
         )
-        self._absences.on_flow(peer, request.age - self.age, request)
         self._raise_age(request.age)
         self.mixes += 1
         payload = received = request.payload

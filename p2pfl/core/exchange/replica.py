@@ -20,7 +20,6 @@ from p2pfl.core.codecs import (
     Snapshots,
     near,
 )
-from p2pfl.core.exchange.absence import Absences
 from p2pfl.core.exchange.byzantine import ByzantineFilter, DistanceFilter
 from p2pfl.core.exchange.catch_up import CatchUpState
 from p2pfl.core.exchange.filters import CrashFilter, ModelFilter
@@ -70,7 +69,6 @@ class Replica:
         robust: RobustConfig | None,
         age: int,
         own_steps: int,
-        steps_apart: int,
     ) -> None:
         self.x = weights
         self.age = age
@@ -88,11 +86,6 @@ class Replica:
         self.filter: ModelFilter = self.robust or CrashFilter(self.distances, weights.size)
         if self.filter.has_scale:
             self.distances.record_norm(math.sqrt(squared(weights)))
-        replaces = (
-            self.filter.trusts_one_peer and config.staleness_exponent and config.catch_up_ratio
-        )
-        missed_cycles = config.missed_cycles if replaces else 0
-        self._absences = Absences(missed_cycles, limits.max_peers, steps_apart)
         self._rng = rng
         self._version = 0
 
@@ -211,8 +204,7 @@ class Replica:
             return
         self.age = min(self.age + steps, AGE_MAX)
         self.own_steps += steps
-        self.cycle_steps = whole = max(cycle_steps or 0, steps)
-        self._absences.on_cycle(whole, has_moved=update_norm > 0, share=steps / whole)
+        self.cycle_steps = max(cycle_steps or 0, steps)
         if self.filter.has_scale:
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
             of_x = 0.0
@@ -257,7 +249,6 @@ class Replica:
         self.lineage += 1
         self.mean = SwarmMean()
         self.catching_up.on_replaced()
-        self._absences.on_replaced()
         self.age = min(age, AGE_MAX)
         self.rule.reset(self.mixes)
         self._version += 1
@@ -306,10 +297,6 @@ class Replica:
     def should_catch_up(self, others_age: int) -> bool:
         """Whether this model's age is negligible compared with `others_age` steps."""
         return self.catching_up.is_due(self.age, others_age)
-
-    def _notice_absence(self, peer: str, others_age: int) -> None:
-        if self._absences.have_we_missed(peer, others_age - self.age):
-            self.catching_up.fall_behind()
 
     def _raise_age(self, age: int) -> None:
         """Raise the age to that of a mixed-in model, as far as that is plausible."""

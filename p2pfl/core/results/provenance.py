@@ -187,11 +187,6 @@ class Provenance:
         return self.run if len(self.trained_by) > 1 else 0
 
     @property
-    def steps_unshared(self) -> int:
-        """How much of `age` the swarm may lack: all of it, if it was never trained with others."""
-        return self.steps_apart if self.contributors else self.age
-
-    @property
     def has_drifted(self) -> bool:
         """Whether it has trained apart for more than a moment, as while a peer evaluates."""
         return self.steps_apart > min(_MOMENT_SHARE * steps_of(self.age), _MOMENT_STEPS)
