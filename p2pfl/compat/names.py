@@ -39,7 +39,7 @@ MOVED: dict[str, str] = {
     **_moved("", "lan", "topology_files"),
     **_moved("lan.storage", "support", "atomic_write"),
     **_moved("lan.discovery", "lan", "interfaces"),
-    **_moved("core", "core.exchange", "mixing reply_cache catch_up absence byzantine"),
+    **_moved("core", "core.exchange", "mixing reply_cache catch_up byzantine"),
     **_moved("core", "core.update", "momentum correction delay schedule moments sample_weighting"),
     **_moved("core", "core.update", "rest"),
     **_moved("core", "core.membership", "members failure_detector reachability vouching"),
