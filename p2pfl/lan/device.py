@@ -163,11 +163,12 @@ def memory(root: Path = Path("/")) -> Memory | None:
 
 def is_in_memory(folder: Path) -> bool:
     """Whether Linux keeps this folder's files in memory, as it often does those of /tmp."""
-    if sys.platform != "linux":
-        return False
-    number = folder.stat().st_dev
-    mount = rf" {os.major(number)}:{os.minor(number)} .* - (tmpfs|ramfs) "
-    return bool(re.search(mount, _text(Path("/proc/self/mountinfo"))))
+    found = None
+    if sys.platform == "linux":
+        number = folder.stat().st_dev
+        mount = rf" {os.major(number)}:{os.minor(number)} .* - (tmpfs|ramfs) "
+        found = re.search(mount, _text(Path("/proc/self/mountinfo")))
+    return found is not None
 
 
 def unwritten_bytes() -> int:
