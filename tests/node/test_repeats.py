@@ -3,10 +3,15 @@
 import asyncio
 
 import numpy as np
+import pytest
 
 from p2pfl.core.parameters import LARGE_VALUES
 from tests.core.world import normal
 from tests.node.swarm import virtual
+
+
+def updating(node):
+    return node.state.apply(np.ones_like(node.state.x), 1, 0.1, node.state.lineage)
 
 
 @virtual(latency_s=0.002)
@@ -40,8 +45,7 @@ async def test_an_update_that_the_peers_exchange_has_averaged_is_not_sent_again(
     await asyncio.sleep(2)
 
     def update(one):
-        one.state.x += 1
-        one.state.own_steps += 1
+        list(updating(one))
 
     for updates_again in (False, True):
         update(node)
@@ -56,3 +60,24 @@ async def test_an_update_that_the_peers_exchange_has_averaged_is_not_sent_again(
             == updates_again
         )
         assert np.allclose(node.state.x, peer.state.x, atol=1e-5)
+
+
+@pytest.mark.parametrize(("reached", "models_sent"), [(0, 1), (-1, 0)])
+@virtual(latency_s=0.002)
+async def test_an_update_that_a_flow_interrupts_is_sent_only_if_the_flow_missed_some(
+    swarm, reached, models_sent
+):
+    options = {"train": {"cycle_min_s": 1000}, "gossip": {"codec": "float32"}}
+    node, peer = swarm.start_all_averaging([normal(LARGE_VALUES, 0)] * 2, **options)
+    await asyncio.sleep(2)
+    list(updating(peer))
+    update, old = updating(node), node.state.x[reached]
+    while node.state.x[reached] == old:
+        next(update)
+    assert await peer.initiator.exchange(node.id)
+    list(update)
+
+    before = node.transport.traffic.bytes_out
+    assert await node.initiator.exchange(peer.id)
+    assert round((node.transport.traffic.bytes_out - before) / node.state.x.nbytes) == models_sent
+    assert np.allclose(node.state.x, peer.state.x, atol=1e-5)

@@ -471,9 +471,6 @@ class GossipState(Replica):
         if self._may_over_relax(request):
             weight *= near.OVER_RELAXATION
         self._budget.answered(weight * carried)
-        self.link_policy.repeats.on_flow(
-            peer, request.payload.part, self.own_steps, equalises=weight * carried == 0.5
-        )
         self._raise_age(request.age)
         self.mixes += 1
         payload = received = request.payload
@@ -490,8 +487,13 @@ class GossipState(Replica):
             self._version += 1
             if is_whole:
                 self.filter.on_mixed(norm.norm / weight)
+            else:
+                self.averaged.forget()
 
         watchers = self._watchers(peer, flow, peers_pace)
+        if self.x.size >= LARGE_VALUES:
+            equalises = weight * carried == 0.5
+            watchers.append(self.averaged.watch_flow(peer, received.part, equalises=equalises))
         if received.codec == NEAR:
             part = Part(self.x, received.part)
             step = add_near_flow_step(part, received, payload, weight, self.ranges, norm, watchers)

@@ -29,6 +29,7 @@ from p2pfl.core.exchange.mixing import (
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.generations import NEGLIGIBLE_AGE, is_behind
 from p2pfl.core.limits import smoothed
+from p2pfl.core.links.repeats import AveragedParts
 from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.parameters.halves import Estimate
 from p2pfl.core.parameters.parts import Part, Values, size_of, values_of
@@ -76,6 +77,7 @@ class Replica:
         self.cycle_steps = 1
         self.cycle_s = 0.0
         self.mixes = 0
+        self.averaged = AveragedParts(weights.size)
         self.lineage = 0
         self.mean = SwarmMean()
         self.rule = rule
@@ -198,7 +200,9 @@ class Replica:
             return
         self._version += 1
         rates = learning_rate * steps
-        update_norm = yield from self.rule.add(self.x, delta, rates, share, self.mixes)
+        update_norm = yield from self.rule.add(
+            self.x, delta, rates, share, self.mixes, self.averaged.on_update
+        )
         self._version += 1
         if lineage != self.lineage:
             return

@@ -62,7 +62,11 @@ class Base:
         self._earlier_flow = None
 
     def add(
-        self, x: Vector, delta: Delta, learning: Learning | None
+        self,
+        x: Vector,
+        delta: Delta,
+        learning: Learning | None,
+        on_added: Callable[[slice], None] | None = None,
     ) -> Generator[None, None, float]:
         """Add an update to x, (d,) float32, and return its l2 norm; b moves only if one learns."""
         learner = learning if self.keeps_flows else None
@@ -84,6 +88,8 @@ class Base:
                 learner.learn(at)
             part = x[at]
             part += added
+            if on_added is not None:
+                on_added(at)
             if learning is not None:
                 self.weights[at] = part
             if len(every) > 1:

@@ -18,7 +18,7 @@ an update is dropped if the weights were replaced while it was computed.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -147,13 +147,20 @@ class UpdateRule:
         return _Scaled(delta, factors, layout.trained_size)
 
     def add(
-        self, x: Vector, delta: Delta, rates: float, scale: float, mixes: int
+        self,
+        x: Vector,
+        delta: Delta,
+        rates: float,
+        scale: float,
+        mixes: int,
+        on_added: Callable[[slice], None] | None = None,
     ) -> Generator[None, None, float]:
         """Add an update to x and learn from the cycle; return the update's l2 norm.
 
         Args:
             rates: eta K.
             scale: by which the update was scaled.
+            on_added: is told each chunk as soon as it has changed.
         """
         estimate, correction, resets = self.momentum.estimate, self.correction, self._resets
         is_mixed = self.momentum.end_cycle(mixes)
@@ -163,7 +170,7 @@ class UpdateRule:
         learning = None
         if of_correction is not None or (estimate.beta and (mixes or estimate.base.keeps_flows)):
             learning = MomentumUpdate(estimate, rates if is_mixed else 0.0, of_correction)
-        norm = yield from estimate.base.add(x, delta, learning)
+        norm = yield from estimate.base.add(x, delta, learning, on_added)
         if resets != self._resets:
             estimate.reset()
         return norm

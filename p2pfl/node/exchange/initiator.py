@@ -314,8 +314,9 @@ class Initiator:
         return None if plan is None else plan.rate_bytes_per_s
 
     async def _exchange_part(self, peer: str, codec: str, part: bytes) -> Attempt:
-        if self.state.link_policy.repeats.is_averaged(peer, part, self.state.own_steps):
-            return Attempt.MIXED
+        repeats = self.state.link_policy.repeats
+        if self.state.averaged.covers(peer, part) and not repeats.has_told(self.state.own_steps):
+            return Attempt.MIXED  # the peer tells its own news itself
         size = size_of(self.state.x.size, part) if part else self.state.x.size
         if self.throttle.plan and not self.throttle.can_afford(round_trip_nbytes(codec, size)):
             return Attempt.NOTHING
