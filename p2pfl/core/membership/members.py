@@ -48,6 +48,7 @@ class Member:
         due: when a suspect is declared dead, or a dead member is probed again.
         retry_s: the next backoff between probes of a dead member.
         is_new: it has just joined and still needs the member list.
+        introductions: the members that the next message to it tells of in any case.
         is_gone: its host has refused a direct probe since its last message.
         never_replied: it has failed a probe, and only others say that it is alive.
     """
@@ -71,6 +72,7 @@ class Member:
     is_new: bool = False
     is_gone: bool = False
     never_replied: bool = False
+    introductions: tuple[str, ...] = ()
     _rumour: tuple[object, Rumour] | None = field(default=None, repr=False, compare=False)
 
     @property

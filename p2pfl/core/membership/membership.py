@@ -29,7 +29,7 @@ SWIM: Das, Gupta & Motivala, DSN 2002. Lifeguard: Dadgar, Phillips & Currey, arX
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from heapq import heapify, heappop, heappush
 
@@ -250,6 +250,10 @@ class Membership:
         if recipient is not None and (recipient.must_refute or recipient.status is not ALIVE):
             status = DEAD if recipient.status is DEAD else SUSPECT
             rumours.append(replace(recipient.rumour(), status=status))
+        if recipient is not None and recipient.introductions:
+            introduced = map(self._members.not_dead, recipient.introductions)
+            rumours += [member.rumour() for member in introduced if member is not None]
+            recipient.introductions = ()
         rumours += self._broadcasts.take(node, max(0, limit - len(rumours)), self._own_rumour)
         if len(rumours) < limit:
             rumours += self._broadcasts.round_robin(node, 1)
@@ -257,6 +261,11 @@ class Membership:
             recipient.is_new = False
             rumours += self._broadcasts.round_robin(node, JOIN_RUMOURS - len(rumours))
         return tuple(rumours)
+
+    def introduce(self, nodes: Sequence[str], recipient: str) -> None:
+        """Tell of these members in the next message to `recipient`, as far as they fit."""
+        if (member := self._known.get(recipient)) is not None:
+            member.introductions = tuple(nodes[: self._config.rumours_per_message])
 
     def leave(self) -> Rumour:
         """Stop refuting and return the leave rumour, which every later message carries first."""

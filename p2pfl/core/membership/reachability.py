@@ -174,6 +174,8 @@ class Reachability:
         if partner is not None:
             listed = self._list_for(peer) if partner.reach.wants_vouches else b""
             vouches = None if zlib.crc32(listed) == partner.reach.checksum else listed
+        if vouches:
+            self._introduce_callable(peer)
         checksum = 0 if partner is None else partner.checksum
         reach = Reach(peer in self.outbound_only, self._wants_vouches, checksum, vouches)
         return {EXTENSION: vouching.pack_reach(reach)}
@@ -219,6 +221,17 @@ class Reachability:
             ]
             self._lists[peer] = vouching.pack_vouches([*map(self._vouch, direct), *forwarded])
         return self._lists[peer]
+
+    def _introduce_callable(self, peer: str) -> None:
+        """Have a list of vouches come with the addresses at which `peer` may reach those members.
+
+        A vouch has no address, and a rumour reaches a given node only by chance. One that cannot be
+        called would be cut off if its host died before that.
+        """
+        if peer in self.outbound_only:
+            self._members.introduce(
+                [n for n in self._direct() if n not in self.outbound_only], peer
+            )
 
     def _direct(self) -> list[str]:
         """The other members that are alive and heard first-hand."""

@@ -70,6 +70,23 @@ async def test_sites_show_each_other_alive_via_the_host_with_current_figures(swa
     assert len(host.state.open_exchanges) == 0
 
 
+@virtual(latency_s=0.04)
+async def test_a_site_reaches_a_vouched_host_although_all_gossip_of_it_went_to_others(swarm):
+    host = start_host(swarm)
+    seed = PeerAnnouncement((host.transport.address,))
+    anna, _ = (start_site(swarm, name, discovery=ManualDiscovery(seed)) for name in SITES[:2])
+    await asyncio.sleep(10)
+    gossip = host.members._broadcasts
+    gossip.take = gossip.round_robin = lambda *_: []
+    second = start_host(swarm, SECOND_HOST, discovery=ManualDiscovery(seed))
+    async with asyncio.timeout(20):
+        while not anna.peers.is_member(second.id):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    host.transport.is_unplugged = True
+    await asyncio.sleep(5)
+    assert anna.peers.has_met(second.id)
+
+
 @pytest.mark.slow
 @virtual
 async def test_a_site_that_leaves_or_dies_is_shown_so_and_comes_back(swarm):
