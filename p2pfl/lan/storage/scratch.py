@@ -59,12 +59,23 @@ class ScratchFiles:
         self._refilled_at = clock()
         self._unwritten_bytes = device.unwritten_bytes()
         self._has_warned = False
+        self._had_disk = False
 
     def __call__(self, nbytes: int) -> Bytes:
         """Return an uninitialised buffer, (nbytes,) uint8."""
         self._refill()
         is_over_budget = nbytes > self._bytes_left
-        if (is_over_budget and _has_memory(nbytes)) or (mapped := self._map(nbytes)) is None:
+        if is_over_budget and _has_memory(nbytes):
+            return in_memory(nbytes)
+        mapped = self._map(nbytes)
+        if mapped is None and self._had_disk:
+            log.warning(
+                "the disk of %s has no room for kept models any more, so they take memory beyond "
+                "the estimate; free some space there",
+                self._directory,
+            )
+        self._had_disk = mapped is not None
+        if mapped is None:
             return in_memory(nbytes)
         if is_over_budget and not self._has_warned:
             self._has_warned = True

@@ -1,6 +1,7 @@
 """Models in files: they take no memory, and the disk's wear stays within its budget."""
 
 import mmap
+import shutil
 import sys
 from pathlib import Path
 
@@ -78,6 +79,15 @@ def test_a_file_system_in_memory_is_no_disk(tmp_path):
 
 def test_memory_stands_in_for_a_disk_that_fails(tmp_path):
     assert ScratchFiles(tmp_path / "gone", 1e9)(NBYTES).size == NBYTES
+
+
+def test_a_disk_that_fills_during_the_run_is_named_once(tmp_path, monkeypatch, caplog):
+    scratch = ScratchFiles(tmp_path, 1e9)
+    scratch(NBYTES)
+    full = shutil.disk_usage(tmp_path)._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: full)
+    assert [scratch(NBYTES).size for _ in range(2)] == [NBYTES] * 2
+    assert caplog.text.count(f"{tmp_path} has no room") == 1
 
 
 def test_a_private_mapping_of_the_user_keeps_its_values():
