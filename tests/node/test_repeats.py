@@ -81,3 +81,29 @@ async def test_an_update_that_a_flow_interrupts_is_sent_only_if_the_flow_missed_
     assert await node.initiator.exchange(peer.id)
     assert round((node.transport.traffic.bytes_out - before) / node.state.x.nbytes) == models_sent
     assert np.allclose(node.state.x, peer.state.x, atol=1e-5)
+
+
+@pytest.mark.parametrize("mishap", ["breaks off", "runs on replaced weights"])
+@virtual(latency_s=0.002)
+async def test_an_update_is_sent_after_all_if_the_peers_flow_cannot_take_it(swarm, mishap):
+    options = {"train": {"cycle_min_s": 1000}, "gossip": {"codec": "float32"}}
+    node, peer = swarm.start_all_averaging([normal(LARGE_VALUES, 0)] * 2, **options)
+    await asyncio.sleep(2)
+    now, state = node.clock(), node.state
+    exchange, snapshot = peer.state.open(node.id, now), peer.state.snapshot("float32", now)
+    list(snapshot.work)
+    request = peer.state.build_request(exchange, snapshot, now)
+    reply, _, flow = state.on_request(peer.id, 1, request, newest_steps=0, now=now)
+    sparse = np.zeros_like(state.x)
+    sparse[7] = 1  # a sample would hardly find it
+    list(state.apply(sparse, 1, 0.1, state.lineage))
+    if mishap == "breaks off":
+        assert await node.initiator.exchange(peer.id)
+        flow.abort()
+    else:
+        state.take_over(state.x + 5, state.age)
+        list(flow)
+    list(peer.state.settle(exchange, reply)[1])
+
+    assert await node.initiator.exchange(peer.id)
+    assert np.allclose(state.x, peer.state.x, atol=1e-5)

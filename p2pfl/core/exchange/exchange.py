@@ -489,6 +489,7 @@ class GossipState(Replica):
                 self.filter.on_mixed(norm.norm / weight)
             else:
                 self.averaged.forget()
+                self.link_policy.repeats.tell_again()
 
         watchers = self._watchers(peer, flow, peers_pace)
         if self.x.size >= LARGE_VALUES:

@@ -252,6 +252,7 @@ class Replica:
             self.distances.record_norm(math.sqrt(squared(weights)))
         self.lineage += 1
         self.mean = SwarmMean()
+        self.averaged.forget()
         self.catching_up.on_replaced()
         self.age = min(age, AGE_MAX)
         self.rule.reset(self.mixes)

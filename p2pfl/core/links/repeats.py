@@ -58,6 +58,10 @@ class Repeats:
         """A peer has mixed the model as it was after so many own steps."""
         self._told_steps = own_steps
 
+    def tell_again(self) -> None:
+        """A peer's flow has broken off, on which an exchange may have relied."""
+        self._told_steps = -1
+
 
 class AveragedParts:
     """What the peer that was answered last has averaged since this node's own update.
@@ -71,7 +75,8 @@ class AveragedParts:
         self._size = size
         self._peer = ""
         self._units = np.zeros(0, bool)
-        self._ahead = range(0)  # the values that the latest flow has yet to reach
+        self._flowing = range(0)  # the values of the latest flow
+        self._ahead = range(0)  # those that it has yet to reach
 
     def covers(self, peer: str, part: bytes) -> bool:
         """Whether all own updates in this part are averaged with `peer`, or are about to be."""
@@ -87,10 +92,11 @@ class AveragedParts:
         unit = unit_of(self._size)
         are_adjacent = units[-1] - units[0] < len(units)
         values = range(units[0] * unit, (units[-1] + 1) * unit) if are_adjacent else range(0)
-        self._ahead = values
+        self._flowing = self._ahead = values
 
         def advance(at: slice, _flow: Vector, _sign: int) -> None:
-            self._ahead = values[at.stop :]
+            if self._flowing is values:
+                self._ahead = values[at.stop :]
 
         return advance
 
@@ -101,7 +107,7 @@ class AveragedParts:
             self._clear(max(at.start, self._ahead.stop), at.stop)
 
     def forget(self) -> None:
-        """Call when a flow has broken off."""
+        """Call when a flow has broken off, or the weights were replaced."""
         self._peer = ""
 
     def _clear(self, start: int, stop: int) -> None:

@@ -29,7 +29,7 @@ SWIM: Das, Gupta & Motivala, DSN 2002. Lifeguard: Dadgar, Phillips & Currey, arX
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from heapq import heapify, heappop, heappush
 
@@ -262,10 +262,11 @@ class Membership:
             rumours += self._broadcasts.round_robin(node, JOIN_RUMOURS - len(rumours))
         return tuple(rumours)
 
-    def introduce(self, nodes: Sequence[str], recipient: str) -> None:
-        """Tell of these members in the next message to `recipient`, as far as they fit."""
+    def introduce(self, nodes: Iterable[str], recipient: str) -> None:
+        """Tell of these members in the next message to `recipient`; the newest that fit."""
         if (member := self._known.get(recipient)) is not None:
-            member.introductions = tuple(nodes[: self._config.rumours_per_message])
+            newest = sorted(nodes, key=lambda node: -self._known[node].since)
+            member.introductions = tuple(newest[: self._config.rumours_per_message])
 
     def leave(self) -> Rumour:
         """Stop refuting and return the leave rumour, which every later message carries first."""

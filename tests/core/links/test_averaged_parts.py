@@ -51,3 +51,12 @@ def test_a_scattered_sample_hides_no_update_between_its_units():
     averaged.watch_flow("b", bitmap_of(SIZE, np.array([0, 9])), equalises=True)
     averaged.on_update(slice(600, 900))
     assert not averaged.covers("b", b"")
+
+
+def test_the_slow_flow_of_another_peer_hides_no_update():
+    averaged = AveragedParts(SIZE)
+    slow = averaged.watch_flow("b", b"", equalises=True)
+    averaged.watch_flow("c", b"", equalises=True)(slice(0, SIZE), None, 1)
+    slow(slice(0, 300), None, 1)
+    averaged.on_update(slice(600, 900))
+    assert not averaged.covers("c", b"")

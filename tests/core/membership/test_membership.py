@@ -663,6 +663,18 @@ def test_rumours_per_message_are_limited_except_for_a_newcomer():
     assert len({rumour.node for rumour in membership.rumours_for("zz")}) <= 8
 
 
+def test_the_newest_members_are_introduced_first_and_once():
+    peers = [f"{number:02x}" for number in range(30)]
+    membership = view(peers, max_peers=100)
+    receive(membership, "zz", 5.0)
+    for _ in range(100):
+        membership.rumours_for("00")
+    membership.introduce([*peers[1:], "zz"], "00")
+    told = [rumour.node for rumour in membership.rumours_for("00")]
+    assert (told[0], len(told)) == ("zz", CONFIG.rumours_per_message)
+    assert len(membership.rumours_for("00")) <= 1
+
+
 def test_only_a_few_newcomers_per_interval_get_the_member_list():
     peers = [f"{number:02x}" for number in range(30)]
     membership = Membership("a", 1, CONFIG, np.random.default_rng(0), max_peers=64)
