@@ -116,7 +116,7 @@ class GossipConfig(WithAuto):
         description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; with 0 a "
         "late model counts in full",
     )
-    missed_cycles: NonNegative = Field(60.0, description="has no effect, and warns of that")
+    missed_cycles: NonNegative = Field(60.0, description="has no effect; a changed limit warns")
     catch_up_ratio: float = Field(
         0.1,
         ge=0,
