@@ -56,6 +56,8 @@ FLEETS = {
     "churn": Fleet(45, 10, _WIFI, 0.01, away=0.4),
     "mobile": Fleet(30, 20, (40e3, 1e6), 0.04, away=0.2, session_s=20, devices=24),
     "three": Fleet(20, 10, _LAN, 0.001, devices=3, partition="dirichlet:0.5"),
+    "five": Fleet(12, 10, _LAN, 0.001, devices=5, partition="dirichlet:0.5"),
+    "five-churn": Fleet(30, 10, _WIFI, 0.01, away=0.4, devices=5, partition="dirichlet:0.5"),
     "iid": Fleet(20, 10, _WIFI, 0.01, partition="iid", target=0.85),
     "skew": Fleet(45, 10, _WIFI, 0.01, partition="dirichlet:0.03", target=0.78),
     "cosine": Fleet(30, 10, _WIFI, 0.01, has_cosine=True),
@@ -80,6 +82,8 @@ class Device:
     """One device; `sleeps` has the beginning and the end of each absence."""
 
     learner: Learner
+    rows: _race_work.Rows
+    seed: int
     step_s: float
     bytes_per_s: float
     sleeps: list[tuple[float, float]]
@@ -96,6 +100,7 @@ class Course:
         task = partial(_race_work.task, fleet.model, fleet.optimizer, learning_rate)
         parts = [prepare(task((test_x[rows], test_y[rows])), f"race {seed}") for rows in quarters]
         self._judges = [part.learner(part.train, 0) for part in parts]
+        self.task = parts[0].task
         count = fleet.devices
         learner = parts[0].learner
         if fleet.has_cosine:
@@ -106,6 +111,8 @@ class Course:
         self.devices = [
             Device(
                 learner(rows, 100 * seed + at),
+                rows,
+                100 * seed + at,
                 float(steps_s[at]),
                 float(lines[at]),
                 _sleeps(fleet, np.random.default_rng([seed, 2, at])),

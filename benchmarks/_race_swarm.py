@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 from _race_course import JITTER, Course, Sample
@@ -16,7 +17,9 @@ from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Presence
 from p2pfl.sim.world import World
 
-VIEWS: Mapping[str, Callable[[list[Node]], list[Vector]]] = {
+Views = Mapping[str, Callable[[list[Node]], list[Vector]]]
+
+VIEWS: Views = {
     "p2pfl": lambda nodes: [node.result().weights for node in nodes],
     "own models": lambda nodes: [node.state.x for node in nodes],
     "their mean": lambda nodes: [np.mean([node.state.x for node in nodes], axis=0)],
@@ -32,10 +35,14 @@ class _NoRecorder:
 
 def run(course: Course, config: NodeConfig) -> dict[str, list[Sample]]:
     """Return a curve for each of `VIEWS`."""
+    return play(course, world_of(course, config), VIEWS)
+
+
+def world_of(course: Course, config: NodeConfig) -> World:
     devices = course.devices
     for device in devices:  # no runner spends time on the test data, or chooses a model by them
         device.learner.evaluation_steps = None
-    world = World(
+    return World(
         seed=course.seed,
         names=[f"n{place}" for place in range(len(devices))],
         config=config,
@@ -45,20 +52,37 @@ def run(course: Course, config: NodeConfig) -> dict[str, list[Sample]]:
         conditions=Conditions(latency_s=course.fleet.latency_s),
         recorder=_NoRecorder(),
     )
-    curves: dict[str, list[Sample]] = {name: [] for name in VIEWS}
+
+
+def play(
+    course: Course,
+    world: World,
+    views: Views,
+    programs: Sequence[Callable[[], Coroutine[Any, Any, None]]] = (),
+) -> dict[str, list[Sample]]:
+    """Return a curve for each view; `programs` start the nodes in place of the world."""
+    curves: dict[str, list[Sample]] = {name: [] for name in views}
 
     async def script() -> None:
-        for host, device in zip(world.hosts, devices, strict=True):
+        for host, device in zip(world.hosts, course.devices, strict=True):
             host.up_bytes_per_s = host.down_bytes_per_s = device.bytes_per_s
-            world.start(host)
+            if not programs:
+                world.start(host)
             for begin, end in device.sleeps:
                 world.loop.call_at(begin, world.pause, host)
                 world.loop.call_at(end, world.resume, host)
+        async with asyncio.TaskGroup() as group:
+            running = [group.create_task(program()) for program in programs]
+            await watch()
+            for task in running:
+                task.cancel()
+
+    async def watch() -> None:
         for turn, moment in enumerate(course.moments):
             await asyncio.sleep(moment - world.loop.time())
             sent = sum(host.node.transport.traffic.bytes_out for host in world.hosts)
             if awake := [host.node for host in world.hosts if host.presence is Presence.UP]:
-                for name, view in VIEWS.items():
+                for name, view in views.items():
                     curves[name].append(Sample(moment, sent, course.accuracy(view(awake), turn)))
 
     world.play(script)

@@ -1,12 +1,16 @@
 """Time to accuracy on unequal devices: p2pfl against a tuned server, and against plain gossip.
 
-    python benchmarks/race.py                       four fleets on two seeds, in a few minutes
+    python benchmarks/race.py                       six fleets on two seeds, in a few minutes
     python benchmarks/race.py --whole               all fleets on ten seeds, over an hour of CPU
     python benchmarks/race.py wifi --seeds 201      one of each
+    python benchmarks/race.py five five-churn --runners loops FedAvgM FedBuff
 
 All get the same devices, lines, absences and shards, in virtual time. The data are Debian's
 packages dataset-fashion-mnist and fortunes. p2pfl is given only a learning rate. The references'
 settings in race.toml were tuned for each fleet on seed 0 (race_tuning.py).
+
+The runner p2pfl is nodes with a task, and loops is programs that call `p2pfl.join`. Unless fleets
+or runners are named, the quick form runs loops only with five devices.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any, NamedTuple
 
+import _race_loops
 import _race_references
 import _race_swarm
 import numpy as np
@@ -33,9 +38,11 @@ from p2pfl.config import NodeConfig
 from p2pfl.learning.simulated.threads import one_thread
 
 SEEDS = range(201, 211)
-QUICK_FLEETS, QUICK_SEEDS = ("lan", "spread", "wifi", "churn"), SEEDS[:2]
+QUICK_LOOP_FLEETS = "five", "five-churn"
+QUICK_FLEETS, QUICK_SEEDS = ("lan", "spread", "wifi", "churn", *QUICK_LOOP_FLEETS), SEEDS[:2]
 OURS = "p2pfl"
-RUNNERS = [OURS, *_race_references.METHODS]
+LOOPS = _race_loops.NAME
+RUNNERS = [OURS, LOOPS, *_race_references.METHODS]
 SETTINGS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
 
 Settings = dict[str, float]
@@ -73,6 +80,8 @@ def run(
     with one_thread():
         if runner == OURS:
             return _race_swarm.run(course, NodeConfig())
+        if runner == LOOPS:
+            return _race_loops.run(course)
         return _race_references.run(course, runner, **others)
 
 
@@ -108,15 +117,16 @@ def best_server(found: dict[str, Figures]) -> str:
     return min(servers, key=lambda name: (found[name].seconds, -found[name].final))
 
 
-def verdict(fleet: str, curves: Curves) -> dict[str, Any]:
+def verdict(fleet: str, curves: Curves, runner: str = OURS) -> dict[str, Any]:
     found = typical(fleet, curves)
-    ours, best = found[OURS], best_server(found)
+    ours, best = found[runner], best_server(found)
     highest = max(one.final for name, one in found.items() if name.startswith("Fed"))
-    own, its = ([one.seconds for one in by_seed(fleet, curves[name])] for name in (OURS, best))
+    own, its = ([one.seconds for one in by_seed(fleet, curves[name])] for name in (runner, best))
     pairs = list(zip(own, its, strict=True))
     ratios = [a / b for a, b in pairs if math.isfinite(a + b)]
     return {
         "fleet": fleet,
+        "runner": runner,
         "fastest server": best,
         "time over its": ours.seconds / found[best].seconds,
         "by seed": f"{min(ratios):.2f} to {max(ratios):.2f}" if ratios else None,
@@ -139,6 +149,7 @@ def plot(fleets: dict[str, Curves], path: Path) -> None:
             ("AD-PSGD", "AD-PSGD", "#999999"),
             ("FedAvg", "FedAvg", "#009e73"),
             ("fastest server", best_server(typical(fleet, curves)), "#d55e00"),
+            (LOOPS, LOOPS, "#56b4e9"),
             (OURS, OURS, "#0072b2"),
         ):
             if name not in curves:
@@ -152,10 +163,16 @@ def plot(fleets: dict[str, Curves], path: Path) -> None:
         axes.set(title=fleet, xlabel="seconds", xlim=0, ylim=(target - 0.22, target + 0.06))
         axes.spines[["top", "right"]].set_visible(False)
     figure.supylabel("accuracy", fontsize="medium")
+    lines = {
+        line.get_label(): line
+        for axes in figure.axes
+        for line in axes.get_legend_handles_labels()[0]
+    }
     figure.legend(
-        *figure.axes[0].get_legend_handles_labels(),
+        lines.values(),
+        lines.keys(),
         loc="outside upper center",
-        ncols=4,
+        ncols=5,
         reverse=True,
         frameon=False,
     )
@@ -169,7 +186,7 @@ def parse_arguments(about: str, *, is_tuning: bool = False) -> argparse.Namespac
     )
     parser.add_argument("fleets", nargs="*", metavar="FLEET", help=", ".join(FLEETS))
     parser.add_argument("--whole", action="store_true", help="all fleets and seeds, unless named")
-    parser.add_argument("--runners", nargs="+", choices=RUNNERS, default=RUNNERS)
+    parser.add_argument("--runners", nargs="+", choices=RUNNERS)
     parser.add_argument("--data", type=Path, default=DEBIAN_DATA, help="folder of the .gz files")
     parser.add_argument(
         "--resume",
@@ -181,6 +198,8 @@ def parse_arguments(about: str, *, is_tuning: bool = False) -> argparse.Namespac
         parser.add_argument("--seeds", nargs="+", type=int)
         parser.add_argument("--plot", type=Path, help="write a picture")
     arguments = parser.parse_args()
+    arguments.is_quick = not (arguments.whole or arguments.fleets or arguments.runners)
+    arguments.runners = arguments.runners or RUNNERS
     arguments.fleets = arguments.fleets or (FLEETS if arguments.whole else QUICK_FLEETS)
     if unknown := set(arguments.fleets) - FLEETS.keys():
         parser.error(f"no fleet '{min(unknown)}', there are {', '.join(FLEETS)}")
@@ -189,12 +208,12 @@ def parse_arguments(about: str, *, is_tuning: bool = False) -> argparse.Namespac
     if "text" in arguments.fleets and not (FORTUNES / TOPICS[0]).exists():
         parser.error(f"no texts in {FORTUNES}; install fortunes, or leave out the fleet 'text'")
     if not is_tuning and arguments.plot and not has_verdict(arguments.runners):
-        parser.error("--plot needs p2pfl, FedAvgM and FedBuff among the runners")
+        parser.error("--plot needs p2pfl or loops, FedAvgM and FedBuff among the runners")
     return arguments
 
 
 def has_verdict(runners: list[str]) -> bool:
-    return {OURS, "FedAvgM", "FedBuff"} <= set(runners)
+    return {"FedAvgM", "FedBuff"} <= set(runners) and (OURS in runners or LOOPS in runners)
 
 
 def main() -> None:
@@ -203,14 +222,17 @@ def main() -> None:
     fleets: dict[str, Curves] = {name: defaultdict(list) for name in arguments.fleets}
     for fleet, curves in fleets.items():
         for runner, seed in product(filter(SETTINGS[fleet].get, arguments.runners), seeds):
+            if runner == LOOPS and arguments.is_quick and fleet not in QUICK_LOOP_FLEETS:
+                continue
             settings = SETTINGS[fleet][runner]
             found = kept_run(fleet, runner, settings, seed, arguments.data, arguments.resume)
             for name, curve in found.items():
                 curves[name].append(curve)
         rows = [{fleet: name, **one._asdict()} for name, one in typical(fleet, curves).items()]
         print(table(rows) if rows else f"{fleet} has none of these runners", "\n", flush=True)
-    if has_verdict(arguments.runners):
-        print(table([verdict(fleet, curves) for fleet, curves in fleets.items()]))
+    entrants = [(fleet, one) for fleet in fleets for one in (OURS, LOOPS) if one in fleets[fleet]]
+    if entrants and has_verdict(arguments.runners):
+        print(table([verdict(fleet, fleets[fleet], runner) for fleet, runner in entrants]))
     if arguments.plot:
         plot(fleets, arguments.plot)
 
