@@ -86,7 +86,7 @@ def models(state_dir: Path, as_json: bool) -> None:
         if model.provenance.sealed and (shortfall := model.provenance.sealed.shortfall):
             echo(one_line(f"the result of {name} is partial, as {shortfall}"))
     nbytes = size_text(sum(model.nbytes for model in listing.models))
-    name, reason = listing.choose()
+    name, reason, _ = listing.choose()
     echo(f"{nbytes} in all; export takes '{name}', as {reason}")
 
 

@@ -45,6 +45,16 @@ def final_weights(keeper: Any) -> Callable[[], Vector]:
     return lambda: keeper.choose().weights
 
 
+def default_name(keeper: Any) -> Callable[[], str]:
+    """`Keeper.default`."""
+    return lambda: keeper.choose().name
+
+
+def kept_result(keeper: Any) -> Callable[[str | None], Any]:
+    """`Keeper.result`."""
+    return lambda choice: keeper.frozen_model(choice or keeper.choose().name)
+
+
 def round_links(node: Any) -> Any:
     """`Node.rounds`: the handler of a lockstep's requests, if the node has one."""
     from p2pfl.core.wire.messages import RoundSync

@@ -297,6 +297,8 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
     "node.exchange.responder:Responder": _SERVICE,
     "node.node:Node": {"rounds": "compat.adapters:round_links"},
     "results.keeper:Keeper": {
+        "default": "compat.adapters:default_name",
+        "result": "compat.adapters:kept_result",
         "final_weights": "compat.adapters:final_weights",
         "keep": "results.keep",
         "keep_sealed": "results.keep_sealed",

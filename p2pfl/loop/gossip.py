@@ -1,4 +1,4 @@
-"""The loop's side of gossip: it hands its steps over without waiting, and chooses a result.
+"""The loop's side of gossip: it hands its steps over without waiting, and shows the result.
 
 It keeps the contract in docs/training-loop.md, "What the node writes into your model".
 """
@@ -79,7 +79,7 @@ class GossipLoop:
     @property
     def has_shared_result(self) -> bool:
         """See `Loop`."""
-        is_kept = (self._choice or self._keeper.default()) not in (MEAN, LATEST)
+        is_kept = (self._choice or self._thread.node.result().name) not in (MEAN, LATEST)
         return is_kept or self._keeper.latest().is_shared
 
     @property
@@ -140,17 +140,26 @@ class GossipLoop:
                 f"the node has stopped; `p2pfl export --model {model}` gives that one"
             )
         latest = self._load_latest()
-        choice = model or self._choice
         kept = None
-        if not self._learner.has_steps and (model or self._keeper.has(choice)):
-            kept = self._thread.call(partial(self._keeper.result, choice), _LOAD_S)
+        if not self._learner.has_steps:
+            kept = self._thread.call(partial(self._frozen_model, model), _LOAD_S)
+        if model is None:
+            self._explain(kept)
         if kept is None:
-            if choice is None:
-                self._tell_of_outdated()
             self._redo_edits()
             return latest
-        if choice is None and not kept.provenance.has_mean:
-            self._tell_of(kept)
+        return self._write(kept)
+
+    def _name_of_result(self) -> str:
+        if self._choice is None:
+            return self._thread.node.result().name
+        return self._choice if self._keeper.has(self._choice) else LATEST
+
+    async def _frozen_model(self, name: str | None) -> Checkpoint | None:
+        await self._keeper.shared.copy_if_shared()
+        return await self._keeper.frozen_model(name or self._name_of_result())
+
+    def _write(self, kept: Checkpoint) -> Any:
         self._shown = self._last_shown = kept
         if isinstance(self._weights, ArrayWeights) and not self._is_closed:
             return self._weights.tree(kept.weights)
@@ -202,7 +211,7 @@ class GossipLoop:
                 self._learner.flush(self._state, SYNC_TIMEOUT_S)
                 if cause not in ("exception", "error"):
                     self._finish()
-                self.show(None)
+                self.sync()
                 if self._learner.has_steps:
                     log.warning(
                         "the node was too busy to take the last steps; the swarm lacks them"
@@ -211,13 +220,15 @@ class GossipLoop:
             self._edits = {}
             has_failed = not self._thread.is_running  # then it lacks what the loop has learnt since
             self._thread.stop()
-        if not sync or has_failed or self._learner.has_steps or not self._state.mixes:
+        if not sync or has_failed or self._learner.has_steps:
             return
-        # exchanges have gone on until the node stopped
-        if self._shown is None:
+        # exchanges go on until the node has stopped, so only now is the result that of an export
+        kept = self._keeper.model(self._name_of_result())
+        self._explain(kept)
+        if kept is not None:
+            self._write(kept)
+        elif self._state.mixes:
             self._weights.write(self._state.x)
-        elif self._shown.provenance.has_mean:
-            self._weights.write(self._state.swarm_model())
 
     def _load_latest(self) -> Any:
         """Hand over, exchange, and return the node's own model; edits are set aside."""
@@ -282,6 +293,15 @@ class GossipLoop:
             await asyncio.sleep(_LULL_S)
             if node.clock() > deadline + limit_s:
                 return
+
+    def _explain(self, result: Checkpoint | None) -> None:
+        """Warn if the node has chosen a model that the program may not expect."""
+        if self._choice is not None:
+            return
+        if result is None:
+            self._tell_of_outdated()
+        elif not result.provenance.has_mean:
+            self._tell_of(result)
 
     def _tell_of_outdated(self) -> None:
         shared = self._keeper.shared

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector
-from p2pfl.core.results.provenance import Provenance, Score, choose
+from p2pfl.core.results.listing import Listing, Unsealed
+from p2pfl.core.results.provenance import Provenance, Score
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,4 +45,4 @@ class Result:
 def without_kept_models(state: GossipState) -> Result:
     """Return the result of a node that has only its mean and its own model."""
     latest = Provenance(0.0, state.age, has_mean=state.swarm_model() is not state.x)
-    return Result(*choose(latest), latest, state.swarm_model)
+    return Result(*Listing([]).choose(Unsealed(latest)), state.swarm_model)

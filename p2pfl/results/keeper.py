@@ -1,4 +1,4 @@
-"""Keeps models besides the latest, and says which of them is the swarm's result.
+"""Keeps models besides the latest, and hands out the one that `Listing.choose` names.
 
 They are the sealed ones (`result_store.py`), the last shared one (`shared_model.py`), the best, and
 a history. Nothing here changes the model or what is sent.
@@ -11,13 +11,14 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import dropwhile
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.core.results.listing import Listing, model_id
+from p2pfl.core.results.listing import Listing, Unsealed, model_id
 from p2pfl.core.results.provenance import (
     BEST,
     HISTORY,
@@ -27,7 +28,6 @@ from p2pfl.core.results.provenance import (
     SHARED,
     Provenance,
     Score,
-    choose,
     is_negligible,
 )
 from p2pfl.node.recorder import Recorder
@@ -146,78 +146,80 @@ class Keeper:
 
     def choose(self, *, sealed: bool = True) -> Result:
         """Return the node's result; see `Node.result`."""
-        latest = self.latest()
-        if not self._store.is_enabled:
-            return Result(*choose(latest), latest, self.present)
         is_lockstep = self._learner.is_loop and bool(self._config.stop.members)
-        seal = None
-        if sealed and self.sealed and (is_lockstep or not self._learner.is_loop):
-            listing = self._listing_at(self.sealed.provenance)
-            name, reason = listing.choose()
-            if earlier := listing.results().get(name):
-                return Result(name, reason, earlier.provenance, partial(self._read, name))
-            if listing.find(model_id(self.sealed.provenance)):  # or it has another layout
-                seal = self.sealed.provenance
-        shared = None if is_lockstep else self.shared.described()
-        kept = {SHARED: shared, BEST: self._best, SEALED: seal}
-        name, reason = choose(latest, *kept.values())
-        return Result(name, reason, kept.get(name) or latest, partial(self._read, name))
+        shared = self.shared.described() if self._store.is_enabled and not is_lockstep else None
+        stored = self._stored_seals() if sealed else Listing([])
+        choice = stored.choose(Unsealed(self.latest(), shared, self._best))
+        return Result(*choice, partial(self._weights, choice.name))
 
-    def result_beside_idle_sites(self) -> Result | None:
-        """Return this run's shared model, if it is the result while a site's rate is near zero.
+    def to_seal(self, mean_has_all: bool) -> Result:
+        """Return the model of the next seal, which is as a rule the present one.
 
-        Such a site still signs, so seals would otherwise follow the others as they forget its data.
-        Robust sites sign only a model that is near their own.
+        A site whose rate is near zero still signs, so seals would follow the others as they forget
+        its data. They take the shared model then, but robust sites sign only one near their own.
+
+        Args:
+            mean_has_all: all who have trained the node's own model are in its estimate of the mean.
         """
-        if not self.shared.idle() or self._state.robust is not None:
-            return None
-        result = self.choose(sealed=False)
-        is_of_run = result.provenance.run == self.shared.run_number
-        return result if result.name == SHARED and is_of_run else None
+        if self.shared.idle() and self._state.robust is None:
+            result = self.choose(sealed=False)
+            if result.name == SHARED and result.provenance.run == self.shared.run_number:
+                return result
+        latest = self.latest() if mean_has_all else self.latest().of_model(LATEST)
+        choice = Listing([]).choose(Unsealed(latest))
+        return Result(*choice, partial(self._weights, choice.name))
 
-    def default(self) -> str:
-        """Name the node's result."""
-        return self.choose().name
-
-    def _read(self, name: str) -> Vector:
+    def _weights(self, name: str) -> Vector:
         if name in (MEAN, LATEST):
-            return self.present()
-        in_memory = {SEALED: self.sealed, SHARED: self.shared.model, **self._writer.pending}
-        return (in_memory.get(name) or self._store.load(name)).weights
+            return self.present() if name == MEAN else self._state.x
+        return (self._in_memory(name) or self._store.load(name)).weights
 
-    def _listing_at(self, seal: Provenance) -> Listing:
-        """List the disk once for each seal, since every status asks for the result."""
+    def _in_memory(self, name: str) -> Checkpoint | None:
+        shared = self.shared.model if self._store.is_enabled else None
+        return {SEALED: self.sealed, SHARED: shared, BEST: self._writer.pending.get(BEST)}.get(name)
+
+    def _stored_seals(self) -> Listing:
+        """Those up to `sealed`; none if it has another layout, whose weights the node cannot use.
+
+        The disk is listed once for each seal, since every status asks for the result.
+        """
+        if self.sealed is None:
+            return Listing([])
+        seal = self.sealed.provenance
         if self._listed is None or self._listed[0] is not seal:
-            self._listed = seal, self._store.listing()
+            models = self._store.listing().models
+            self._listed = seal, Listing([*dropwhile(lambda m: m.id != model_id(seal), models)])
         return self._listed[1]
 
     def has(self, choice: str | None) -> bool:
         """Whether there is a model of this name yet."""
-        shared = self.shared.model if self._store.is_enabled else None
-        return {SHARED: shared, BEST: self._best}.get(choice or "", True) is not None
+        kept = {SHARED: self._in_memory(SHARED), BEST: self._best}
+        return kept.get(choice or "", True) is not None
 
-    async def result(self, choice: str | None) -> Checkpoint | None:
-        """Return the model of this name or id, by default the swarm's result; None is the latest.
+    def model(self, name: str) -> Checkpoint | None:
+        """Return the model of this name or id, uncopied; None stands for the node's own.
 
         Raises:
             ConfigError: there is no such model.
         """
-        await self.shared.copy_if_shared()
-        choice = choice or self.default()
+        if not self._is_present(name):
+            return self._in_memory(name) or self._store.load(name)
         latest = self.latest()
-        if choice == MEAN or (choice == SHARED and latest.is_shared):
-            if not latest.has_mean:
-                return None
-            return self.results.model(await frozen_copy(self.present(), self._scratch), latest)
-        if choice == LATEST:
-            return None
-        if choice == SHARED and self.has(SHARED):
-            return self.shared.model
-        await self.flush()
-        return await self._executor(self._store.load, choice)
+        is_mean = name != LATEST and latest.has_mean
+        return self.results.model(self.present(), latest) if is_mean else None
+
+    async def frozen_model(self, name: str) -> Checkpoint | None:
+        """As `model`, for a node that runs: the weights stay as they are, and nothing blocks."""
+        if self._is_present(name):
+            mean = self.model(name)
+            return mean and replace(mean, weights=await frozen_copy(mean.weights, self._scratch))
+        return self._in_memory(name) or await self._executor(self._store.load, name)
+
+    def _is_present(self, name: str) -> bool:
+        return name in (MEAN, LATEST) or (name == SHARED and self.latest().is_shared)
 
     def name_of(self, model: Checkpoint | None) -> str:
-        """Return the name of what `result` has returned, or else its id."""
+        """Return the name of what `model` has returned, or else its id."""
         if model is None or model.provenance.has_mean:
             return LATEST if model is None else MEAN
         kept = {SHARED: self.shared.described(), BEST: self._best}

@@ -70,7 +70,7 @@ class SealedRun:
             clock=node.clock,
             finished=finished,
             has_outgrown_seal=keeper.has_outgrown_seal,
-            model_of_all=keeper.result_beside_idle_sites,
+            to_seal=keeper.to_seal,
             on_run=keeper.shared.on_run,
             credit=credit,
             differs=node.rpc.has_other_settings,

@@ -19,7 +19,7 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite, squared
 from p2pfl.core.replication.documents import DocumentStore
 from p2pfl.core.replication.reader import Reader
-from p2pfl.core.results.provenance import decode_seal
+from p2pfl.core.results.provenance import SHARED, decode_seal
 from p2pfl.core.results.seal import SITES_MAX, Seal, pack
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, WireError
@@ -65,7 +65,7 @@ class Sealer:
         serial: runs the learner between its steps.
         finished: returns why the node has nothing more to learn; empty if it has.
         has_outgrown_seal: returns whether its sealed model is from before most of the learning.
-        model_of_all: returns an earlier model that is to be sealed in place of the present one.
+        to_seal: see `Keeper.to_seal`.
         on_run: is told the number of the run, for the provenance of the models that are kept.
         credit: knows who has trained the node's weights.
         differs: returns whether a member's model has other settings, and so cannot mix.
@@ -93,7 +93,7 @@ class Sealer:
     clock: Clock
     finished: Callable[[], str]
     has_outgrown_seal: Callable[[], bool]
-    model_of_all: Callable[[], Result | None]
+    to_seal: Callable[[bool], Result]
     on_run: Callable[[int], None]
     credit: Credit
     differs: Callable[[str], bool]
@@ -421,25 +421,19 @@ class Sealer:
 
     async def _fresh(self) -> Proposal:
         sealing, state = self.sealing, self.state
-        # the mean moves only with flows, so it lacks what a site has learnt alone
-        is_in_company = len(sealing.roster.sites) > 1 and state.mean.is_current(state.age)
-        has_all = self.credit.of_mean >= self.credit.keys()
-        weights = state.swarm_model() if is_in_company and has_all else state.x
+        chosen = self.to_seal(self.credit.of_mean >= self.credit.keys())
         trained_by = self.trained_by()  # a flow during the copy is only in a part of it
-        age = state.age
-        if kept := self.model_of_all():
-            weights, age = kept.weights, kept.age
-            trained_by = {
-                n: name for n, name in trained_by.items() if n in kept.provenance.contributors
-            }
-        frozen = await frozen_copy(weights, self.copies.scratch)
+        if chosen.name == SHARED:
+            of_then = chosen.provenance.contributors
+            trained_by = {node: name for node, name in trained_by.items() if node in of_then}
+        frozen = await frozen_copy(chosen.weights, self.copies.scratch)
         model = self.copies.add(frozen)
         overhead = _ROUND_BYTES + _STATEMENTS_PER_ROUND * self._statements.nbytes
         if sealing.members:  # or a tiny model would wait for minutes for each seal that it needs
             overhead = min(overhead, 2 * frozen.nbytes)
         cost = 2 * frozen.nbytes + overhead
         sealing.pace.on_proposal(state.own_steps, self._situation().traffic_bytes, cost)
-        candidate = self._proposer.fresh_candidate(model, trained_by, age)
+        candidate = self._proposer.fresh_candidate(model, trained_by, chosen.age)
         return Proposal(candidate, model, drafts=self._answers.drafts_among(candidate.sites))
 
     def _next_draft(self, draft: Proposal) -> Proposal:

@@ -181,6 +181,7 @@ class SharedModel:
             run=self.run_number,
             has_mean=has_mean,
             own_score=self.scores[LATEST] if has_mean else None,
+            is_of_gossip_loop=self._learner.is_loop and not self._config.stop.members,
         )
 
     def _has_mean(self) -> bool:

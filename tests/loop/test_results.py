@@ -11,6 +11,7 @@ from torch import nn
 from p2pfl.build import config_from_options
 from p2pfl.lan.storage.kept_models import choose_model, list_models
 from p2pfl.results import shared_model
+from tests.loop import lockstep
 from tests.loop.programs import meet, polling, virtually
 from tests.loop.test_swarm import LOCAL, Loop
 from tests.loop.test_swarm import join as join
@@ -292,6 +293,24 @@ def test_the_final_model_has_what_was_mixed_in_while_the_node_stopped(join, tmp_
     monkeypatch.setattr(swarm._thread, "stop", mix_and_stop)
     swarm.close()
     assert model.w.tolist() == choose_model(tmp_path / "a").saved.weights.tolist() == [5, 5]
+
+
+@pytest.mark.slow
+def test_after_a_lockstep_a_loop_that_gossips_ends_with_what_an_export_gives(loops):
+    def both_in_turn():
+        outcome = lockstep.loop([1.0, 0.0])()
+        sealed, model = outcome.weights, outcome.model
+        with lockstep.join(model, resume=True) as swarm:
+            for _ in range(20):
+                model.w.data += 1
+                swarm.step()
+                sleep(0.2)
+        return sealed.tolist(), vector(model).tolist()
+
+    (sealed, final), _ = loops.together(a=both_in_turn, b=both_in_turn)
+    disk = loops.host("a").disk
+    assert disk.choose().saved.weights.tolist() == final != sealed
+    assert disk.choose("run-1").saved.weights.tolist() == sealed
 
 
 def fit_transformers(folder, callback, checkpoint=None, before_step=None, **options):

@@ -94,7 +94,7 @@ async def test_the_result_stays_the_mean_if_a_peer_leaves_after_the_last_update(
         swarm.nodes[name].trainer._wait_s = lambda: 60.0  # as when a loop has ended
         await asyncio.sleep(0.6)
     keeper = swarm.nodes["a1"].keeper
-    assert keeper.default() == "mean"
+    assert keeper.choose().name == "mean"
     together = keeper.choose().weights.copy()
     await swarm.stop("b2")
     await asyncio.sleep(2)
@@ -132,7 +132,7 @@ async def test_a_last_update_that_a_leaving_peer_did_not_mix_is_not_the_result(s
     await asyncio.sleep(0.6)
     await swarm.stop("b2")
     await asyncio.sleep(2)
-    assert staying.keeper.default() == "shared"
+    assert staying.result().name == "shared"
 
 
 @pytest.mark.slow
@@ -346,7 +346,7 @@ async def test_where_members_come_and_go_only_a_goodbye_stops_the_mean(swarm, tm
         for place, node in enumerate(nodes):
             node.transport.is_unplugged = node.transport.is_asleep = place in places
         await asyncio.sleep(6)
-        return nodes[0].keeper.default()
+        return nodes[0].result().name
 
     assert await default_while_away() == "mean"
     assert await default_while_away(3, 4, 5) == "shared"

@@ -415,7 +415,7 @@ async def test_the_shared_model_and_the_documents_survive_a_kill(world, recorder
     assert sorted(result.provenance.contributors.values()) == ["n1", "n2", "n3"]
     assert result.age < first.disk.newest.age
     world.start(first)
-    assert first.node.keeper.default() == "shared"
+    assert first.node.result().name == "shared"
     assert first.node.documents.store.named("note")[third.disk.node].data == b"kept"
 
 

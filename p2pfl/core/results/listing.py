@@ -1,4 +1,4 @@
-"""The models that a node has stored: which has which name, and which to delete for room."""
+"""The models that a node has stored: their names, which is the result, and which to delete."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from os import PathLike
+from typing import NamedTuple
 
 from p2pfl.core.generations import generation_of
 from p2pfl.core.results.provenance import (
@@ -15,6 +16,7 @@ from p2pfl.core.results.provenance import (
     MEAN,
     SEALED,
     SHARED,
+    UNKNOWN,
     Choice,
     Provenance,
     choose,
@@ -40,6 +42,14 @@ class Listed:
     provenance: Provenance
     layout: str
     nbytes: int
+
+
+class Unsealed(NamedTuple):
+    """The models that a running node has in memory, and writes only now and then."""
+
+    latest: Provenance
+    shared: Provenance | None = None
+    best: Provenance | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,15 +86,25 @@ class Listing:
         """The name of the swarm's result."""
         return self.choose().name
 
-    def choose(self, *, sealed: bool = True) -> Choice:
-        """Say which model is the result, as `Node.result` does for a running node."""
-        if self.latest is None:
-            return Choice(LATEST, "there is no other")
-        kept = self.shared, self.best, self.sealed if sealed else None
-        choice = choose(self.latest.provenance, *(one.provenance if one else None for one in kept))
-        if sealed and (standing := self._standing_result(choice.name)) is not None:
-            return Choice(name_of_run(standing.provenance.run), "the newest run has not ended")
+    def choose(self, running: Unsealed | None = None, *, sealed: bool = True) -> Choice:
+        """Say which model is the result: for exports, statuses, loops and the next seal alike.
+
+        Args:
+            running: newer than their files. Seals need no such argument, as they are written first.
+            sealed: False passes over seals.
+        """
+        latest, shared, best = running or self._unsealed()
+        seal = self.sealed.provenance if sealed and self.sealed else None
+        if seal is not None and latest.is_of_gossip_loop and latest.at > seal.at:
+            seal = None
+        choice = choose(latest, shared, best, seal)
+        if seal is not None and (standing := self._standing_result(seal, latest, choice.name)):
+            return Choice(name_of_run(standing.run), "the newest run has not ended", standing)
         return choice
+
+    def _unsealed(self) -> Unsealed:
+        kept = (one.provenance if one else None for one in (self.shared, self.best))
+        return Unsealed(self.latest.provenance if self.latest else UNKNOWN, *kept)
 
     def results(self) -> dict[str, Listed]:
         """The result of each run by its name: its newest seal, unless that run is still to end."""
@@ -101,19 +121,18 @@ class Listing:
                 results.setdefault(name_of_run(model.provenance.run), model)
         return results
 
-    def _standing_result(self, choice: str) -> Listed | None:
+    def _standing_result(
+        self, newest: Provenance, latest: Provenance, choice: str
+    ) -> Provenance | None:
         """The result of an earlier run, for as long as the newest run has none of its own."""
-        newest, latest = self.sealed, self.latest
-        if newest is None or latest is None or newest.provenance.sealed is None:
-            return None
-        if not newest.provenance.sealed.is_interim:
+        if newest.sealed is None or not newest.sealed.is_interim:
             return None
         for model in self.results().values():
             provenance = model.provenance
-            is_restored = generation_of(provenance.age) < generation_of(latest.provenance.age)
+            is_restored = generation_of(provenance.age) < generation_of(latest.age)
             if provenance.sealed is not None and provenance.sealed.is_final and not is_restored:
-                is_resumed = provenance.run == newest.provenance.run and choice == SEALED
-                return None if is_resumed else model
+                is_resumed = provenance.run == newest.run and choice == SEALED
+                return None if is_resumed else provenance
         return None
 
     def named(self) -> dict[str, Listed]:

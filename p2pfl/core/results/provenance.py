@@ -150,6 +150,7 @@ class Provenance:
         has_mean: it describes a checkpoint whose estimate of the mean stands for the swarm. `score`
             is then that of the estimate, and `own_score` that of the node's own model.
         is_churning: written only by p2pfl 0.6, where the missing members were not waited for.
+        is_of_gossip_loop: a loop that gossips has trained it, so no seal of it will follow.
     """
 
     at: float
@@ -163,6 +164,7 @@ class Provenance:
     has_mean: bool = False
     own_score: Score | None = None
     is_churning: bool = False
+    is_of_gossip_loop: bool = False
 
     @property
     def present(self) -> str:
@@ -201,32 +203,34 @@ def name_of_run(number: int) -> str:
 
 
 class Choice(NamedTuple):
-    """The name of the model that is the result, and why."""
+    """The model that is the result, and why."""
 
     name: str
     reason: str
+    provenance: Provenance
 
 
 def choose(
     latest: Provenance,
-    shared: Provenance | None = None,
-    best: Provenance | None = None,
-    sealed: Provenance | None = None,
+    shared: Provenance | None,
+    best: Provenance | None,
+    sealed: Provenance | None,
 ) -> Choice:
-    """Say which of a node's models is the result, whether they are in memory or on its disk."""
+    """Say which of a run's models is the result; all ask through `Listing.choose`."""
     if sealed is not None and _is_current(sealed, latest, shared):
-        return Choice(SEALED, "the sites have signed it")
+        return Choice(SEALED, "the sites have signed it", sealed)
     if shared is None or latest.is_churning or supersedes(latest, shared):
         if latest.has_mean:
-            return Choice(MEAN, "it is the swarm's present model")
-        return Choice(LATEST, "this node has no other current model")
+            return Choice(MEAN, "it is the swarm's present model", latest)
+        return Choice(LATEST, "this node has no other current model", latest)
     if best is not None and best.at > shared.at and _is_proven_better(best, shared):
         has_fallen = (gain(best, latest) or 0.0) > TOLERANCE
         if has_fallen or not _is_proven_better(latest, shared):
-            return Choice(BEST, "it scores better than the last model of all members")
+            return Choice(BEST, "it scores better than the last model of all members", best)
     if _is_proven_better(latest, shared) or is_negligible(shared, latest):
-        return Choice(latest.present, "it has outgrown the last model of all members")
-    return Choice(SHARED, "members have stopped, and later models may forget what they knew")
+        return Choice(latest.present, "it has outgrown the last model of all members", latest)
+    reason = "members have stopped, and later models may forget what they knew"
+    return Choice(SHARED, reason, shared)
 
 
 def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | None) -> bool:
