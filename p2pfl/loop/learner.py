@@ -31,6 +31,7 @@ from p2pfl.loop.working_copy import Weights, WorkingCopy
 from p2pfl.ports import Evaluation, Learner, State, Update
 
 if TYPE_CHECKING:
+    from p2pfl.loop.contract import Contract
     from p2pfl.loop.optimizers import LoopOptimizers
 
 
@@ -78,16 +79,21 @@ class LoopLearner(Learner):
         self._rate: Callable[[], float] = lambda: 1.0
         self._captured: State = {}
         self._optimizers: LoopOptimizers | None = None
-        if optimizers := as_list(optimizer):
+        self.contract: Contract | None = None
+        if not isinstance(weights, ArrayWeights):
+            from p2pfl.loop.contract import Contract
+
+            self.contract = Contract(weights, as_list(optimizer), self.schedule)
+        if self.contract and (optimizers := as_list(optimizer)):
             from p2pfl.learning.pytorch.optimizer import training_bytes
             from p2pfl.learning.pytorch.second_moments import shared_moments
             from p2pfl.loop.optimizers import LoopOptimizers
 
-            self._optimizers = LoopOptimizers(optimizers)
+            self._optimizers = LoopOptimizers(self.contract.optimizers)
             self.training_bytes = sum(map(training_bytes, optimizers))
-            self._rate = self._optimizers.learning_rate
+            self._rate = self.contract.learning_rate
             if not isinstance(weights, ArrayWeights):
-                self.moments = shared_moments(lambda: optimizers, weights)
+                self.moments = shared_moments(self.contract.optimizers, weights)
         self._capture()
 
     # --- called by the node -----------------------------------------------------------------------

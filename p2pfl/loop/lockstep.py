@@ -27,7 +27,7 @@ from p2pfl.errors import ConfigError, LearnerError, LockstepError
 from p2pfl.lockstep import wording
 from p2pfl.lockstep.member import Member
 from p2pfl.lockstep.rules import coding
-from p2pfl.lockstep.rules.arithmetic import is_lopsided, steps_of_round
+from p2pfl.lockstep.rules.arithmetic import is_lopsided, steps_of_round, total_factor
 from p2pfl.lockstep.rules.notes import MEMBERS_MAX, Note
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.protocol import CloseCause
@@ -48,13 +48,14 @@ _REPEAT_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """What a loop brings to a lockstep; the attributes are arguments of `join`."""
+    """What a loop brings to a lockstep; all but the last attribute are arguments of `join`."""
 
     members: int
     steps: int
     round_steps: int
     add_updates: bool
     optimizers: Sequence[Any]
+    adds_by_default: bool = False
 
 
 def share_of(
@@ -85,11 +86,13 @@ def share_of(
         )
     if steps is None:
         raise ConfigError("join: members= needs steps=, the optimizer steps that this loop takes")
+    adds_by_default = add_updates is None and all(map(_is_like_adam, optimizers))
     if add_updates is None:
-        add_updates = all(map(_is_like_adam, optimizers))
+        add_updates = adds_by_default
     elif not isinstance(add_updates, bool):
         raise ConfigError(f"join: add_updates is {add_updates!r}, expected True, False or None")
-    return Share(int(members), int(steps), int(round_steps or 0), add_updates, optimizers)
+    counts = int(members), int(steps), int(round_steps or 0)
+    return Share(*counts, add_updates, optimizers, adds_by_default)
 
 
 def _is_like_adam(optimizer: Any) -> bool:
@@ -144,6 +147,9 @@ class LockstepLoop:
         leave: Callable[[], None],
         quiet: bool,
     ) -> None:
+        from p2pfl.loop.round_steps import RoundSteps
+
+        assert learner.contract is not None
         self.steps_left = share.steps
         self._model = model
         self._on_steps = on_steps
@@ -156,10 +162,10 @@ class LockstepLoop:
         self._member = cast(Member, thread.node.lockstep)
         self._clock = thread.node.clock
         self._optimizers = [getattr(one, "optimizer", one) for one in share.optimizers]
-        self._hooks = ExitStack()
+        self._contract = learner.contract
+        self._round = RoundSteps(self._contract, _is_like_adam if share.adds_by_default else None)
         self._start: Vector | None = None  # None while it is x
         self._steps = self._steps_due = 0
-        self._rates = 0.0
         self._began_at = 0.0
         self._loss: Any = math.nan
         self._told: dict[str, float] = {}
@@ -205,7 +211,8 @@ class LockstepLoop:
         if not self.is_over:  # also without a step, since the program may have edited its weights
             moved = self._weights.read()
             moved -= self._thread.state.x if self._start is None else self._start
-        self._load()
+        with self._round.writing():
+            self._load()
         if moved is not None and moved.any():
             self._start = self._weights.read(self._start)
             self._start -= moved
@@ -232,7 +239,8 @@ class LockstepLoop:
     def discard_changes(self) -> None:
         """Go on from the common model."""
         self._weights.restore(self._learner.state_without_moments())
-        self._load()
+        with self._round.writing():
+            self._load()
 
     def report(self, found: Evaluation) -> None:
         """Record an evaluation; the seal gets it only if the loop holds the final model."""
@@ -260,7 +268,6 @@ class LockstepLoop:
         with ExitStack() as afterwards:
             afterwards.callback(self._thread.stop)
             afterwards.callback(self._tell_of_leaving)
-            self._hooks.close()
             if stays:
                 self._finish()
             if sync and (stays or self.is_over):
@@ -281,15 +288,6 @@ class LockstepLoop:
             raise
 
     def _begin(self) -> None:
-        from p2pfl.learning.pytorch.optimizer import learning_rate
-
-        def count_rate(optimizer: Any, *_: Any) -> None:
-            self._rates += max(learning_rate(optimizer), 0.0)
-
-        for optimizer in self._optimizers:
-            # a scheduler may have moved on by the time of `step`
-            if hasattr(optimizer, "register_step_pre_hook"):
-                self._hooks.enter_context(optimizer.register_step_pre_hook(count_rate))
         share = self._share
         kinds = " + ".join(type(one).__name__ for one in self._optimizers)
         own = share.steps, share.round_steps, kinds, share.add_updates
@@ -320,7 +318,7 @@ class LockstepLoop:
         seconds = self._clock() - self._began_at
         if not self._own.position.round:
             self._describe_model()  # a model may complete its configuration in its first step
-        update = self._encode(), self._steps, self._rates, float(self._loss), seconds
+        update = self._encode(), self._steps, self._round.rates, float(self._loss), seconds
         if self._learner.moments is not None:
             self._learner.moments.publish()
         self._thread.call(partial(self._member.offer, *update))
@@ -368,10 +366,10 @@ class LockstepLoop:
     def _next_round(self) -> None:
         self._load()
         self._steps = 0
-        self._rates = 0.0
         self._began_at = self._clock()
         own = self._own
         assert own.plan is not None
+        self._round.begin(total_factor(own.plan, own.position.terms, adds=own.adds))
         if not own.is_final and self.steps_left:
             self._steps_due = steps_of_round(self.steps_left, own.plan.rounds - own.position.round)
             if self._learner.moments is not None:
@@ -399,14 +397,14 @@ class LockstepLoop:
     def _encode(self) -> Bytes | None:
         start = self._thread.state.x if self._start is None else self._start
         try:
-            data = coding.encode(self._weights.layout, self._arrays(), start)
+            data = coding.encode(self._weights.layout, self._arrays(), start, self._round.shares())
             self._learner.after_round()
         except LearnerError as error:
             from p2pfl.loop.optimizers import LoopOptimizers
 
             log.warning("%s; its steps of this round are dropped", error)
             self._weights.restore(self._learner.state_without_moments())
-            LoopOptimizers(self._optimizers).clear_non_finite()
+            LoopOptimizers(self._contract.optimizers).clear_non_finite()
             return None
         return data
 

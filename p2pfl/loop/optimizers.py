@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
-from p2pfl.learning.pytorch.optimizer import learning_rate
+from p2pfl.learning.pytorch.optimizer import unwrapped
 from p2pfl.learning.pytorch.tensors import placement
 from p2pfl.ports import OPTIMIZER, State, with_prefix
 
 
 class LoopOptimizers:
-    """The first one's moments are named as those of a single optimizer, the others' `N/...`."""
+    """The first one's moments are named as those of a single optimizer, the others' `N/...`.
 
-    def __init__(self, optimizers: Sequence[Any]) -> None:
-        self._all = [(optimizer, Moments()) for optimizer in optimizers]
+    Args:
+        in_use: returns them; only those at the start are saved, since a restart joins with those.
+    """
 
-    def learning_rate(self) -> float:
-        """The largest of their learning rates."""
-        return max(learning_rate(optimizer) for optimizer, _ in self._all)
+    def __init__(self, in_use: Callable[[], Sequence[Any]]) -> None:
+        self._in_use = in_use
+        self._all = [(optimizer, Moments()) for optimizer in in_use()]
 
     def capture(self, *, must_copy: bool) -> None:
         """Note the moments; see `Moments.capture`."""
@@ -41,12 +42,12 @@ class LoopOptimizers:
             if "index" in arrays:
                 own = {OPTIMIZER + name: a for name, a in arrays.items() if "/" not in name}
                 restore_moments(optimizer, own)
-                _restore_again_if_moved(getattr(optimizer, "optimizer", optimizer), own)
+                _restore_again_if_moved(unwrapped(optimizer), own)
 
     def clear_non_finite(self) -> None:
         """Mend the moments after the weights were rolled back."""
-        for optimizer, moments in self._all:
-            moments.clear_non_finite(optimizer)
+        for optimizer in self._in_use():
+            Moments.clear_non_finite(optimizer)
 
 
 def _restore_again_if_moved(optimizer: Any, saved: State) -> None:

@@ -16,6 +16,7 @@ import numpy as np
 from p2pfl.core.parameters import Layout, Vector, squared
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, Provenance
+from p2pfl.core.update.schedule import are_alike
 from p2pfl.lan.storage.model_file import LOOP_STARTS
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.node import Node
@@ -123,9 +124,21 @@ class LoopStart:
                 steps_apart=max(last.provenance.steps_apart, 1) if had_parted else 0,
             )
         start = Checkpoint(own, None, None, provenance.age, 0, 0, provenance=provenance)
+        if start.age:
+            start = replace(start, rates=self._rates_so_far(saved))
         if saved is None:
             return start
         return replace(start, own_steps=saved.own_steps, cycles=saved.cycles, peers=saved.peers)
+
+    def _rates_so_far(self, saved: Checkpoint | None) -> tuple[float, float] | None:
+        """The rate and the peak of a schedule that the program has resumed by itself."""
+        contract = self._learner.contract
+        if contract is None:
+            return None
+        rate = contract.learning_rate()
+        if saved is not None and saved.rates and are_alike(rate, saved.rates[0]):
+            return saved.rates
+        return rate, max(rate, contract.planned_peak())
 
     def check(self, node: Node) -> None:
         """Warn once if the first contact has replaced or spoilt weights that may be trained."""

@@ -12,7 +12,7 @@ import math
 import os
 import sys
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -26,7 +26,7 @@ from p2pfl.build import (
 )
 from p2pfl.core.results.provenance import BEST, LATEST, MEAN, SHARED, Provenance
 from p2pfl.core.wire.messages import AGE_MAX
-from p2pfl.errors import ConfigError, OutOfMemoryError, memory_errors
+from p2pfl.errors import ConfigError, OutOfMemoryError, TaskError, memory_errors
 from p2pfl.learning.data.data import Schema, as_data
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.private.private_data import revealing_values
@@ -179,13 +179,15 @@ def join(
         from p2pfl.learning.pytorch.blueprint import Blueprint
         from p2pfl.learning.pytorch.second_moments import shared_moments
         from p2pfl.learning.pytorch.weights import ModuleWeights
+        from p2pfl.loop.contract import Contract
         from p2pfl.loop.private import PrivateLoop
 
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
         weights.compare_outputs()
         if share is not None:  # the optimizer of a finite run is for its trainer to save
             learner = LoopLearner(weights, None, samples, timing)
-            learner.moments = shared_moments(partial(as_list, optimizer), weights)
+            learner.contract = Contract(weights, as_list(optimizer), learner.schedule)
+            learner.moments = shared_moments(learner.contract.optimizers, weights)
             names = [entry.name for entry in weights.layout.entries]
             learner.describe = Blueprint(given, names, processor).entries
             return learner
@@ -288,7 +290,8 @@ class Swarm:
             loss: a number or a scalar tensor, which the page then shows.
 
         Raises:
-            ConfigError: the swarm was not joined with a torch module.
+            ConfigError: the swarm was not joined with a torch module; or the model or its
+                optimizer has changed in a way that cannot be shared, and the node has left.
         """
         if self._thread is None or isinstance(self._weights, ArrayWeights):
             raise ConfigError(
@@ -296,8 +299,8 @@ class Swarm:
             )
         if not self._is_closed:
             self._note_harmless_errors()
-            self._thread.check_memory()
-            self._loop.step(loss)
+            with self._checked(is_step=True) as loop:
+                loop.step(loss)
             self._close_if_finished()
 
     def private_backward(self) -> bool:
@@ -368,7 +371,8 @@ class Swarm:
             The torch module, which goes on from there; or the mixed arrays, to evaluate or save,
             while training goes on from what `mix` returned.
         """
-        return self._started_loop().sync()
+        with self._checked() as loop:
+            return loop.sync()
 
     @memory_errors()
     def result(self, model: str | None = None) -> Any:
@@ -386,25 +390,28 @@ class Swarm:
         Raises:
             ConfigError: there is no such model.
         """
-        result = self._started_loop().result(model, is_urgent=self._new_error() is not None)
+        with self._checked() as loop:
+            result = loop.result(model, is_urgent=self._new_error() is not None)
         self._started().check_memory()  # this may be the program's last call
         return result
 
     @contextmanager
     def mixed(self, model: str | None = None) -> Iterator[Any]:
         """A block in which to evaluate or save the swarm's `result`; training goes on after it."""
-        loop = self._started_loop()
+        self._started_loop()
         try:
-            with memory_errors():
+            with memory_errors(), self._checked() as loop:
                 shown = loop.show(model)
             yield shown
         finally:
             if self.is_running:
-                loop.put_back()
+                with self._checked() as loop:
+                    loop.put_back()
 
     def discard_changes(self) -> None:
         """Set the torch module back to the node's latest model, as after loading other weights."""
-        self._started_loop().discard_changes()
+        with self._checked() as loop:
+            loop.discard_changes()
 
     @memory_errors()
     def report(
@@ -446,9 +453,26 @@ class Swarm:
             return  # a forked DataLoader worker has no node
         del self._runtime.joined[self._identity]
         self._harmless_errors = ()
-        self._loop.close(cause, sync=sync)
+        # a program that joins again may well have rebuilt its model for that
+        with suppress(TaskError) if cause == "replaced" else nullcontext():
+            self._close_loop(cause, sync=sync)
         if cause in ("call", "exit"):
             self._thread.check_memory()
+
+    def _close_loop(self, cause: CloseCause, *, sync: bool) -> None:
+        contract = self._learner.contract
+        try:
+            if contract is not None:
+                contract.close()
+                if sync:
+                    contract.before_call()
+        except TaskError:
+            sync = False  # the result no longer fits the model
+            raise
+        finally:
+            self._loop.close(cause, sync=sync)
+        if contract is not None and sync:
+            contract.after_call()
 
     def __enter__(self) -> Swarm:
         return self
@@ -471,6 +495,25 @@ class Swarm:
     def _close_if_finished(self) -> None:
         if self.is_running and self._started().is_finished:
             self.close()
+
+    @contextmanager
+    def _checked(self, *, is_step: bool = False) -> Iterator[Loop]:
+        """A block in which the loop may write the model; see `Contract`."""
+        loop, contract = self._started_loop(), self._learner.contract
+        if contract is None or not self.is_running:
+            yield loop
+            return
+        self._leave_if_refused(partial(contract.before_call, is_step=is_step))
+        yield loop
+        self._leave_if_refused(contract.after_call)
+
+    def _leave_if_refused(self, check: Callable[[], None]) -> None:
+        """The node saves what it has, and the program keeps its model as it is."""
+        try:
+            check()
+        except TaskError:
+            self._close("error", sync=False)
+            raise
 
     def _started_loop(self) -> Loop:
         self._started().check_memory()
@@ -501,6 +544,8 @@ class Swarm:
         if not self._quiet:
             sys.stderr.write(f"{thread.banner}\n")
         self._loop.begin()
+        if self._learner.contract is not None:
+            self._learner.contract.begin()
 
     def _make_loop(self, model: Any, thread: NodeThread) -> Loop:
         parts = model, thread, self._learner, self._runtime.on_steps
@@ -517,7 +562,8 @@ def show_mean(swarm: Swarm) -> None:
     It is never an earlier model, since the trainer may resume from what it saves.
     """
     if swarm._share is None and swarm._choice != LATEST and swarm.is_running:
-        cast(GossipLoop, swarm._started_loop()).show_to_trainer()
+        with swarm._checked() as loop:
+            cast(GossipLoop, loop).show_to_trainer()
     else:
         swarm.sync()
 
@@ -525,7 +571,8 @@ def show_mean(swarm: Swarm) -> None:
 def put_back(swarm: Swarm | None) -> None:
     """Undo `show_mean`, before the trainer's next step."""
     if swarm is not None and swarm._share is None and swarm.is_running:
-        swarm._started_loop().put_back()
+        with swarm._checked() as loop:
+            loop.put_back()
 
 
 def _uncaught_error() -> BaseException | None:

@@ -8,6 +8,9 @@ exchanges, and decide two things:
   The correction then treats a low level like a slow pace, and makes up for it.
 - It can do so down to `LEVEL_MIN` of the highest level. A node below that is *idle*: it has in
   effect left, and says so in every packet until its steps have made up for the shortfall.
+
+A loop may have missed its peak, as when it resumes. So loops also tell their rates, and one whose
+rate is above `LEVEL_MIN` of theirs is never idle.
 """
 
 from __future__ import annotations
@@ -31,6 +34,12 @@ _ALIKE = 2.0
 _LEVEL_EXTENSION, _IDLE_EXTENSION = "level", "idle"
 _FORMAT = struct.Struct("<fQ")
 """The level, and a count of steps that only releases up to 0.6 read."""
+_RATE_EXTENSION, _RATE_FORMAT = "rate", struct.Struct("<d")
+
+
+def are_alike(rate: float, other: float) -> bool:
+    """Whether a schedule that was at one rate may be the one that is now at the other."""
+    return rate <= _ALIKE * other and other <= _ALIKE * rate
 
 
 class SharedSchedule:
@@ -39,6 +48,8 @@ class SharedSchedule:
     Attributes:
         rate: the mean of the latest update's steps.
         peak: the highest `rate` so far, or the argument.
+        is_rising: the latest update has raised the peak, as in a warm-up.
+        kind: names the optimizer and what it trains; empty if that is not known.
     """
 
     def __init__(self, peak: float = 0.0) -> None:
@@ -46,6 +57,13 @@ class SharedSchedule:
         self.rate = 0.0
         self._steps = 0
         self._mean = 0.0
+        self.is_rising = True
+        self.kind = self._next_kind = ""
+
+    def begin_anew(self, kind: str) -> None:
+        """The next steps are of another `kind`, so the earlier rates say nothing about theirs."""
+        self._next_kind = kind
+        self._steps, self._mean = 0, 0.0
 
     def on_steps(self, steps: int, learning_rate: float) -> None:
         """Record steps at this rate."""
@@ -54,8 +72,9 @@ class SharedSchedule:
 
     def on_update(self) -> None:
         """The steps since the previous call have become an update."""
-        self.rate = self._mean
-        self.peak = max(self.peak, self.rate)
+        peak = self.peak if self.kind in ("", self._next_kind) else 0.0
+        self.rate, self.kind = self._mean, self._next_kind
+        self.peak, self.is_rising = max(peak, self.rate), self.rate > peak
         self._steps, self._mean = 0, 0.0
 
 
@@ -92,7 +111,7 @@ class Schedule(Stage):
         self._steps = self._update_steps = 0
         self._shortfall = 0.0
         # of the exchanges since the previous update; without any, of the latest that had some
-        self._peers_level = 0.0
+        self._peers_level = self._peers_rate = 0.0
         self._has_silent_peer = False
         self._has_news = self._has_exchanged = False
 
@@ -118,7 +137,7 @@ class Schedule(Stage):
             own.on_update()
         if self._saved and not self._steps:
             rate, peak = self._saved
-            if own.rate <= _ALIKE * rate and rate <= _ALIKE * own.rate:  # the schedule goes on
+            if are_alike(own.rate, rate):  # the schedule goes on
                 own.peak = max(own.peak, peak)
         self._steps += steps
         self._update_steps = steps
@@ -132,7 +151,9 @@ class Schedule(Stage):
         self._has_news = False
         if not swarm.trainers:
             self._peers_level = 0.0
-        missing = self._update_steps * (_IDLE_BELOW * self._peers_level - self._level)
+        peak = self._own.peak
+        ahead = min(self._peers_level, self._peers_rate / peak if peak else 1.0)
+        missing = self._update_steps * (_IDLE_BELOW * ahead - self._level)
         self._shortfall = max(self._shortfall + missing, 0.0)
         is_known = self.is_shared and not self._has_silent_peer
         highest = max(self._level, self._peers_level, LEVEL_MIN) if is_known else 1.0
@@ -148,6 +169,8 @@ class Schedule(Stage):
         has_level = self._steps > 0 and now <= self._level_until
         if self.is_shared and has_level and isinstance(body, Exchange | Flow):
             found[_LEVEL_EXTENSION] = _FORMAT.pack(self._level, self._steps)
+            if self._own.kind:
+                found[_RATE_EXTENSION] = _RATE_FORMAT.pack(self._own.rate)
         return found
 
     def on_packet(self, packet: Packet, now: float) -> None:
@@ -161,9 +184,13 @@ class Schedule(Stage):
         self._has_exchanged = True
         if not self._has_news:
             self._has_news, self._peers_level, self._has_silent_peer = True, 0.0, False
+            self._peers_rate = 0.0
         data = packet.extensions.get(_LEVEL_EXTENSION, b"")
         level = _FORMAT.unpack(data)[0] if len(data) == _FORMAT.size else math.nan
         if 0 <= level <= 1:
             self._peers_level = max(self._peers_level, level)
+            data = packet.extensions.get(_RATE_EXTENSION, b"")
+            rate = _RATE_FORMAT.unpack(data)[0] if len(data) == _RATE_FORMAT.size else math.nan
+            self._peers_rate = max(self._peers_rate, rate if rate >= 0 else math.inf)
         else:
             self._has_silent_peer = True

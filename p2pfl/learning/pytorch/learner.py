@@ -40,7 +40,7 @@ from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
-from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, learning_rate, training_bytes
+from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, training_bytes
 from p2pfl.learning.pytorch.second_moments import shared_moments
 from p2pfl.learning.pytorch.tensors import abbreviated
 from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
@@ -212,6 +212,7 @@ class TorchLearner(Learner):
         self._load(weights)
         descend = None if momentum is None else self._weights.descent(momentum)
         optimizer = self._optimizer
+        shared = set(map(id, self._weights.parameters()))
         rates = []
         losses = []
         try:
@@ -220,7 +221,7 @@ class TorchLearner(Learner):
                 self._device.allocating(*_MOMENTS),
             ):
                 for done in range(1, steps + 1):
-                    rates.append(learning_rate(optimizer.inner))
+                    rates.append(optimizer.rate(shared))
                     backward = self._closure(f"local step {done} of {steps}")
                     losses.append(optimizer.step(backward))
                     if descend is not None:
@@ -232,6 +233,7 @@ class TorchLearner(Learner):
                 trim_heap()
             delta = self._weights.read()
             private = self._weights.state()
+            self._weights.check_layers()
             delta -= weights
             update = checked_update(delta, _read_losses(losses), statistics.mean(rates))
             if any(np.isnan(array).any() for array in private.values()):

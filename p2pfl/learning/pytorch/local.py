@@ -50,11 +50,7 @@ class LocalTensors:
         return self._frozen & self._saved.keys()
 
     def state(self, *, is_thorough: bool = False) -> State:
-        """A copy of the values, and the names of tied ones; see `FrozenWatch.changed`.
-
-        Raises:
-            TaskError: a layer was replaced.
-        """
+        """A copy of the values, and the names of tied ones; see `FrozenWatch.changed`."""
         self._follow_changes(is_thorough=is_thorough)
         tensors = {name: self._tensors[name] for name in self._saved if self._tensors.has(name)}
         state = {
@@ -96,10 +92,18 @@ class LocalTensors:
             self._tensors[name].detach().nan_to_num_(0.0, 0.0, 0.0)
 
     def _follow_changes(self, *, is_thorough: bool = False) -> None:
-        self._saved |= dict.fromkeys(self._tensors.refresh())
+        new = self._tensors.refresh()
+        self._saved |= dict.fromkeys(new)
+        if trained := [name for name in new if self._tensors[name].requires_grad]:
+            log.warning(
+                "%s is new since the node started: it is saved, but not shared; to share it, add "
+                "it before",
+                abbreviated(trained, self._shared),
+            )
         if changed := self.watch.changed(is_thorough=is_thorough):
             log.warning(
-                "%s was frozen at the start and has changed: it is saved, but not shared",
+                "%s was frozen at the start and has changed: it is saved, but not shared; to "
+                "share it, freeze it only after the node has started",
                 abbreviated(changed, self._shared),
             )
             self._saved |= dict.fromkeys(changed)

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Container, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
@@ -98,6 +99,12 @@ class Optimizer:
             self._scheduler.step()
         return losses[0]
 
+    def rate(self, shared: Container[int]) -> float:
+        """The next step's `mean_rate` over the parameters with these ids."""
+        if len(self.inner.param_groups) == 1:
+            return learning_rate(self.inner)
+        return mean_rate(group_rates(self.inner, shared))
+
     def zero_grad(self) -> None:
         """Free the gradients."""
         for parameter in self._parameters:
@@ -136,6 +143,45 @@ def learning_rate(optimizer: Any) -> float:
     """The largest learning rate of an optimizer's parameter groups; 1 if it chooses them itself."""
     rates = (group.get("lr") for group in optimizer.param_groups)
     return max(1.0 if rate is None else float(rate) for rate in rates)
+
+
+def unwrapped(optimizer: Any) -> Any:
+    """The optimizer inside a wrapper of Accelerate or Lightning."""
+    return getattr(optimizer, "optimizer", optimizer)
+
+
+def parameters_of(optimizer: Any) -> list[Tensor]:
+    """Those of all its groups."""
+    return [one for group in optimizer.param_groups for one in group.get("params", ())]
+
+
+def group_rates(
+    optimizer: Any, shared: Container[int], keys: Sequence[str] = ()
+) -> list[tuple[float, int]]:
+    """The rate of each group that trains shared values, and their number.
+
+    Args:
+        shared: the ids of the shared parameters.
+        keys: entries of a group that are read in place of `lr`, if it has them.
+    """
+    rates = []
+    for group in optimizer.param_groups:
+        ours = [one for one in group.get("params", ()) if id(one) in shared]
+        # master weights get their gradients from the program
+        if values := sum(p.numel() for p in ours if p.requires_grad or p.grad is not None):
+            stated = (group[key] for key in (*keys, "lr") if group.get(key) is not None)
+            rates.append((float(next(stated, 1.0)), values))
+    return rates
+
+
+def mean_rate(rates: Sequence[tuple[float, int]]) -> float:
+    """The root mean square of `group_rates` over all values, as in the length of Adam's step.
+
+    The largest would let a few values at a constant rate hide the decay of all others.
+    """
+    if len({rate for rate, _ in rates}) <= 1:
+        return rates[0][0] if rates else 0.0
+    return math.sqrt(sum(rate**2 * n for rate, n in rates) / sum(n for _, n in rates))
 
 
 def training_bytes(optimizer: Any) -> int:

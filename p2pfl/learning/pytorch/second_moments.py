@@ -42,7 +42,7 @@ class AdamMoments:
     """The `SecondMoments` of these parameters, which begin the layout.
 
     Args:
-        optimizers: returns the optimizers, which a learner may replace.
+        optimizers: returns the present ones; of two with a parameter, the later counts.
     """
 
     def __init__(
@@ -51,12 +51,6 @@ class AdamMoments:
         self._optimizers = optimizers
         self._parameters = parameters
         self._ends = list(accumulate(parameter.numel() for parameter in parameters))
-        self._owners = {
-            id(parameter): (number, index)
-            for number, optimizer in enumerate(optimizers())
-            for index, group in enumerate(optimizer.param_groups)
-            for parameter in group["params"]
-        }
         self._published: Bytes | None = None
         self._updates_until_copy = 0
 
@@ -95,15 +89,18 @@ class AdamMoments:
             second.copy_(mean.where(mean.isfinite(), second))
 
     def _pieces(self, at: slice, *, only_cpu: bool = False) -> Iterator[_Piece]:
-        optimizers = self._optimizers()
+        owners = {
+            id(parameter): (optimizer, group)
+            for optimizer in self._optimizers()
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+        }
         for index in range(bisect_right(self._ends, at.start), len(self._parameters)):
             parameter = self._parameters[index]
             begin = self._ends[index] - parameter.numel()
             if begin >= at.stop:
                 return
-            # a parameter that is added later gets a group at the end
-            number, group_index = self._owners.get(id(parameter), (0, -1))
-            optimizer = optimizers[number]
+            optimizer, group = owners.get(id(parameter), (None, {}))
             state = getattr(optimizer, "state", {}).get(parameter, {})
             first = state.get("exp_avg")
             second = state.get("exp_avg_sq")
@@ -111,7 +108,6 @@ class AdamMoments:
                 continue
             if only_cpu and not second.is_cpu:
                 continue
-            group = optimizer.param_groups[group_index]
             steps = float(state.get("step", group.get("step", 0)))
             if not steps or "betas" not in group:
                 continue

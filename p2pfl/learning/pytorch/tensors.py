@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterable, Iterator
 import torch
 from torch import Tensor, nn
 
-from p2pfl.errors import TaskError
 from p2pfl.learning.pytorch.arrays import converted, is_dense, overwrite
 
 _COMPILED = re.compile(r"(?<![^.])_orig_mod\.")
@@ -21,6 +20,7 @@ class NamedTensors:
     Attributes:
         places: name -> (layer, attribute).
         tied: further name -> first name of a tensor.
+        fault: says what `refresh` could not follow; empty if there is nothing.
     """
 
     def __init__(self, module: nn.Module) -> None:
@@ -28,8 +28,19 @@ class NamedTensors:
         self._layers = dict(module.named_modules())
         self._identities = _identities(self._layers.values())
         self.places, self.tied = _find_tensors(module)
+        self.fault = ""
+        self._pinned: dict[str, Tensor] = {}
+
+    def pin(self, names: Iterable[str]) -> None:
+        """Let these parameters keep their names if the module renames them, as `prune` does."""
+        self._pinned = {name: self[name] for name in names}
 
     def __getitem__(self, name: str) -> Tensor:
+        if name in self._pinned:
+            layer, attribute = self.places[name]
+            if (parameter := layer._parameters.get(attribute)) is not None:
+                self._pinned[name] = parameter
+            return self._pinned[name]
         # looked up each time: moving a module to a device replaces its buffers
         tensor: Tensor = getattr(*self.places[name])
         return tensor
@@ -39,20 +50,29 @@ class NamedTensors:
         return name in self.places and getattr(*self.places[name], None) is not None
 
     def refresh(self) -> list[str]:
-        """Follow the module's changes; return the names that are new or no longer tied.
-
-        Raises:
-            TaskError: a layer with parameters was added or replaced.
-        """
+        """Follow the module's changes; return the names that are new or no longer tied."""
         layers = dict(self._module.named_modules())
         for name, layer in layers.items():
             if self._layers.get(name) is not layer and list(layer.parameters(recurse=False)):
-                raise TaskError(f"layer '{name}' is new since the node started; add it before")
+                self.fault = f"layer '{name}' is new since the node started; add it before"
+                return []
         identities = _identities(layers.values())
         if identities == self._identities:
             return []
         self._identities = identities
         places, tied = _find_tensors(self._module)
+        pinned = {id(self[name]): name for name in self._pinned}
+        present = {id(getattr(*place)): name for name, place in places.items()}
+        for key, name in pinned.items():
+            if key not in present:
+                self.fault = (
+                    f"'{name}' is no longer a parameter of the model, so it cannot be shared; "
+                    "make that change before the node starts, or after it has stopped"
+                )
+                return []
+            if present[key] not in self.places:
+                tied[present[key]] = name
+                del places[present[key]]
         new = [name for name in places if name not in self.places]
         self.places |= places
         self.tied = {name: first for name, first in tied.items() if name not in self.places}
@@ -98,9 +118,9 @@ def placement(tensors: Iterable[Tensor]) -> list[tuple[torch.device, torch.dtype
     return [(tensor.device, tensor.dtype) for tensor in tensors]
 
 
-def _identities(layers: Collection[nn.Module]) -> list[int]:
+def _identities(layers: Collection[nn.Module]) -> list[tuple[str, int]]:
     groups = (group for layer in layers for group in (layer._parameters, layer._buffers))
-    return [id(tensor) for group in groups for tensor in group.values()]
+    return [(name, id(tensor)) for group in groups for name, tensor in group.items()]
 
 
 def _find_tensors(module: nn.Module) -> tuple[dict[str, tuple[nn.Module, str]], dict[str, str]]:

@@ -91,6 +91,7 @@ class ModuleWeights:
         self._trained, self._measured, self._private, self._frozen = groups.values()
         if not self._trained:
             raise TaskError("shared() is False for every trained parameter; nothing would travel")
+        self._tensors.pin(self._trained)
         entries = [Entry(name, tuple(self[name].shape)) for name in self._trained]
         entries += [
             Entry(name + SQRT * name.endswith("running_var"), tuple(self[name].shape))
@@ -266,6 +267,10 @@ class ModuleWeights:
         """The shared parameters, in the layout's order."""
         return [self[name] for name in self._trained]
 
+    def parameter_ids(self) -> set[int]:
+        """The ids of all the module's parameters, shared or not."""
+        return set(map(id, self._module.parameters()))
+
     def wait(self) -> None:
         """Wait for the work that is queued on an accelerator."""
         self[self._trained[0]].detach().reshape(-1)[:1].cpu()
@@ -294,14 +299,20 @@ class ModuleWeights:
 
         Args:
             is_thorough: look for changes in all frozen values, not only in a bounded share.
-
-        Raises:
-            TaskError: a layer was replaced.
         """
         with unmerged(self._adapters):
             state = self._local.state(is_thorough=is_thorough)
         self._release_moving_layers()
         return {**state, **settings_entry(self.settings)}
+
+    def check_layers(self) -> None:
+        """Check what the latest `state` has found.
+
+        Raises:
+            TaskError: a layer was added or replaced, or a shared parameter is gone.
+        """
+        if self._tensors.fault:
+            raise TaskError(self._tensors.fault)
 
     def restore(self, state: State) -> None:
         """Set the values of a `state`; one that no longer fits starts anew, with a warning.

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from p2pfl.lockstep.rules.notes import Note, Plan, Seat, Term
+from p2pfl.lockstep.rules.notes import Note, Plan, Seat, Term, Update
 
 _ROUND_STEPS = 5
 _LONG_ROUND_STEPS = 10
@@ -49,6 +49,18 @@ def is_lopsided(plan: Plan) -> bool:
 def steps_of_round(steps_left: int, rounds_left: int) -> int:
     """A member spreads its steps evenly, so schedules of one shape stay in step by themselves."""
     return max((2 * steps_left + rounds_left) // (2 * rounds_left), 1)
+
+
+def total_factor(plan: Plan, last: Sequence[Term], *, adds: bool) -> float:
+    """Estimate how many times the next round adds a change that all members make alike.
+
+    Args:
+        last: the terms of the previous round; without all of them, rates are taken to be equal.
+    """
+    if len(last) < len(plan.seats):
+        updates = (Update(b"", 0, seat.steps, seat.steps, sets_pace=True) for seat in plan.seats)
+        last = [Term(seat, update, is_stand_in=False) for seat, update in enumerate(updates)]
+    return math.fsum(trained for trained, _ in factors(plan, last, adds=adds))
 
 
 def factors(plan: Plan, terms: Sequence[Term], *, adds: bool) -> list[tuple[float, float]]:

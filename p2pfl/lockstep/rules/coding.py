@@ -11,7 +11,7 @@ The rounding error is dropped: at four bits, feeding it back gains nothing.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -43,8 +43,16 @@ def nbytes_max(layout: Layout) -> int:
     return (4 + _BLOCK_BYTES) * _block_count(layout)
 
 
-def encode(layout: Layout, arrays: Iterable[Vector], start: Vector) -> Bytes:
+def encode(
+    layout: Layout,
+    arrays: Iterable[Vector],
+    start: Vector,
+    shares: Mapping[int, float] | None = None,
+) -> Bytes:
     """Encode the way from `start`, (d,), to `arrays`: one flat float32 for each of the layout.
+
+    Args:
+        shares: of the arrays at these places, only that share of the way is sent.
 
     Raises:
         LearnerError: a value is not finite, or has moved absurdly far.
@@ -54,7 +62,7 @@ def encode(layout: Layout, arrays: Iterable[Vector], start: Vector) -> Bytes:
     scales = data[:end].view("<f4")
     block = 0
     buffers = np.empty((2, CHUNK), np.float32)
-    for array, begin in zip(arrays, layout.views(start).values(), strict=True):
+    for place, (array, begin) in enumerate(zip(arrays, layout.views(start).values(), strict=True)):
         flat = begin.reshape(-1)
         for at in chunks(array.size):
             count = at.stop - at.start
@@ -62,6 +70,8 @@ def encode(layout: Layout, arrays: Iterable[Vector], start: Vector) -> Bytes:
             with np.errstate(over="ignore", invalid="ignore"):
                 np.subtract(array[at], flat[at], out=delta[:count])
             delta[count:] = 0
+            if shares and place in shares:
+                delta *= np.float32(shares[place])
             scale = _scales(delta, spare)
             scales[block : block + scale.size] = scale
             block += scale.size

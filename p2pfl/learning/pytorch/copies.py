@@ -1,0 +1,79 @@
+"""Finds an optimizer's own copies of the weights, from which its steps would undo the mixing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pfl.learning.pytorch.arrays import is_dense
+from p2pfl.learning.pytorch.optimizer import parameters_of, unwrapped
+
+_NEAR = 0.25
+"""A tensor within this share of a parameter's norm is a copy of it; no moment comes so near."""
+_DEPTH = 4
+"""Reaches from an optimizer's attributes to a list in one of its groups."""
+
+
+class MasterWeights:
+    """The tensors that optimizers step in place of the shared parameters, as in mixed precision.
+
+    Attributes:
+        places: the id of each master -> the place of its parameter.
+    """
+
+    def __init__(self, optimizers: Sequence[Any], shared: Sequence[Tensor], own: set[int]) -> None:
+        """Pair them by their values; `own` has the ids of all the model's parameters."""
+        stepped = {id(one): one for optimizer in optimizers for one in parameters_of(optimizer)}
+        free = {at: one for at, one in enumerate(shared) if id(one) not in stepped}
+        pairs = []
+        for master in (one for key, one in stepped.items() if key not in own):
+            place = next((at for at, one in free.items() if _rounds_to(master, one)), None)
+            if place is not None:
+                pairs.append((master, place))
+                del free[place]
+        # constant tensors are also equal by chance
+        is_certain = any(one.numel() and one.min() < one.max() for one, _ in pairs)
+        self._pairs = pairs if is_certain else []
+        self.places = {id(master): place for master, place in self._pairs}
+
+    def follow(self, shared: Sequence[Tensor]) -> None:
+        """Take what the node has written; a value that it has left alone keeps its low bits."""
+        for master, place in self._pairs:
+            ours, theirs = master.detach(), shared[place].detach().to(master.device)
+            ours.copy_(ours.where(ours.to(theirs.dtype) == theirs, theirs))
+
+
+def is_schedule_free(optimizer: Any) -> bool:
+    """Whether it swaps two sequences of weights, as in Defazio et al., arXiv:2405.15682."""
+    groups = optimizer.param_groups
+    return hasattr(optimizer, "train_mode") or any("train_mode" in group for group in groups)
+
+
+@torch.no_grad()
+def holds_copy(optimizer: Any, parameter: Tensor) -> bool:
+    """Whether an optimizer has a copy of this parameter that its steps may go on from."""
+    if isinstance(unwrapped(optimizer), torch.optim.ASGD):
+        return False  # it never reads its average
+    stepped = set(map(id, parameters_of(optimizer)))
+    state = getattr(optimizer, "state", {}).get(parameter)
+    return any(
+        (one.to(parameter) - parameter).norm() < _NEAR * parameter.norm()
+        for one in _tensors(vars(optimizer) | {"state": state}, _DEPTH)
+        if one.shape == parameter.shape and id(one) not in stepped
+    )
+
+
+def _tensors(value: Any, depth: int) -> Iterator[Tensor]:
+    if type(value) in (Tensor, torch.nn.Parameter):  # a quantized moment may lack arithmetic
+        if is_dense(value) and value.is_floating_point():
+            yield value
+    elif depth and isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _tensors(item, depth - 1)
+
+
+def _rounds_to(master: Tensor, parameter: Tensor) -> bool:
+    return master.shape == parameter.shape and torch.equal(master.to(parameter), parameter)

@@ -1,0 +1,70 @@
+"""Tells the steps of a lockstep's round from edits, since only steps may be added up.
+
+An *edit* is whatever else writes to a parameter: a rollback, a clamp, a renormalisation. Members
+make it alike, so their sum would overshoot, and grow from round to round. A member therefore
+shortens the update of an edited parameter so that the sum comes out as the average. That keeps
+bounds and masks, and asks nothing of the members that add it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from p2pfl.learning.pytorch.edits import EditWatch
+from p2pfl.learning.pytorch.optimizer import learning_rate
+from p2pfl.loop.contract import Contract
+
+_AVERAGED_BELOW = 1.01
+
+
+class RoundSteps:
+    """What the optimizers have done in this round.
+
+    Args:
+        may_add: whether the steps of an optimizer may be added; None if all may.
+
+    Attributes:
+        rates: the sum of each step's largest learning rate, as every release counts it.
+    """
+
+    def __init__(self, contract: Contract, may_add: Callable[[Any], bool] | None) -> None:
+        self.rates = 0.0
+        self._contract = contract
+        self._may_add = may_add
+        self._factor = 1.0
+        self._edits: EditWatch | None = None
+        contract.steps.listeners.append(self)
+
+    def begin(self, factor: float) -> None:
+        """Start a round from the present weights; `factor` is its `total_factor`."""
+        self.rates, self._factor = 0.0, factor
+        self._edits = None if factor < _AVERAGED_BELOW else EditWatch(self._contract.parameters)
+
+    def before_step(self, optimizer: Any) -> None:
+        """See `StepListener`."""
+        self.rates += max(learning_rate(optimizer), 0.0)
+        if self._edits is not None:
+            self._edits.look(self._contract.places(optimizer))
+
+    def after_step(self, optimizer: Any) -> None:
+        """See `StepListener`."""
+        if self._edits is not None and (self._may_add is None or self._may_add(optimizer)):
+            self._edits.mark(self._contract.places(optimizer))
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """A block in which the node writes the weights, which is no edit."""
+        if self._edits is not None:
+            self._edits.look()
+        yield
+        if self._edits is not None:
+            self._edits.mark()
+
+    def shares(self) -> dict[int, float]:
+        """The argument of `coding.encode`; where no step is ever seen, all changes are steps."""
+        if self._edits is None or not self._contract.has_seen_steps:
+            return {}
+        self._edits.look()
+        return dict.fromkeys(self._edits.found(), 1 / self._factor)
