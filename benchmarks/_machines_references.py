@@ -58,13 +58,15 @@ def snapshots(machine: Machine, run: Run) -> Iterator[Snapshot]:
     """Train; the fast machine shows the model, and the slow one its running average."""
     rounds = RUNNERS[run.runner](machine, run)
     next(rounds)
-    seconds = _timed(rounds, 1)
-    done = 1
+    seconds = 0.0
+    done = 0
     shown = None
-    while shown is None or seconds < run.limit_s:
-        count = max(round(SNAPSHOT_EVERY_S * done / seconds), 1)
+    while seconds < run.limit_s:
+        count = max(round(SNAPSHOT_EVERY_S * done / seconds), 1) if done else 1
         seconds += _timed(rounds, count)
         done += count
+        if seconds < min(SNAPSHOT_EVERY_S / 2, run.seconds):
+            continue  # a model so young would hold the average back
         weights = {name: one.clone() for name, one in machine.model.state_dict().items()}
         if run.runner == "alone":
             for one in weights.values():
