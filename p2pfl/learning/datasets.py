@@ -29,6 +29,7 @@ from numpy.typing import NDArray
 from p2pfl.errors import TaskError
 from p2pfl.learning.validation import Arrays, checked_data
 from p2pfl.support.files import open_nonblocking
+from p2pfl.support.wall_clock import is_set
 
 log = logging.getLogger(__name__)
 
@@ -141,6 +142,8 @@ def load_folder(folder: str | Path, max_age_days: float = math.inf) -> Arrays:
     Raises:
         TaskError: no file is left, or one has rows of another shape.
     """
+    if math.isfinite(max_age_days) and not is_set(time.time()):
+        log.warning("max_age_days cannot tell which files are old; set this device's clock")
     parts: list[Arrays] = []
     for path in sorted(Path(folder).glob("*.npz")):
         try:

@@ -1,4 +1,8 @@
-"""A data plan: so many bytes per calendar day, week or month (UTC), spread over that time."""
+"""A data plan: so many bytes per calendar day, week or month (UTC), spread over that time.
+
+A period counts all bytes since the clock first showed it. So the period that the clock has left
+keeps counting, in case the clock is wrong and comes back, and setting a clock back renews nothing.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +20,26 @@ class DataPlan:
 
     Args:
         wall: returns Unix seconds.
-        used, ends: as they were saved.
+        used, ends, previous: as they were saved.
 
     Attributes:
         used: bytes of the period that `ends` at this Unix time.
+        previous: `used` and `ends` of the period that the clock showed before.
     """
 
     def __init__(
-        self, text: str, wall: Callable[[], float], used: float = 0, ends: float = 0
+        self,
+        text: str,
+        wall: Callable[[], float],
+        used: float = 0,
+        ends: float = 0,
+        previous: tuple[float, float] = (0, 0),
     ) -> None:
         self.nbytes, self._period = parse_plan(text)
         self.used, self.ends, self._wall = used, ends, wall
         self._credit, self._at = BURST * self.nbytes, wall()
-        self._renew()
+        self.previous = previous
+        self._enter_period(self._at)
 
     @property
     def left(self) -> float:
@@ -42,12 +53,13 @@ class DataPlan:
 
     def charge(self, nbytes: float) -> None:
         """Count bytes that were sent or received."""
-        if (now := self._wall()) >= self.ends:
-            self._renew()
+        if not self._began <= (now := self._wall()) < self.ends:
+            self._enter_period(now)
             self._credit = BURST * self.nbytes
         earned = max(now - self._at, 0.0) * self.rate_bytes_per_s
         self._credit = min(self._credit + earned, BURST * self.nbytes) - nbytes
         self.used, self._at = self.used + nbytes, now
+        self.previous = self.previous[0] + nbytes, self.previous[1]
 
     def spread(self) -> None:
         """Pay for a download by a slower pace from now on, and not by a long pause."""
@@ -58,14 +70,19 @@ class DataPlan:
         is_left = self.used + nbytes <= self.nbytes * (1 - RESERVE)
         return is_left and self._credit >= -debt * self.nbytes
 
-    def _renew(self) -> None:
-        now = self._wall()
-        if now >= self.ends:
-            self.used = 0
+    def _enter_period(self, now: float) -> None:
         day = datetime.fromtimestamp(now - now % 86_400, UTC)
         back, days = {"day": (0, 1), "week": (day.weekday(), 7), "month": (day.day - 1, 31)}[
             self._period
         ]
         began = day - timedelta(back)
         end = began + timedelta(days)
-        self.ends = (end.replace(day=1) if self._period == "month" else end).timestamp()
+        ends = (end.replace(day=1) if self._period == "month" else end).timestamp()
+        self._began = began.timestamp()
+        if ends == self.ends:
+            return
+        used, previous_ends = self.previous
+        if ends != previous_ends:
+            used = 0 if now >= self.ends else self.used
+        self.previous = self.used, self.ends
+        self.used, self.ends = used, ends

@@ -15,9 +15,10 @@ from pathlib import Path
 import msgpack
 from pydantic import FiniteFloat, TypeAdapter
 
-from p2pfl.core.replication.documents import Document
+from p2pfl.core.replication.documents import RENEW_S, Document
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
+from p2pfl.support.wall_clock import elapsed_s
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +40,10 @@ def load_documents(directory: Path) -> list[Document]:
     except (OSError, ValueError, TypeError, msgpack.UnpackException):
         log.warning("%s cannot be read; the other nodes will send its content again", path)
         return []
-    return _shifted(documents, time.monotonic() - time.time())
+    newest = max((one.published_at for one in documents), default=0.0)
+    # at an unknown age, the node's own are due for renewal, and the others' expire within a day
+    age_s = elapsed_s(newest, time.time(), unknown=RENEW_S)
+    return _shifted(documents, time.monotonic() - age_s - newest)
 
 
 def save_documents(directory: Path, documents: Sequence[Document]) -> None:

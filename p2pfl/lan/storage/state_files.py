@@ -85,10 +85,12 @@ def load_plan(directory: Path, text: str) -> DataPlan:
     Raises:
         StateError: it cannot be read.
     """
+    previous_used = previous_ends = 0
     try:
         account = json.loads(read_bounded(directory / PLAN))
         if isinstance(account, dict):
             _check_format(directory / PLAN, account["format"])
+            previous_used, previous_ends = map(int, account.get("previous", (0, 0)))
             account = [account["used_bytes"], account["ends_at"]]
         used, ends = map(int, account)
     except FileNotFoundError:
@@ -97,14 +99,19 @@ def load_plan(directory: Path, text: str) -> DataPlan:
         raise
     except (OSError, ValueError, TypeError, OverflowError, KeyError, RecursionError):
         raise StateError(f"{directory / PLAN} is damaged; delete it to count from zero") from None
-    return DataPlan(text, time.time, used, ends)
+    return DataPlan(text, time.time, used, ends, (previous_used, previous_ends))
 
 
 async def keep_plan(directory: Path, plan: DataPlan) -> None:
     """Save the account as it changes, and when cancelled."""
 
     def save() -> None:
-        account = {"format": FORMAT, "used_bytes": round(plan.used), "ends_at": round(plan.ends)}
+        account = {
+            "format": FORMAT,
+            "used_bytes": round(plan.used),
+            "ends_at": round(plan.ends),
+            "previous": [round(one) for one in plan.previous],
+        }
         try:
             with atomic_write(directory / PLAN, private=True) as file:
                 file.write(json.dumps(account).encode())
@@ -152,9 +159,15 @@ def ask_node(request: Path) -> bool:
         OSError: the file cannot be made.
     """
     make_file(request)
-    request.touch()
+    # file times may come from a server's clock, so only their change means something
+    touched_ns, gives_up_at = None, 0.0
     with suppress(FileNotFoundError):
-        while abs(time.time() - request.stat().st_mtime) < _SILENT_S:
+        while True:
+            now, found_ns = time.monotonic(), request.stat().st_mtime_ns
+            if found_ns != touched_ns:
+                touched_ns, gives_up_at = found_ns, now + _SILENT_S
+            elif now >= gives_up_at:
+                break
             threading.Event().wait(0.05)
         request.unlink()
         return False
