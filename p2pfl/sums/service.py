@@ -27,6 +27,7 @@ from p2pfl.sums.rules.protocol import digest, encode
 from p2pfl.sums.rules.question import Roster, Values
 from p2pfl.sums.rules.respondent import Respondent
 from p2pfl.sums.rules.wording import Waiting
+from p2pfl.support.wall_clock import TOLERANCE_S
 
 T = TypeVar("T")
 
@@ -101,6 +102,7 @@ class Sums:
         self._respondent: Respondent | None = None
         self._executor = executor
         self._wall_clock = wall_clock
+        self._wall_ahead_s: float | None = None
         self._jobs: deque[tuple[Callable[[Respondent, float], Any], asyncio.Future[Any]]] = deque()
         self._calls: dict[str, _Call] = {}
         self._has_job = asyncio.Event()
@@ -209,7 +211,7 @@ class Sums:
 
     async def _step(self, gossip: DocumentGossip) -> None:
         job, outcome = self._jobs.popleft() if self._jobs else (None, None)
-        now = self._wall_clock()
+        now = self._read_wall_clock(gossip.clock())
         returned, documents, self.overview = await self._executor(
             self._work, job, list(gossip.store), now
         )
@@ -222,6 +224,15 @@ class Sums:
             outcome.set_result(returned)
         self._has_stepped.set()
         self._has_stepped = asyncio.Event()
+
+    def _read_wall_clock(self, monotonic: float) -> float:
+        """Return Unix seconds, and tell the respondent if they have jumped."""
+        now = self._wall_clock()
+        expected = now if self._wall_ahead_s is None else monotonic + self._wall_ahead_s
+        self._wall_ahead_s = now - monotonic
+        if self._respondent is not None and abs(now - expected) > TOLERANCE_S:
+            self._respondent.on_clock_set(expected, now)
+        return now
 
     def _work(
         self, job: Callable[[Respondent, float], Any] | None, documents: list[Document], now: float

@@ -95,6 +95,21 @@ def test_sites_behind_nats_have_their_result_in_seconds_whatever_model_the_host_
     swarm.check(script)
 
 
+def test_setting_one_clock_a_month_ahead_ends_no_question(monkeypatch):
+    swarm = Swarm(3)
+    first, *others = swarm.sites
+
+    async def script():
+        swarm.start(swarm.host, first)
+        await swarm.ask()
+        clock = swarm.world.clock(first)
+        monkeypatch.setattr(swarm.sums[first], "_wall_clock", lambda: clock() + 30 * 86_400)
+        swarm.start(*others)
+        await swarm.done(within_s=120)
+
+    swarm.check(script)
+
+
 def crashing(sites, seed):
     """A site is killed every other second until all have the result, and the host once."""
     swarm = Swarm(sites, loss=0.05, seed=seed)

@@ -15,6 +15,7 @@ deterministic. A write that fails changes nothing, and is tried again.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -30,6 +31,7 @@ from p2pfl.sums.rules.accounts import Accounts
 from p2pfl.sums.rules.archive import Archive, Record
 from p2pfl.sums.rules.listed_runs import ListedRuns
 from p2pfl.sums.rules.messages import OPEN_MAX, Answer, Inbox, Notice, Request, Stance
+from p2pfl.sums.rules.patience import Patience
 from p2pfl.sums.rules.protocol import SECRET_BYTES, Party, digest, public_key
 from p2pfl.sums.rules.question import EDITION, Plan, Planner, Question, Result, Values
 from p2pfl.sums.rules.session import Session
@@ -115,6 +117,7 @@ class Respondent:
         self._inbox = Inbox(self._others)
         self._work: dict[int, _Work] = {}
         self._seen_ended: dict[int, set[str]] = {}
+        self._patience = Patience()
         self._last_number = 0
         for number in archive.numbers():
             self._last_number = number
@@ -217,6 +220,10 @@ class Respondent:
         for record in list(self._open()):
             if record.request.roster != self._roster_digest:
                 self._end(record.number, "left", "it was for another roster or study", now)
+
+    def on_clock_set(self, before: float, now: float) -> None:
+        """Take note that the wall clock has jumped from one reading to another."""
+        self._patience.on_clock_set(self.records.values(), before, now)
 
     def on_rows_changed(self) -> None:
         """Plan all questions anew; an approved one ends if its rows are others."""
@@ -409,7 +416,7 @@ class Respondent:
                 raise SumError("it is for another roster than this site has")
             if reason := self._ended_elsewhere(stances):
                 self._end(record.number, "followed", reason, now)
-            elif now - record.changed_at > PATIENCE_S:
+            elif self._patience.waited_s(record, now) > PATIENCE_S:
                 raise SumError("it has not got on for a week")
             elif record.number in self._work or not calls.is_call(record.request):
                 self._go_on(self._checked(record), stances, now)
@@ -517,13 +524,15 @@ class Respondent:
         **changes: Any,
     ) -> Record:
         record = self.records[number]
+        # the order of the ends decides which result is the newest, even if the clock was set back
+        last = max((one.changed_at for one in self.records.values() if one.end), default=-math.inf)
         record = self._save(
             record,
             end=end,
             reason=one_line(reason),
             secret=b"",
             answers=record.answers[-1:] if end == "done" else (),
-            changed_at=now,
+            changed_at=max(now, math.nextafter(last, math.inf)),
             **changes,
         )
         self._work.pop(number, None)
@@ -538,7 +547,7 @@ class Respondent:
         ended = self._seen_ended.setdefault(record.number, set())
         stances = self._inbox.stances(record.request.id)
         ended |= {site for site, stance in stances.items() if stance.kind != "consents"}
-        if len(ended) == len(self._others) or now - record.changed_at > PATIENCE_S:
+        if len(ended) == len(self._others) or self._patience.waited_s(record, now) > PATIENCE_S:
             self._save(record, answers=())
             del self._seen_ended[record.number]
 

@@ -451,6 +451,30 @@ def test_a_question_that_does_not_get_on_for_a_week_loses_its_secret():
     assert sites["north"].records[1].secret == b""
 
 
+@pytest.mark.parametrize(("before", "after"), [(60, 1.8e9), (1.8e9, 60)])
+def test_a_question_has_its_week_after_a_restart_with_another_clock(before, after):
+    sites = Sites(approving=[])
+    sites.now = before
+    sites.ask()
+    sites.start("north")
+    sites.now = after
+    sites.step("north")
+    assert not sites["north"].records[1].end
+    sites.now += PATIENCE_S + 1
+    sites.step("north")
+    assert "for a week" in stands(sites, "north")
+
+
+def test_a_later_result_stays_the_newest_when_the_clock_is_set_back():
+    sites = Sites()
+    sites.now = 1.8e9
+    first = sites.ask()
+    sites.now = 60
+    second = sites.ask()
+    assert second.has_result
+    assert second.changed_at > first.changed_at
+
+
 def test_a_program_that_ends_earlier_at_one_site_leaves_nobody_waiting():
     def short():
         yield np.zeros(2) + 30
