@@ -439,7 +439,8 @@ class Member:
         elif (candidate := ending.to_sign(self.results.today())) is not None:
             told = self._evaluation if self.config.shares_stats else _UNSCORED
             trained = candidate.marks(TRAINED, ending.trainers())
-            receipt = self._answers().receipt(candidate, Examination(told), [trained])
+            facts = trained, *candidate.other_date(self.results.today())
+            receipt = self._answers().receipt(candidate, Examination(told), facts)
             rounds.state(candidate=candidate, receipt=receipt)
 
     def _warn(self, text: str) -> None:

@@ -10,7 +10,7 @@ from typing import Any, Literal
 from p2pfl import __version__
 from p2pfl.core.parameters.parameters import OPAQUE
 from p2pfl.core.results.provenance import decode_seal
-from p2pfl.core.results.seal import Seal
+from p2pfl.core.results.seal import SIGNED_AT, Seal
 from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.lan.storage.model_file import LOOP_STARTS, SavedModel
 from p2pfl.lan.storage.provenance_text import SEAL, time_text
@@ -19,6 +19,7 @@ from p2pfl.report.pooling import Overall, pool
 from p2pfl.report.sites import Missing, Site, all_together, read_sites
 from p2pfl.report.study import author_words, digest_of
 from p2pfl.report.verification import Verification, verify, verify_digest
+from p2pfl.support.wall_clock import likeliest
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.spec_file import spec_of_model
@@ -142,7 +143,7 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         made_by=f"p2pfl {__version__}",
         verification=verification,
         subject=_table(spec) if spec else _task(saved.about),
-        run=_run(seal, path),
+        run=_run(seal, path, now),
         sites=tuple(sites),
         missing=tuple(missing),
         overall=overall,
@@ -231,21 +232,27 @@ def _task(about: Mapping[str, str]) -> Subject:
     return Subject("task", "", tuple(filter(None, classes)), tuple(filter(None, columns)))
 
 
-def _run(seal: Seal, path: Path) -> Run:
+def _sealed_at(seal: Seal, now: float) -> str:
+    """The time of a seal by the clocks of all who signed it, since the proposer's may be wrong."""
+    stated = (receipt.fact(SIGNED_AT) for receipt in seal.receipts)
+    at = likeliest((float(one) if one.isdecimal() else seal.candidate.at for one in stated), now)
+    try:
+        return "" if at is None else time_text(at)
+    except (OverflowError, OSError, ValueError):
+        return ""
+
+
+def _run(seal: Seal, path: Path, now: float) -> Run:
     candidate = seal.candidate
     purpose, contact = author_words(digest_of(seal), path)
     offers = [receipt.fact("calibration") for receipt in seal.receipts]
-    try:
-        sealed_at = time_text(candidate.at)
-    except (OverflowError, OSError, ValueError):
-        sealed_at = ""
     return Run(
         swarm=candidate.swarm,
         number=candidate.run,
         ending=candidate.ending,
         members=candidate.members,
         is_chosen_by_score=bool(candidate.members) and seal.loss is not None,
-        sealed_at=sealed_at,
+        sealed_at=_sealed_at(seal, now),
         layout=candidate.layout,
         study=digest_of(seal),
         shortfall=seal.shortfall if seal.is_final else "",

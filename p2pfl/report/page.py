@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from importlib.resources import files
 from xml.etree.ElementTree import Element, tostring  # nosec B405 # written, never parsed
 
-from p2pfl.core.results.seal import SINCE
+from p2pfl.core.results.seal import SIGNED_AT, SINCE
 from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.storage.provenance_text import time_text
 from p2pfl.report import method, results, summed, wording
@@ -180,12 +180,15 @@ def _checks(report: Report) -> Element:
         ]
         for site in report.sites
     ]
+    fixed = day(run.sealed_at)
+    if any(SIGNED_AT in site.facts for site in report.sites):
+        fixed += "; the sites state different times, so a clock may be wrong"
     facts: list[list[Content]] = [
         ["Fingerprint that the sites state", _digits(verification.sealed_digest)],
         ["Fingerprint of this file", _digits(verification.file_digest)],
         ["Group of sites (swarm)", f"{quoted(run.swarm)}, run {run.number}"],
         ["End of the run", f"{'partial: ' if run.shortfall else ''}{run.ending or 'not yet'}"],
-        ["Model fixed", day(run.sealed_at)],
+        ["Model fixed", fixed],
         ["Model's structure", tag("code", run.layout)],
     ]
     if run.study:

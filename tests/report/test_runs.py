@@ -2,13 +2,14 @@
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec_file import spec_text
 from tests.cli.commands import json_output
-from tests.report.sealed import exported
+from tests.report.sealed import exported, seal_of
 from tests.results.runs import Run, until_ended
 from tests.tables.made_up import patients, site
 
@@ -46,3 +47,16 @@ def test_the_report_tells_what_each_site_has_chosen_to_share(tmp_path):
     assert "No scores from quiet: scores are withheld by choice" in page
     assert "No scores from noisy: differential privacy" in page
     assert "counts for each column, with noise" in page
+
+
+@pytest.mark.parametrize(
+    ("stated", "date"), [("1700000000", "2023-11-14"), ("soon", ""), ("9" * 99, "")]
+)
+def test_a_proposer_in_1970_does_not_date_the_report(tmp_path, stated, date):
+    layout = Network(fit_spec([site(patients(50)).summary])).layout
+    weights = np.zeros(layout.size, np.float32)
+    seal = seal_of(layout, weights, {"pi": {}, "desk": {"facts": {"signed_at": stated}}}, at=60.0)
+    file = exported(tmp_path, layout, weights, seal)
+    found = json_output("report", file, "--out", tmp_path / "report.html")
+    assert found["run"]["sealed_at"][:10] == date
+    assert "a clock may be wrong" in (tmp_path / "report.html").read_text("utf-8")

@@ -18,6 +18,7 @@ from p2pfl.core.generations import NEGLIGIBLE_AGE, generation_of, is_behind, ste
 from p2pfl.core.results.seal import Seal, pack, unpack_seal
 from p2pfl.errors import WireError
 from p2pfl.support.units import list_text
+from p2pfl.support.wall_clock import elapsed_s
 
 LATEST = "latest"
 MEAN = "mean"
@@ -241,7 +242,7 @@ def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | Non
         return True
     shared = latest if latest.is_churning else shared
     later = shared if shared is not None and shared.at > sealed.at else None
-    if sealed.run < latest.run or (later is not None and later.at > sealed.at + DAY_S):
+    if sealed.run < latest.run or (later is not None and elapsed_s(sealed.at, later.at) > DAY_S):
         return False
     if later is not None:
         has_grown = later.contributors.keys() > sealed.contributors.keys()

@@ -37,6 +37,7 @@ from p2pfl.errors import WireError
 from p2pfl.support.frozen import frozen
 from p2pfl.support.pages import pieces
 from p2pfl.support.units import list_text
+from p2pfl.support.wall_clock import TOLERANCE_S
 
 T = TypeVar("T")
 
@@ -55,9 +56,11 @@ UNCONFIRMED = "unconfirmed"
 """The fact that too few sites were present at an end to rule out that the others made another."""
 SINCE = "since"
 """The fact that gives the time at which a site first signed in this run, in Unix seconds."""
+SIGNED_AT = "signed_at"
+"""The fact that gives a site's own time of signing, where that is not the proposer's time."""
 LACKING = "lacking"
 """The fact that names sites without a part in the model, where the counts may not show them."""
-RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SINCE)
+RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SIGNED_AT, SINCE)
 """The facts that describe the run, and not a site's settings."""
 
 Digest: TypeAlias = Annotated[bytes, raw(32)]
@@ -143,6 +146,10 @@ class Candidate:
         return {one.node: one.name for one in self.sites} | {
             one.node: one.name for one in self.unsigned
         }
+
+    def other_date(self, today: float) -> tuple[Fact, ...]:
+        """Return the `SIGNED_AT` of a site with this Unix time; nothing if it agrees with `at`."""
+        return (Fact(SIGNED_AT, f"{today:.0f}"),) if abs(today - self.at) > TOLERANCE_S else ()
 
     def marks(self, fact: str, nodes: Collection[str]) -> Fact:
         """Return a fact that marks these among `named`."""

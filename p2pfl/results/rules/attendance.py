@@ -10,6 +10,7 @@ A run without an end consists of the sites of its newest seal, and drops one aft
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 
 from p2pfl.core.membership.peer_table import PeerTable
@@ -18,6 +19,7 @@ from p2pfl.core.results.seal import SITES_MAX, Seal
 from p2pfl.results.rules import names
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.results.rules.roster import Roster, roll_call
+from p2pfl.support.wall_clock import elapsed_s
 
 
 class RunAttendance:
@@ -55,13 +57,16 @@ class RunAttendance:
         self._peers = peers
         self._wait_s = wait_s
         self._now = self._all_here_at = now
-        self._today = self._trained_together_at = result_at
+        self._result_at = result_at
+        self._trained_together_at = math.inf
 
     def observe(self, best: Seal | None, now: float, today: float) -> None:
         """Call the roll, given the best seal of the run."""
         ledger = self._ledger
         self._now = now
-        self._today = today
+        if self._trained_together_at == math.inf and self._result_at < math.inf:
+            # only the time before this start is taken from the calendar, which may jump
+            self._trained_together_at = now - elapsed_s(self._result_at, today)
         if not ledger.is_robust:  # a site that has forgotten --members keeps the run's end
             stated = max(one.members for one in ledger.present().values())
             self.members = stated or (best.candidate.members if best else 0)
@@ -74,7 +79,7 @@ class RunAttendance:
         if not self.roster.missing:
             self._all_here_at = now
         if not self.roster.awaited and best is not None:
-            self._trained_together_at = today
+            self._trained_together_at = now
 
     @property
     def has_met(self) -> bool:
@@ -164,4 +169,4 @@ class RunAttendance:
     def _has_waited_a_day(self) -> bool:
         # a statement expires a day after its author was last heard of, by the calendar
         was_heard = not self._ledger.statements.keys().isdisjoint(self.roster.missing)
-        return self._today - self._trained_together_at > DAY_S and not was_heard
+        return self._now - self._trained_together_at > DAY_S and not was_heard

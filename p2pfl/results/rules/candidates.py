@@ -95,16 +95,18 @@ class Candidates:
             self._facts += (Fact(UNCONFIRMED, "yes"),)
         return candidate
 
-    def facts_for(self, candidate: Candidate, seals: list[Seal]) -> tuple[Fact, ...]:
+    def facts_for(self, candidate: Candidate, seals: list[Seal], today: float) -> tuple[Fact, ...]:
         """Return what this site's receipt for a candidate says of the run."""
         ledger = self._ledger
         own, result = ledger.own, ledger.result
         earlier = (
             one.fact(SINCE) for one in (result.receipts if result else ()) if one.node == ledger.me
         )
-        since = Fact(SINCE, next(earlier, "") or f"{candidate.at:.0f}"[:20])
+        other_date = candidate.other_date(today)
+        at = today if other_date else candidate.at
+        dates = Fact(SINCE, next(earlier, "") or f"{at:.0f}"), *other_date
         if own.proposal is not None and own.proposal.candidate == candidate:
-            return (*self._facts, since)
+            return (*self._facts, *dates)
         # The proposer may run an earlier release. Those know no listed names, 0.4 does not say who
         # trained the model, and 0.5 credits a site for its steps in earlier runs.
         lacking = names.lacking(self._attendance.listed, candidate.named.values())
@@ -112,8 +114,8 @@ class Candidates:
             if seal.candidate.model == candidate.model:
                 if candidate.run > 1 and seal.gap and ledger.me not in seal.sites:
                     lacking.append(own.name)
-                return candidate.marks(TRAINED, seal.trainers), *_lacking(lacking), since
-        return *_lacking(lacking), since
+                return candidate.marks(TRAINED, seal.trainers), *_lacking(lacking), *dates
+        return *_lacking(lacking), *dates
 
     def _with_trainers(
         self, candidate: Candidate, trainers: Mapping[str, str], before: Seal | None

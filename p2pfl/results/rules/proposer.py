@@ -91,7 +91,8 @@ class Proposer:
 
     def facts_for(self, candidate: Candidate) -> tuple[Fact, ...]:
         """Return what this site's receipt for a candidate says of the run."""
-        return self._candidates.facts_for(candidate, self._sealing.seals.current)
+        sealing = self._sealing
+        return self._candidates.facts_for(candidate, sealing.seals.current, sealing.situation.today)
 
     def _own_open_proposal(self) -> Proposal | None:
         """This node's proposal, as long as it can still be sealed."""

@@ -4,7 +4,9 @@ import math
 from dataclasses import replace
 from types import SimpleNamespace
 
-from p2pfl.core.results.seal import Receipt, Site
+import pytest
+
+from p2pfl.core.results.seal import SIGNED_AT, SINCE, Receipt, Site
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.proposer import Proposer, Step
@@ -23,6 +25,7 @@ class Swarm:
     def __init__(self, *names, listed=()):
         self.listed = listed
         self.now = 0
+        self.dates = {}
         self.here, self.proposers, self.statements = {}, {}, {}
         self.sites = [self.start(name) for name in names]
         self.spread()
@@ -39,9 +42,10 @@ class Swarm:
     def peer(self, node):
         return self.statements[node]
 
-    def situation(self):
+    def situation(self, name=""):
+        today = self.dates.get(name, 0)
         steps, traffic_bytes = 100 * self.now, 10**6 * self.now
-        return Situation(steps, steps, traffic_bytes, 50, False, "", False, False, self.now, 0)
+        return Situation(steps, steps, traffic_bytes, 50, False, "", False, False, self.now, today)
 
     def start(self, name, *, me=None, last_run=math.inf, **stated):
         me = me or f"{len(self.proposers):032x}"
@@ -71,7 +75,7 @@ class Swarm:
         for _ in range(3):
             self.statements |= {node: site.ledger.own for node, site in self.here.items()}
             for site in self.here.values():
-                site.observe(self.statements, {}, self.situation())
+                site.observe(self.statements, {}, self.situation(site.ledger.own.name))
 
     def work(self, seconds, silent=None):
         """Let the time pass, and then have all do what their rules say."""
@@ -259,3 +263,29 @@ def test_a_late_site_denies_the_credit_that_release_0_5_gives_it_for_an_earlier_
     swarm.restart(swarm.sites[2])
     north.state(ending=PLATEAU)
     assert swarm.work_until_ended().shortfall == "west did not take part in it"
+
+
+def test_sites_sign_their_own_date_if_the_proposer_has_another():
+    swarm = Swarm("north", "south", "west")
+    swarm.dates = {"north": 60, "south": 1.8e9, "west": 1.8e9}
+    final = swarm.work_until_ended()
+    assert final.candidate.at == 60
+    assert {one.name: float(one.fact(SINCE)) for one in final.receipts} == swarm.dates
+    assert [one.fact(SIGNED_AT) for one in final.receipts] == ["", "1800000000", "1800000000"]
+
+
+@pytest.mark.parametrize("set_to", [60, 1.9e9])
+def test_setting_a_clock_neither_ends_nor_prolongs_the_wait_for_a_missing_site(set_to):
+    swarm = Swarm()
+    north, south = (swarm.start(name, members=0) for name in ("north", "south"))
+    swarm.dates["north"] = 1.8e9
+    for _ in range(3):
+        swarm.work(60)
+    del swarm.statements[south.ledger.me]
+    swarm.stop(south)
+    swarm.dates["north"] = set_to
+    swarm.spread()
+    assert not north.attendance.has_given_up
+    swarm.now += 86_401
+    swarm.spread()
+    assert north.attendance.has_given_up
