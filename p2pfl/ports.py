@@ -192,6 +192,7 @@ class Learner(Protocol):
         is_loop: `step` waits for a training loop of the user's, which the node cannot pause.
         is_lean: saves memory, as the built-in learners do with large models: `step` takes its
             momentum as `Halves`, and keeps no reference to its weights, which are the node's base.
+        lends_model: its loop's weights are float32 on the CPU, so a lean node reads them in place.
         has_private: the model has values of its own, so equal weights give unequal models.
         moments: shares the second moments of its optimizer, if that has some.
         schedule: is told its learning rates, if its updates do not state their true mean.
@@ -211,6 +212,7 @@ class Learner(Protocol):
     has_data: bool = True
     is_loop: bool = False
     is_lean: bool = False
+    lends_model: bool = False
     has_private: bool = False
     moments: SharedMoments | None = None
     schedule: SharedSchedule | None = None

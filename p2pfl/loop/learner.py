@@ -60,6 +60,7 @@ class LoopLearner(Learner):
         timing = timing or Timing()
         self.layout, self.summary, self.samples = weights.layout, weights.summary, samples
         self.is_lean = self.layout.size > PART_VALUES and not isinstance(weights, ArrayWeights)
+        self.lends_model = not isinstance(weights, ArrayWeights) and weights.is_viewable
         self.has_peers = False
         self.notes: State = {}
         self.describe: Callable[[], State] = dict

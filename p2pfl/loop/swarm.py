@@ -177,6 +177,7 @@ def join(
         if not is_module(given):
             return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples, timing)
         from p2pfl.learning.pytorch.blueprint import Blueprint
+        from p2pfl.learning.pytorch.optimizer import training_bytes
         from p2pfl.learning.pytorch.second_moments import shared_moments
         from p2pfl.learning.pytorch.weights import ModuleWeights
         from p2pfl.loop.contract import Contract
@@ -188,6 +189,7 @@ def join(
             learner = LoopLearner(weights, None, samples, timing)
             learner.contract = Contract(weights, as_list(optimizer), learner.schedule)
             learner.moments = shared_moments(learner.contract.optimizers, weights)
+            learner.training_bytes = sum(map(training_bytes, share.optimizers))
             names = [entry.name for entry in weights.layout.entries]
             learner.describe = Blueprint(given, names, processor).entries
             return learner
