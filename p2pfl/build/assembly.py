@@ -16,6 +16,7 @@ import numpy as np
 
 from p2pfl.build.data_report import DataReport
 from p2pfl.build.lasting import Lasting
+from p2pfl.build.memory_check import estimate_memory
 from p2pfl.build.next_run import save_mark
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
@@ -48,7 +49,6 @@ from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import Worker, background
 from p2pfl.node import Node
-from p2pfl.node.memory import check_memory, needed_bytes
 from p2pfl.node.model_change import convert_checkpoint
 from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.status import describe
@@ -134,7 +134,7 @@ async def assemble(
             lasting = Lasting(stack.enter_context(ExitStack()))
         if ready.budget is not None:
             stack.callback(ready.budget.close)
-        memory_estimate_bytes = _estimate_memory(ready, path)
+        memory_estimate_bytes = estimate_memory(config, with_defaults(ready.learner), path)
         # members can read the status, and the estimate includes the data that are loaded
         hides_size = config.roster is not None or config.privacy.is_on or not config.shares_stats
         journal = SqliteJournal(path / JOURNAL)
@@ -201,20 +201,6 @@ async def assemble(
         yield Assembled(node, services)
         lasting.documents = list(node.documents.store)
         lasting.unsaved = disk.checkpoints.unsaved
-
-
-def _estimate_memory(ready: Prepared, path: Path) -> int | None:
-    """Return the peak that this process will reach, after checking that it may."""
-    config, learner = ready.config, with_defaults(ready.learner)
-    if (memory := device.memory()) is None:
-        return None
-    if has_files := learner.layout.size > PART_VALUES:
-        from p2pfl.lan.storage.scratch import has_disk
-
-        has_files = has_disk(path, 4 * learner.layout.size)
-    if config.check_memory:
-        check_memory(config, learner, memory.free_bytes, memory.limit, has_files=has_files)
-    return memory.resident_bytes + needed_bytes(config, learner, has_files=has_files)
 
 
 def _scratch(ready: Prepared, path: Path) -> Scratch:

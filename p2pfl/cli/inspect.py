@@ -280,7 +280,7 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     )
     yield f"traffic    {size_text(status['bytes_in'])} in, {size_text(status['bytes_out'])} out"
     if estimate := status.get("memory_estimate_bytes"):
-        yield f"memory     about {size_text(estimate)} at the peak, as estimated at the start"
+        yield f"memory     about {size_text(estimate)} at the peak, plus batches and activations"
     if status.get("plan_left") is not None:
         yield f"data plan  {size_text(status['plan_left'])} left"
     for member in status["members"]:

@@ -6,7 +6,7 @@
     energy    Linux RAPL counters, if readable, and never estimated: the platform counter
               ("psys") if present, else all CPU packages plus DRAM
 
-Unreadable values are reported as unknown. psutil is needed only for battery and load.
+Unreadable values are reported as unknown. Linux needs psutil only for battery and load.
 """
 
 from __future__ import annotations
@@ -178,18 +178,43 @@ def unwritten_bytes() -> int:
 
 def _cgroup_rooms(root: Path, swap: int) -> Iterator[int]:
     """Yield what this process's cgroup and each one above it leave, in version 1 or 2."""
-    for controller, path in re.findall(r":(memory|):/(.*)", _text(root / "proc/self/cgroup")):
-        for level in (Path(path), *Path(path).parents):
-            folder = root / "sys/fs/cgroup" / controller / level
-            stat, prefix = _sizes(folder / "memory.stat"), "total_" if controller else ""
-            cache = stat.get(f"{prefix}active_file", 0) + stat.get(f"{prefix}inactive_file", 0)
-            if controller:
-                room = _left(folder, "limit_in_bytes", "usage_in_bytes") + swap
-                room = min(room, _left(folder, "memsw.limit_in_bytes", "memsw.usage_in_bytes"))
-            else:
-                room = _left(folder, "max", "current")
-                room += min(swap, _left(folder, "swap.max", "swap.current"))
-            yield room + cache
+    for controllers, path in re.findall(
+        r"(?m)^\d+:([^:]*):/(.*)", _text(root / "proc/self/cgroup")
+    ):
+        own = Path(path)
+        if ".." in own.parts:
+            continue  # it is outside its namespace, so the limits in sight are those of others
+        levels = [root / "sys/fs/cgroup" / controllers / level for level in (own, *own.parents)]
+        if not controllers:
+            yield from _rooms_v2(levels, swap)
+        elif "memory" in controllers.split(","):
+            yield from _rooms_v1(levels, swap)
+
+
+def _rooms_v2(levels: list[Path], swap: int) -> Iterator[int]:
+    """See Linux's Documentation/admin-guide/cgroup-v2.rst."""
+    # a limit on swap binds all levels, and may have been lowered below what is in use
+    swap = max(min(swap, *(_left(level, "swap.max", "swap.current") for level in levels)), 0)
+    for level in levels:
+        stat = _sizes(level / "memory.stat")
+        cache = sum(
+            stat.get(key, 0) for key in ("active_file", "inactive_file", "slab_reclaimable")
+        )
+        # beyond `high` nothing is killed, but a process that can free nothing stays throttled
+        yield min(_left(level, "max", "current"), _left(level, "high", "current")) + swap + cache
+
+
+def _rooms_v1(levels: list[Path], swap: int) -> Iterator[int]:
+    for level in levels:
+        if _text(level / "memory.swappiness").strip() == "0":
+            swap = 0  # unlike the machine's setting, a cgroup's forbids swapping
+        stat = _sizes(level / "memory.stat")
+        cache = stat.get("total_active_file", 0) + stat.get("total_inactive_file", 0)
+        # Version 1 does not say how much of the kernel's memory is cached inodes. In doubt, start.
+        with suppress(ValueError):
+            cache += int(_text(level / "memory.kmem.usage_in_bytes"))
+        room = _left(level, "limit_in_bytes", "usage_in_bytes") + swap
+        yield min(room, _left(level, "memsw.limit_in_bytes", "memsw.usage_in_bytes")) + cache
 
 
 def _left(cgroup: Path, limit: str, used: str) -> int:

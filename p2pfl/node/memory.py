@@ -4,7 +4,8 @@ Most of it appears only once the node mixes, so a trial alone proves nothing. No
 - large models that are written once, where they live in files (`Scratch`): the evaluated, shown,
   shared, best and sealed ones, a seal's candidates, and the target of a rollback;
 - a model that is downloaded to catch up, or read from the disk, for a moment;
-- the activations of a batch, which the node cannot know.
+- what the node cannot know: the activations of a batch, what a loader's workers allocate, a loader
+  that is made after the start, and the moments of an optimizer that it was not given.
 
 `benchmarks/memory.py` compares the sum with the peak.
 """
@@ -21,6 +22,9 @@ from p2pfl.ports import Learner
 from p2pfl.support.units import size_text
 
 _PARTS_IN_FLIGHT = 3
+_AN_EXCHANGE = "an exchange"
+_COPIES_AT_START = 3
+"""The model, x and the base."""
 _SAVINGS = _NO_KEPT_MODELS, _NO_CORRECTION, _NO_MOMENTUM = (
     "kept_models_bytes=0",
     "train.drift_correction=false",
@@ -48,8 +52,9 @@ def holdings(config: DeviceConfig, learner: Learner, *, has_files: bool) -> Iter
     is_robust = config.fault_model == "byzantine"
     part = 1 if is_robust else min(PART_VALUES / size, 1)
     yield Held("the weights x", 1, "always")
-    yield Held("gradients and moments", learner.training_bytes / (4 * size), "from the first step")
-    yield Held("requests and replies", _PARTS_IN_FLIGHT * part, "an exchange")
+    training = learner.training_bytes / (4 * size) or float(learner.lends_model)
+    yield Held("gradients and moments", training, "from the first step")
+    yield Held("requests and replies", _PARTS_IN_FLIGHT * part, _AN_EXCHANGE)
     if learner.is_loop and config.stop.members:
         yield Held("all members' updates", 2 * config.stop.members / 7, "two rounds")
         yield Held("the model to fall back on", 1, "while a member is absent")
@@ -68,7 +73,8 @@ def _of_training(config: DeviceConfig, learner: Learner) -> Iterator[Held]:
     learns = config.momentum > 0 or config.corrects_drift
     width = 0.5 if learner.is_lean else 1
     # only on the CPU does a task's delta replace gradients, and is a loop's read from its model
-    is_in_place = learner.is_lean and learner.training_bytes > 0
+    can_share = learner.lends_model if learner.is_loop else learner.training_bytes > 0
+    is_in_place = learner.is_lean and can_share
     if not is_in_place:
         yield Held("the delta", 1, "until it is added; in a loop, always")
     if is_in_place or (learner.is_lean and not learner.is_loop):
@@ -89,6 +95,21 @@ def needed_bytes(config: DeviceConfig, learner: Learner, *, has_files: bool) -> 
     """Estimate by how much a process grows, from a new learner to the peak of its node."""
     held = holdings(config, learner, has_files=has_files)
     return round(4 * learner.layout.size * sum(one.copies for one in held))
+
+
+def forked_bytes(config: DeviceConfig, learner: Learner, *, is_forked_once: bool) -> int:
+    """Estimate what a loader's forked workers keep: the old content of every page that changes.
+
+    The workers of an epoch share those pages, so their number does not matter.
+
+    Args:
+        is_forked_once: they persist from before the first step, when little is allocated.
+    """
+    if is_forked_once:
+        return 4 * learner.layout.size * _COPIES_AT_START
+    held = holdings(config, learner, has_files=True)
+    copies = 1 + sum(one.copies for one in held if one.lifetime != _AN_EXCHANGE)  # with the model
+    return round(4 * learner.layout.size * copies)
 
 
 def check_memory(

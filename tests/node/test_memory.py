@@ -24,7 +24,7 @@ HERE = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
 @pytest.mark.parametrize("is_lean", [True, False])
 @pytest.mark.parametrize("lacking", [1, 120e6, 190e6])
 def test_the_settings_that_a_refusal_names_make_the_node_fit(is_lean, lacking, has_files):
-    traits = {"is_loop": True, "has_data": True, "training_bytes": 4 * SIZE}
+    traits = {"is_loop": True, "has_data": True, "lends_model": True, "training_bytes": 4 * SIZE}
     learner = SimpleNamespace(layout=SimpleNamespace(size=SIZE), is_lean=is_lean, **traits)
     need = needed_bytes(CONFIG, learner, has_files=has_files)
     check_memory(CONFIG, learner, need, "it", has_files=has_files)
@@ -79,7 +79,17 @@ V1 |= {"memory/memory.usage_in_bytes": "8000", "memory/memory.stat": "total_inac
         ({}, 101 * 1024, "this device"),
         (V2, 1320 + 1024, "cgroup"),
         (V2 | {"a/memory.swap.max": "0", "a/memory.swap.current": "0"}, 1320, "cgroup"),
+        (V2 | {"a/b/memory.swap.max": "0", "a/b/memory.swap.current": "70"}, 1320, "cgroup"),
+        (V2 | {"a/memory.stat": "slab_reclaimable 500\nshmem 9"}, 1500 + 1024, "cgroup"),
+        (V2 | {"a/memory.high": "8500"}, 820 + 1024, "cgroup"),
+        (
+            {"proc/self/cgroup": "0::/../b", "memory.max": "9", "memory.current": "8"},
+            101 * 1024,
+            "this device",
+        ),
         (V1, 1300 + 1024, "cgroup"),
+        (V1 | {"memory/memory.swappiness": "0"}, 1300, "cgroup"),
+        (V1 | {"memory/memory.kmem.usage_in_bytes": "500"}, 1800 + 1024, "cgroup"),
         ({"proc/self/limits": f"Max data size   {LIMIT}   unlimited   bytes"}, 5000 - 2048, "-d"),
         (
             {"proc/self/limits": f"Max address space  {LIMIT}  {2 * LIMIT}  bytes"},
@@ -98,3 +108,15 @@ def test_the_tightest_limit_counts_and_cache_and_swap_are_free(tmp_path, files, 
     found = device.memory(tmp_path)
     assert found[:2] == (1024, free)
     assert limit in found.limit
+
+
+def test_a_device_without_the_files_of_linux_is_measured_too(tmp_path):
+    found = device.memory(tmp_path)
+    assert 0 < found.resident_bytes < found.free_bytes
+
+
+def test_a_check_that_cannot_be_made_is_named(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(device, "memory", lambda: None)
+    with p2pfl.join("blind", np.ones(300_000), state_dir=tmp_path, **HERE) as swarm:
+        assert swarm.status()["memory_estimate_bytes"] is None
+    assert "cannot check whether this node fits" in caplog.text
