@@ -15,7 +15,7 @@ from p2pfl.support.units import list_text
 from p2pfl.tables.analytics.classes import classes_by_site, is_other_coding
 from p2pfl.tables.analytics.figures import figure
 from p2pfl.tables.analytics.findings import Drift
-from p2pfl.tables.analytics.label_profile import opposition
+from p2pfl.tables.analytics.label_profile import SiteLabel, opposition
 from p2pfl.tables.analytics.left_out import left_out_columns
 from p2pfl.tables.analytics.sites import KnownSite
 from p2pfl.tables.columns.schema import Record
@@ -136,9 +136,7 @@ def _inverted_labels(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
         assert site.summary is not None
         opposed = {}
         for other in profiled:
-            if found := opposition(
-                site.findings.profile, site.rows, other.findings.profile, other.rows
-            ):
+            if found := opposition(_label_of(site), _label_of(other)):
                 opposed[other.name] = found
         if 2 * len(opposed) < len(profiled):
             continue
@@ -156,6 +154,12 @@ def _inverted_labels(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
             "until then it harms everybody's model."
         )
         yield DataWarning(kind="label-inverted", site=site.name, column=name, text=text, fix=fix)
+
+
+def _label_of(site: KnownSite) -> SiteLabel:
+    label = site.summary.label if site.summary else None
+    classes = label.levels if isinstance(label, CategorySummary) else {}
+    return SiteLabel(site.findings.profile, site.rows, classes)
 
 
 # --- columns ------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -49,6 +49,33 @@ class Opposition(NamedTuple):
     there: float
 
 
+class SiteLabel(NamedTuple):
+    """What one site has published of its label.
+
+    Attributes:
+        classes: the rows of each, by its name; empty for a quantity.
+    """
+
+    profile: Profile
+    rows: int
+    classes: Mapping[str, int]
+
+    def contrast(self, first: str, second: str) -> Correlations:
+        """By how many deviations the mean of each term is higher in one class than in another.
+
+        A correlation sets a class against all others, so a further class can turn its sign. This
+        keeps its own: with the share p, a class lies r sqrt((1 - p) / p) from the mean of all.
+        """
+        counts = {level_key(name)[:_NAME_MAX]: rows for name, rows in self.classes.items()}
+        found: Correlations = {}
+        for name, sign in ((first, 1), (second, -1)):
+            rows = max(counts.get(name, 0), 1)
+            factor = sign * math.sqrt(max(self.rows - rows, 1) / rows)
+            for term, correlation in self.profile[name].items():
+                found[term] = found.get(term, 0.0) + factor * correlation
+        return found
+
+
 def label_profile(examples: Examples, classes: Sequence[str]) -> Profile:
     """The strongest correlations of the columns with each frequent class, or with the quantity."""
     rows = examples.train[np.argsort(examples.hashes[examples.train])[:_ROWS_MAX]]
@@ -66,24 +93,32 @@ def label_profile(examples: Examples, classes: Sequence[str]) -> Profile:
     return {name: _strongest(terms) for name, terms in found.items() if terms}
 
 
-def opposition(ours: Profile, our_rows: int, theirs: Profile, their_rows: int) -> Opposition | None:
+def opposition(ours: SiteLabel, theirs: SiteLabel) -> Opposition | None:
     """The evidence that two sites mean different things by one label; None if there is none."""
-    for name, here in ours.items():
-        there = theirs.get(name, {})
+    for name, here in ours.profile.items():
+        there = theirs.profile.get(name, {})
         cosine = _cosine(here, there)
         if cosine >= 0:
             continue
-        likeness, twin = max((_cosine(here, terms), other) for other, terms in theirs.items())
+        common = ours.profile.keys() & theirs.profile.keys()
+        likeness, twin = max((_cosine(here, theirs.profile[other]), other) for other in common)
         if (likeness if name else -cosine) < _ALIKE:
             continue
+        if name and not _have_changed_places(name, twin, ours, theirs):
+            continue
         significance, term = max(
-            (min(abs(here[key]) * our_rows**0.5, abs(there[key]) * their_rows**0.5), key)
+            (min(abs(here[key]) * ours.rows**0.5, abs(there[key]) * theirs.rows**0.5), key)
             for key in here.keys() & there.keys()
             if here[key] * there[key] < 0
         )
         if significance >= _SIGNIFICANT:
             return Opposition(name, twin, term, here[term], there[term])
     return None
+
+
+def _have_changed_places(first: str, second: str, ours: SiteLabel, theirs: SiteLabel) -> bool:
+    """Whether two classes differ from each other in opposite ways at two sites."""
+    return _cosine(ours.contrast(first, second), theirs.contrast(first, second)) < 0
 
 
 def _terms(table: Table, rows: NDArray[np.intp]) -> Iterator[tuple[str, NDArray[np.float64]]]:

@@ -72,6 +72,21 @@ def test_a_quantity_that_runs_the_other_way_is_found():
     assert [(one.site, one.kind) for one in report.warnings] == [("c", "label-inverted")]
 
 
+def with_very_old(rows, count):
+    return rows + [row | {"state": "frail"} for row in patients(count, 7, ages=(150, 200))]
+
+
+@pytest.mark.parametrize(("elsewhere", "is_inverted"), [(0, False), (15, False), (0, True)])
+def test_a_class_that_is_common_at_one_site_is_no_inverted_label(elsewhere, is_inverted):
+    odd = changed(ROWS[2], "state", SWAPPED.get) if is_inverted else ROWS[2]
+    rows = [*(with_very_old(one, elsewhere) for one in ROWS[:2]), with_very_old(odd, 300)]
+    sites = (
+        documents(name, one, ignore=["cost", "ward"]) for name, one in zip("abc", rows, strict=True)
+    )
+    found = [one.site for one in report_on(*sites).warnings if one.kind == "label-inverted"]
+    assert found == ["c"] * is_inverted
+
+
 def test_grades_against_yes_and_no_ask_for_negative_which_then_holds_for_all():
     graded = [
         row | {"state": (row["state"] == "ill") * (1 + at % 3)} for at, row in enumerate(ROWS[0])
