@@ -6,6 +6,7 @@ import json
 import os
 import sys
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -23,8 +24,9 @@ from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, WireError
 from p2pfl.support import shell
+from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, list_text
 
 if TYPE_CHECKING:
@@ -106,6 +108,8 @@ def predict(
     known = outputs[~np.isin(rows.row_numbers, list(rows.unreadable))]
     if classes and len(known) and not thresholds and (rare := rare_class_note(known, classes)):
         notes.append(rare)
+    if absent := _absent_classes_note(saved.about, classes):
+        notes.append(absent)
     if unreadable := list(rows.unreadable.values()):
         count = count_text(len(unreadable), "row")
         echo(f"warning: no prediction for {count}: {list_text(unreadable, _SHOWN_FILES)}", err=True)
@@ -131,6 +135,18 @@ def predict(
         echo(f"wrote {out}: {predictor.label} for {len(known):,} rows ({found})")
         if saved.chosen is not None:
             echo(describe_model(saved.chosen))
+
+
+def _absent_classes_note(about: Mapping[str, str], classes: Sequence[str]) -> str:
+    """Only a seal tells which classes the sites have."""
+    from p2pfl.core.results.provenance import decode_seal
+    from p2pfl.lan.storage.provenance_text import SEAL
+    from p2pfl.report.descent import descent_of
+
+    try:
+        return one_line(descent_of(decode_seal(about.get(SEAL, "")), classes).class_warning)
+    except WireError:
+        return ""
 
 
 @click.command(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -14,6 +14,7 @@ from p2pfl.core.results.seal import SIGNED_AT, Seal
 from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.lan.storage.model_file import LOOP_STARTS, SavedModel
 from p2pfl.lan.storage.provenance_text import SEAL, time_text
+from p2pfl.report.descent import Descent, descent_of
 from p2pfl.report.estimates import Estimate
 from p2pfl.report.pooling import Overall, pool
 from p2pfl.report.sites import Missing, Site, all_together, read_sites
@@ -109,6 +110,7 @@ class Report:
     missing: tuple[Missing, ...]
     overall: Overall
     training: Training | None = None
+    descent: Descent = field(default_factory=Descent)
 
     def as_json(self) -> dict[str, Any]:
         """Plain values only."""
@@ -147,6 +149,7 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         sites=tuple(sites),
         missing=tuple(missing),
         overall=overall,
+        descent=descent_of(seal, spec.classes if spec and verification.status != "failed" else ()),
     )
 
 

@@ -8,6 +8,7 @@ from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 from p2pfl.report.content import Report
 from p2pfl.report.markup import paragraph, section
 from p2pfl.report.notation import names
+from p2pfl.report.sites import Site
 from p2pfl.tables.model.history import UNSURE_SHARE_MAX
 
 _NAMES_MAX = 40
@@ -52,6 +53,28 @@ def doubtful_sites(report: Report) -> list[str]:
     return [name for name, share in _unsure_shares(report).items() if share > UNSURE_SHARE_MAX]
 
 
+def replaced_sites(report: Report) -> list[str]:
+    """Name the sites whose test records were drawn after another node of theirs had trained."""
+    drawing = [site.name for site in _drawing(report)]
+    return [name for name in report.descent.replaced if name in drawing]
+
+
+def is_kept_apart(report: Report) -> bool:
+    """Whether the sites know that they have never trained on their test records."""
+    if report.training is not None:  # secure sums train each model from nothing
+        return True
+    return report.descent.is_all_by_signers and all(
+        site.figures and site.figures.unsure_share == 0 and not site.figures.is_history_partial
+        for site in _drawing(report)
+    )
+
+
+def _drawing(report: Report) -> list[Site]:
+    """The sites that have scored on records which were set aside from their table."""
+    scored = [site for site in report.sites if site.test_rows and not site.has_public_test]
+    return scored if report.subject.label else []
+
+
 def hold_out_limits(report: Report) -> Iterator[str]:
     """Say what is not known of whether a test record was ever trained on."""
     if not (report.subject.label and report.overall.test_rows):
@@ -70,9 +93,14 @@ def hold_out_limits(report: Report) -> Iterator[str]:
     ]
     if untracked:
         yield (
-            f"At {names(untracked)}, it was not always recorded which records were trained on, as "
-            "p2pfl 0.4 did not. If the file or the share of test records was changed in that "
-            "time, the scores may be too good."
+            f"At {names(untracked)}, it is not fully known which records were trained on: the list "
+            "was lost, or p2pfl 0.4 did not keep one. If the file or the share of test records has "
+            "changed, the scores may be too good."
+        )
+    if gone := report.descent.gone:
+        yield (
+            f"Which records {names(gone)} trained on is not known here. If a site now has them "
+            "under another name, as on a new computer, its scores may be too good."
         )
     yield (
         "A site knows only what its own node has trained on. If a test record also reached the "

@@ -223,10 +223,11 @@ def _narrow_sites(
     if not totals or "accuracy" not in overall.scores:
         return {}
     counts = overall.confusion.counts if overall.confusion else {}
+    trained = {at: name for at, name in enumerate(classes) if at in totals}
     narrow, gains = {}, 0.0
     for site, own in known.items():
-        if lacking := {at: name for at, name in enumerate(classes) if at not in own}:
-            narrow[site] = len(classes) - len(lacking)
+        if lacking := {at: name for at, name in trained.items() if at not in own}:
+            narrow[site] = len(trained) - len(lacking)
             right = sum(counts.get(name, {}).get(name, 0) for name in lacking.values())
             least = sum(totals[at] for at in lacking) / totals.total()
             gains += max(right / overall.test_rows, least - 1 + overall.scores["accuracy"].value)

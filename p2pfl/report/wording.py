@@ -85,6 +85,15 @@ def alerts(report: Report) -> Iterator[Alert]:
             f"At {names(doubtful)}, the file changed so much during training that it is not known "
             "whether the test records were trained on.",
         )
+    if replaced := method.replaced_sites(report):
+        yield Alert(
+            "Test records may have been trained on",
+            f"At {names(replaced)}, another node has trained this model before, as on an earlier "
+            "computer. The present one cannot know on which records, so the scores may be too "
+            "good.",
+        )
+    if warning := report.descent.class_warning:
+        yield Alert("It does not know every class", warning)
     yield from calibration_alerts(report)
     if report.subject.is_made_up:
         yield MADE_UP
@@ -175,7 +184,17 @@ def _purpose(report: Report) -> str:
     if subject.negative:
         values = names([*map(quoted, subject.negative)])
         text += f" “negative” stands for {values}, and “positive” for all other values."
+    if report.descent.class_warning:
+        text += f" It is not trained to find {_absent_classes(report)}."
     return text
+
+
+def _absent_classes(report: Report) -> str:
+    return names([*map(quoted, report.descent.absent_classes)])
+
+
+def _known_classes(report: Report) -> int:
+    return len(report.subject.classes) - len(report.descent.absent_classes)
 
 
 def _source(embedded: Embedded) -> str:
@@ -207,6 +226,9 @@ def _origin(report: Report) -> str:
         text += f" No longer among the sites: {names(former)}."
     if idle := [site.name for site in report.sites if not site.has_trained]:
         text += f" It was signed, but not trained, by {names(idle)}."
+    if earlier := report.descent.earlier_sites:
+        listed = names(earlier, len(earlier))
+        text += f" It goes on from the model of an earlier run, which also learnt at {listed}."
     return text
 
 
@@ -220,7 +242,7 @@ def _quality(report: Report) -> Iterator[str]:
         yield "Each site scored it on the test data that its program names."
     else:
         rows = count_text(overall.test_rows, "record")
-        apart = "" if method.doubtful_sites(report) else " and never trained on"
+        apart = " and never trained on" if method.is_kept_apart(report) else ""
         yield f"It was tested on {rows} that the sites had set aside{apart}."
     if accuracy := scores.get("accuracy"):
         baseline = "."
@@ -312,7 +334,7 @@ def _gain(report: Report) -> str:
         return "That was not measured." if is_asked and report.subject.label else ""
     own_classes = names([f"{name} has {count}" for name, count in narrow.items()])
     more_classes = (
-        f"The shared model knows {len(report.subject.classes)} classes, and a site alone can learn "
+        f"The shared model knows {_known_classes(report)} classes, and a site alone can learn "
         f"only those that it has: {own_classes}."
     )
     if found is None:
@@ -369,7 +391,7 @@ def headline(report: Report) -> list[tuple[str, str, str]]:
     gain = report.overall.comparison
     if narrow := report.overall.narrow_sites:
         verdict = "Mixed" if gain and gain.verdict == "worse" else VERDICTS["better"].capitalize()
-        fewest, most = min(narrow.values()), len(report.subject.classes)
+        fewest, most = min(narrow.values()), _known_classes(report)
         remark = f"knows {most} classes; a site alone as few as {fewest}"
         found.append(("Together or alone", verdict, remark))
     elif gain:
@@ -395,9 +417,15 @@ def limits(report: Report) -> Iterator[str]:
             "probabilities. The calibration is therefore somewhat too good."
         )
     if report.run.number > 1:
+        unnamed = "" if report.descent.is_complete else " Not all earlier sites may be named here."
         yield (
-            f"Only the sites and records of run {report.run.number} are described. A run goes on "
-            "from the model of the last, so it may still hold what earlier records taught it."
+            f"Only the records of run {report.run.number} are described. A run goes on from the "
+            f"model of the last, so it may still hold what earlier records taught it.{unnamed}"
+        )
+    if report.descent.absent_classes and (uncounted := report.descent.uncounted):
+        yield (
+            f"Whether the model finds {_absent_classes(report)}. If any site has such records, it "
+            f"is one that does not count its classes here: {names(uncounted)}."
         )
     yield NOT_TESTED_ELSEWHERE
     yield from method.hold_out_limits(report)

@@ -8,9 +8,12 @@ import pytest
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec_file import spec_text
-from tests.cli.commands import json_output
+from tests.cli.commands import json_output, output
 from tests.report.sealed import exported, seal_of
+from tests.report.test_command import page_of
 from tests.results.runs import Run, until_ended
+from tests.sim.seal_checks import stored_seal
+from tests.sim.sites import until
 from tests.tables.made_up import patients, site
 
 
@@ -60,3 +63,58 @@ def test_a_proposer_in_1970_does_not_date_the_report(tmp_path, stated, date):
     found = json_output("report", file, "--out", tmp_path / "report.html")
     assert found["run"]["sealed_at"][:10] == date
     assert "a clock may be wrong" in (tmp_path / "report.html").read_text("utf-8")
+
+
+async def ended_run(run, number, *hosts):
+    """Run these sites to their first seal of this run; return what an export of it takes."""
+    for host in hosts:
+        run.options(host).update(members=len(hosts), next_run=number > 1)
+    run.start(*hosts)
+    await until(lambda: all((s := stored_seal(h)) and s.candidate.run == number for h in hosts))
+    layout = hosts[0].node.layout
+    await hosts[0].node.sealer.finish()
+    seal = await until_ended(*hosts)
+    seal = replace(seal, receipts=tuple(map(as_in_open_swarm, seal.receipts)))
+    return layout, hosts[0].disk.choose().saved.weights, seal, f"run-{number}.safetensors"
+
+
+@pytest.mark.slow
+def test_later_reports_name_a_site_that_has_withdrawn_and_the_class_that_left_with_it(tmp_path):
+    run = Run(tmp_path)
+    staying = run.add_sites(2)
+    leaving = run.site("lakeside", rows=patients(200, 5, severe=True))
+
+    async def script():
+        first = await ended_run(run, 1, *staying, leaving)
+        await ended_run(run, 2, *staying)
+        return first, await ended_run(run, 3, *staying)
+
+    first, third = (exported(tmp_path, *one) for one in run.play(script))
+    absent = "No site has a record of “severe”"
+    assert absent not in page_of(first).text
+    text = page_of(third).text
+    assert absent in text.partition("Right answers")[0]
+    assert "an earlier run, which also learnt at lakeside." in text
+    assert "Not all earlier sites" not in text
+    assert absent in output("predict", third, tmp_path / "east.csv")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [("north", "At north, another node has trained"), ("laptop", "Which records north trained on")],
+)
+def test_a_site_on_a_new_computer_does_not_vouch_for_its_test_records(tmp_path, name, words):
+    run = Run(tmp_path)
+    east, north = run.add_sites(2)
+    new = run.site("laptop", 1)
+    new.name = run.options(new)["name"] = name
+
+    async def script():
+        await ended_run(run, 1, east, north)
+        return await ended_run(run, 2, east, north), await ended_run(run, 3, east, new)
+
+    before, after = (page_of(exported(tmp_path, *one)).text for one in run.play(script))
+    assert "never trained on" in before
+    assert "never trained on" not in after
+    assert words in after

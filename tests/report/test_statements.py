@@ -154,6 +154,7 @@ def test_a_count_that_a_site_has_blurred_is_not_printed_as_exact(tmp_path):
     ("share", "words"),
     [
         (0.6, "The scores may be too good"),
+        (0, "set aside and never"),
         (0.05, "a few test records"),
         (None, "p2pfl 0.4 did not"),
     ],
@@ -161,7 +162,20 @@ def test_a_count_that_a_site_has_blurred_is_not_printed_as_exact(tmp_path):
 def test_it_says_where_it_is_not_known_that_test_records_are_new(tmp_path, clinics, share, words):
     text = page_of(model_of(tmp_path, clinics, with_all(clinics, unsure_share=share))).text
     assert words in text
-    assert ("never trained on" in text) == (share != 0.6)
+    assert ("never trained on" in text) == (share == 0)
+
+
+def test_a_later_run_whose_sites_state_no_earlier_ones_claims_nothing_of_them(tmp_path, clinics):
+    text = page_of(model_of(tmp_path, clinics, run=2)).text
+    assert "Not all earlier sites may be named" in text
+    assert "never trained on" not in text
+
+
+def test_a_class_is_not_called_absent_while_a_site_keeps_its_counts_to_itself(tmp_path):
+    swarm = swarm_of({"north": site(ROWS["north"]), "south": site(patients(200, severe=True))})
+    text = page_of(model_of(tmp_path, swarm, swarm.stated | {"south": {}})).text
+    assert "Whether the model finds “severe”" in text
+    assert "No site has a record" not in text
 
 
 def test_sites_that_each_have_some_of_the_classes_are_better_together(tmp_path):

@@ -60,8 +60,11 @@ SIGNED_AT = "signed_at"
 """The fact that gives a site's own time of signing, where that is not the proposer's time."""
 LACKING = "lacking"
 """The fact that names sites without a part in the model, where the counts may not show them."""
-RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SIGNED_AT, SINCE)
-"""The facts that describe the run, and not a site's settings."""
+EARLIER = "earlier"
+"""The fact that names the sites of earlier runs; see `ancestry.py`."""
+RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SIGNED_AT, SINCE, EARLIER)
+"""The facts that describe the run, and not a site's settings. With the nine settings of a private
+site in a study they reach `ENTRIES_MAX`, above which a receipt is refused."""
 
 Digest: TypeAlias = Annotated[bytes, raw(32)]
 Name: TypeAlias = Annotated[str, label(64)]

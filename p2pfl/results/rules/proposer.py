@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from enum import Enum, auto
 
+from p2pfl.core.results.ancestry import ancestry_facts
 from p2pfl.core.results.seal import Candidate, Fact
 from p2pfl.results.rules.candidates import Candidates
 from p2pfl.results.rules.phases import SIGNS, Phase
@@ -90,9 +91,10 @@ class Proposer:
         )
 
     def facts_for(self, candidate: Candidate) -> tuple[Fact, ...]:
-        """Return what this site's receipt for a candidate says of the run."""
-        sealing = self._sealing
-        return self._candidates.facts_for(candidate, sealing.seals.current, sealing.situation.today)
+        """Return what this site's receipt for a candidate says of this run and of earlier ones."""
+        sealing, today = self._sealing, self._sealing.situation.today
+        of_run = self._candidates.facts_for(candidate, sealing.seals.current, today)
+        return *of_run, *ancestry_facts(candidate, sealing.ledger.own.result)
 
     def _own_open_proposal(self) -> Proposal | None:
         """This node's proposal, as long as it can still be sealed."""
