@@ -7,6 +7,7 @@ the state directory, which is never sent or exported.
 from __future__ import annotations
 
 import json
+import logging
 import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -23,6 +24,8 @@ from p2pfl.support.files import read_bounded
 
 if TYPE_CHECKING:
     from p2pfl.tables.columns.table import Table
+
+log = logging.getLogger(__name__)
 
 FILE = "run-data.json"
 FORMAT = 1
@@ -85,10 +88,14 @@ def save_mark(state_dir: Path, run: int, mark: DataMark) -> None:
 
 
 def _load_mark(state_dir: Path, run: int) -> DataMark | None:
-    with suppress(OSError, ValueError, TypeError, KeyError, OverflowError, RecursionError):
+    try:
         values = json.loads(read_bounded(state_dir / FILE))
         if (values["format"], values["run"]) == (FORMAT, run):
             return DataMark(int(values["records"]), str(values["digest"]))
+    except FileNotFoundError:
+        pass
+    except (OSError, ValueError, TypeError, KeyError, OverflowError, RecursionError):
+        log.warning("%s is damaged; if the data are new, give --next-run", state_dir / FILE)
     return None
 
 

@@ -71,11 +71,12 @@ def models(state_dir: Path, as_json: bool) -> None:
     mean of all members, `latest` this node's own model, and `best` the best on its own test data.
     The others are a history that thins out with age.
     """
-    from p2pfl.lan.storage.kept_models import choose_model, list_models
+    from p2pfl.lan.storage.kept_models import choose_model, list_models, warn_of_damage
 
     listing = list_models(state_dir)
     if not listing.models:
         choose_model(state_dir)  # raises, with the reason
+    warn_of_damage(listing)
     if as_json:
         entries = [_entry(model, listing) for model in listing.models]
         echo(json.dumps({"default": listing.default, "models": entries}))
@@ -87,7 +88,10 @@ def models(state_dir: Path, as_json: bool) -> None:
             echo(one_line(f"the result of {name} is partial, as {shortfall}"))
     nbytes = size_text(sum(model.nbytes for model in listing.models))
     name, reason, _ = listing.choose()
-    echo(f"{nbytes} in all; export takes '{name}', as {reason}")
+    if listing.damaged_result():
+        echo(f"{nbytes} in all; export needs --model, as the damaged file may hold the result")
+    else:
+        echo(f"{nbytes} in all; export takes '{name}', as {reason}")
 
 
 def _names(model: Listed, listing: Listing) -> list[str]:

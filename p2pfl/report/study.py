@@ -7,6 +7,8 @@ site that lies.
 
 from __future__ import annotations
 
+import logging
+import os
 import tomllib
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -19,6 +21,8 @@ from p2pfl.lan.storage.identity import STUDY_FOLDER
 from p2pfl.report.notation import names
 from p2pfl.report.sites import Site
 from p2pfl.support.files import read_bounded
+
+log = logging.getLogger(__name__)
 
 _FACT = "study"
 
@@ -38,12 +42,15 @@ def replaced_sites(listed: Sequence[str], seal: Seal) -> list[str]:
 
 def author_words(digest: str, state_dir: Path) -> tuple[str, str]:
     """Return the purpose and the contact of a study; empty unless the directory has that study."""
+    file = state_dir / STUDY_FOLDER / "study.toml"
     with suppress(OSError, ValueError):
-        text = read_bounded(state_dir / STUDY_FOLDER / "study.toml").decode()
+        text = read_bounded(file).decode()
         if study_digest(text) == digest:
             values = tomllib.loads(text)
             purpose, contact = (str(values.get(key, "")).split() for key in ("purpose", "contact"))
             return " ".join(purpose), " ".join(contact)
+    if digest and os.path.isfile(file):
+        log.warning("%s is damaged or was edited, so the report lacks the study's purpose", file)
     return "", ""
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import logging
 import math
-from contextlib import suppress
 from dataclasses import replace
 
 from p2pfl.config import NodeConfig
@@ -11,10 +11,12 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import SEALED, Provenance, Score, Sealed
 from p2pfl.core.results.seal import Seal
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, StateError
 from p2pfl.node.work import copying
 from p2pfl.ports import Checkpoint, Evaluation, Learner, ModelStore, Scratch
 from p2pfl.results.model_writer import ModelWriter
+
+log = logging.getLogger(__name__)
 
 
 class ResultStore:
@@ -41,8 +43,12 @@ class ResultStore:
         self._state = state
         self._learner = learner
         self.sealed: Checkpoint | None = None
-        with suppress(ConfigError):
+        try:
             self.sealed = store.load(SEALED) if store.is_enabled else None
+        except StateError as error:
+            log.warning("the node starts without its last sealed model: %s", error)
+        except ConfigError:
+            pass  # it has none yet
         if self.sealed is not None:
             self.sealed = in_scratch(self.sealed, scratch)
 

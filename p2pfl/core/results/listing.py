@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from os import PathLike
 from typing import NamedTuple
@@ -24,6 +25,7 @@ from p2pfl.core.results.provenance import (
 )
 
 MODELS_MAX = 24
+_SEALED_ID = re.compile("[0-9a-f]{12}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,9 +56,14 @@ class Unsealed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """All models of a state directory, newest first."""
+    """All models of a state directory, newest first.
+
+    Attributes:
+        damaged: what is wrong with each file whose header cannot be read, by the id in its name.
+    """
 
     models: Sequence[Listed]
+    damaged: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def latest(self) -> Listed | None:
@@ -101,6 +108,17 @@ class Listing:
         if seal is not None and (standing := self._standing_result(seal, latest, choice.name)):
             return Choice(name_of_run(standing.run), "the newest run has not ended", standing)
         return choice
+
+    def damaged_result(self) -> str:
+        """Say what is wrong with a sealed model that may be the result of a run; else nothing.
+
+        In a swarm without an end, the next seal makes up for a lost one.
+        """
+        chosen = self.choose().provenance
+        is_settled = chosen.sealed is not None and not chosen.sealed.is_interim
+        if is_settled and chosen.run >= self._unsealed().latest.run:
+            return ""
+        return next((text for name, text in self.damaged.items() if _SEALED_ID.fullmatch(name)), "")
 
     def _unsealed(self) -> Unsealed:
         kept = (one.provenance if one else None for one in (self.shared, self.best))

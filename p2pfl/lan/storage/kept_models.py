@@ -7,9 +7,11 @@ runs. The shared model is the newest that was taken while the swarm trained toge
 
 from __future__ import annotations
 
+import logging
 import shutil
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from threading import Lock
 
@@ -41,13 +43,40 @@ from p2pfl.ports import Checkpoint, StoredModel
 from p2pfl.support.atomic_write import TEMPORARY, atomic_write
 from p2pfl.support.system import make_folder
 
+log = logging.getLogger(__name__)
+
 
 def list_models(state_dir: Path) -> Listing:
-    """List the models of a state directory; those with a damaged header are left out."""
-    latest = _listed(state_dir / NEWEST) or _listed(state_dir / PREVIOUS)
-    kept = map(_listed, sorted((state_dir / MODELS).glob("*.safetensors")))
+    """List the models of a state directory, and the files whose header is damaged."""
+    damaged: dict[str, str] = {}
+
+    def listed(path: Path) -> Listed | None:
+        try:
+            return _listed(path)
+        except (FileNotFoundError, NotADirectoryError):
+            pass
+        except StateError as error:
+            damaged[path.stem] = str(error)
+        except OSError as error:
+            damaged[path.stem] = f"{path} cannot be read: {error.strerror}"
+        return None
+
+    latest = listed(state_dir / NEWEST) or listed(state_dir / PREVIOUS)
+    kept = map(listed, sorted((state_dir / MODELS).glob("[!.]*.safetensors")))
     models = [model for model in (latest, *kept) if model is not None]
-    return Listing(sorted(models, key=lambda model: -model.provenance.at))
+    return Listing(sorted(models, key=lambda model: -model.provenance.at), damaged)
+
+
+def warn_of_damage(listing: Listing) -> None:
+    """Name the files that a listing has left out."""
+    for text in listing.damaged.values():
+        _warn_once(text)
+
+
+@cache
+def _warn_once(damage: str) -> None:
+    """A node and a server list their models again and again."""
+    log.warning("%s; it is left out of the node's models, so put back a copy or delete it", damage)
 
 
 def choose_model(state_dir: Path, choice: str | None = None) -> CheckpointFile:
@@ -58,7 +87,7 @@ def choose_model(state_dir: Path, choice: str | None = None) -> CheckpointFile:
 
     Raises:
         ConfigError: there is no such model.
-        StateError: its file is damaged.
+        StateError: its file is damaged, or that of a sealed model which may be the result.
     """
     if not state_dir.is_dir():
         raise ConfigError(
@@ -75,6 +104,13 @@ def _choose(state_dir: Path, choice: str | None) -> CheckpointFile:
     listing = list_models(state_dir)
     name = (choice or listing.default).lower()
     model = listing.find(name)
+    if choice is None and (damage := listing.damaged_result()):
+        raise StateError(
+            f"{damage}; it may hold the result, so put back a copy, or delete it to do without; "
+            f"`p2pfl models {state_dir}` lists others for --model"
+        )
+    if listing.models:
+        warn_of_damage(listing)
     if not listing.models or (model is not None and model.reason == LATEST):
         found = newest(state_dir, training=False)
         if found is None and has_roster(state_dir):
@@ -114,15 +150,15 @@ def is_picked_privately(found: CheckpointFile) -> bool:
     return found.about.get(KEPT_AS) == BEST and score is not None and score.is_private
 
 
-def _listed(path: Path) -> Listed | None:
+def _listed(path: Path) -> Listed:
+    about = read_about(path)
+    reason = about.get(KEPT_AS, LATEST)
+    name = LATEST if reason == LATEST else path.stem
     try:
-        about = read_about(path)
-        reason = about.get(KEPT_AS, LATEST)
-        name = LATEST if reason == LATEST else path.stem
-        provenance = provenance_text.decode(about)
-        return Listed(name, path, reason, provenance, about["layout"], path.stat().st_size)
-    except (OSError, StateError, ValueError, LookupError):
-        return None
+        provenance, layout = provenance_text.decode(about), about["layout"]
+    except (ValueError, LookupError):
+        raise StateError(f"{path} is damaged: its header is not as p2pfl writes it") from None
+    return Listed(name, path, reason, provenance, layout, path.stat().st_size)
 
 
 def model_path(state_dir: Path, provenance: Provenance) -> Path:

@@ -43,15 +43,23 @@ def save_task(directory: Path, recipe: str) -> None:
 
 
 def read_task(directory: Path) -> dict[str, Any]:
-    """Return what `save_task` has stored; empty if that cannot be read.
+    """Return what `save_task` has stored; empty if there is nothing.
 
     Raises:
-        StateError: a later release wrote them.
+        StateError: they are damaged, or a later release wrote them.
     """
     path = directory / TASK
-    values: dict[str, Any] = {}
-    with suppress(OSError, ValueError, TypeError, RecursionError):
-        values = dict(json.loads(read_bounded(path)))
+    if not os.path.isfile(path):
+        return {}
+    try:
+        values: dict[str, Any] = dict(json.loads(read_bounded(path)))
+    except OSError as error:
+        raise StateError(f"{path} cannot be read: {error.strerror}") from None
+    except (ValueError, TypeError, RecursionError):
+        raise StateError(
+            f"{path} is damaged; put back a copy, or delete it and give the node all its earlier "
+            "options again, such as --ignore and --no-share-stats"
+        ) from None
     _check_format(path, values.pop("format", FORMAT))
     return values
 

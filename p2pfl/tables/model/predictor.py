@@ -260,7 +260,11 @@ def load(
 
 def embedders_for(path: Path, given: TableConfig, *, quiet: bool = False) -> Embedders:
     """The user's backbones; for a state directory, by default those that its node was given."""
-    earlier = state_files.read_task(path).get("table", {}) if path.is_dir() else {}
+    earlier = {}
+    try:
+        earlier = state_files.read_task(path).get("table", {})
+    except StateError as error:  # the model pins its backbones, so it predicts the same without
+        log.warning("%s", error)
     kept = {key: earlier[key] for key in _BACKBONE_OPTIONS if key in earlier}
     values = kept | given.model_dump(exclude_defaults=True)
     return Embedders(

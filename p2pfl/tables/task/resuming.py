@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from p2pfl.tables.cells.editions import OF_0_3
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.history import RowHistory
 from p2pfl.tables.model.learner import ADOPTED
+from p2pfl.tables.model.memory import FILE as ROWS_FILE
 from p2pfl.tables.model.memory import RowMemory, load_memory
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.model.split import Split
@@ -184,9 +186,11 @@ def earlier_memory(state_dir: Path) -> RowMemory | None:
     Raises:
         StateError: a later release wrote it.
     """
-    if "table" not in (saved := _last_recipe(state_dir)):
-        return None
-    return load_memory(state_dir) or RowMemory(RowHistory(share=saved["table"].get("holdout")))
+    saved = _last_recipe(state_dir)
+    memory = load_memory(state_dir) if os.path.isfile(state_dir / ROWS_FILE) else None
+    if memory is not None or "table" not in saved:
+        return memory
+    return RowMemory(RowHistory(share=saved["table"].get("holdout")))
 
 
 def earlier_history(state_dir: Path) -> RowHistory | None:
