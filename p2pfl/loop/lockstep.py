@@ -163,7 +163,7 @@ class LockstepLoop:
         self._clock = thread.node.clock
         self._optimizers = [getattr(one, "optimizer", one) for one in share.optimizers]
         self._contract = learner.contract
-        self._round = RoundSteps(self._contract, _is_like_adam if share.adds_by_default else None)
+        self._round = RoundSteps(self._contract, adds_by_default=share.adds_by_default)
         self._start: Vector | None = None  # None while it is x
         self._steps = self._steps_due = 0
         self._began_at = 0.0
@@ -268,6 +268,7 @@ class LockstepLoop:
         with ExitStack() as afterwards:
             afterwards.callback(self._thread.stop)
             afterwards.callback(self._tell_of_leaving)
+            self._round.close()
             if stays:
                 self._finish()
             if sync and (stays or self.is_over):
