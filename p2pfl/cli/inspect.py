@@ -295,6 +295,7 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         yield from table_lines(
             [_member(member, status["neighbours"]) for member in status["members"]]
         )
+        yield from _training_lines(status)
     others = list(status["incompatible"].items())
     yield from (f"left out   {address}: {why}" for address, why in others[-_MAX_INCOMPATIBLE:])
     if len(others) > _MAX_INCOMPATIBLE:
@@ -305,6 +306,24 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     yield from (f"denied     {group_digits(node)}" for node in status["denied"])
     if status["faults"]:
         yield f"own faults {_counts(status['faults'])}"
+
+
+def _training_lines(status: Mapping[str, Any]) -> Iterator[str]:
+    """Set this node and its live members side by side, if any of those tells its figures."""
+    from p2pfl.dashboard.view import format_value, reports
+
+    columns = {"rate": "learning_rate", "loss": "loss", "update": "update_norm"}
+    alive = {member["node"] for member in status["members"] if member["status"] == "alive"}
+    others = [report for node, report in sorted(reports(status).items()) if node in alive]
+    if any(report.get(key) is not None for report in others for key in columns.values()):
+        yield ""
+        yield from table_lines(
+            [
+                {"training": f"{format_value(one.get('name'), 'text')} ({one['node'][:8]})"}
+                | {title: format_value(one.get(key), "number") for title, key in columns.items()}
+                for one in (status, *others)
+            ]
+        )
 
 
 def _member(member: Mapping[str, Any], neighbours: Sequence[str]) -> dict[str, str]:

@@ -55,7 +55,7 @@ class TrainConfig(WithAuto):
     )
     share_schedule: bool = Field(
         True,
-        description="tell peers how far the learning rate has decayed, so that momentum and "
+        description="tell peers the learning rate and its decay, so that momentum and "
         "correction follow a schedule, and a rate near zero counts as absence",
     )
     share_moments: bool = Field(

@@ -30,6 +30,7 @@ from p2pfl.lockstep import wording
 from p2pfl.lockstep.links import TICK_S, RoundLinks
 from p2pfl.lockstep.rules import coding
 from p2pfl.lockstep.rules.arithmetic import factors
+from p2pfl.lockstep.rules.comparison import Comparison
 from p2pfl.lockstep.rules.ending import Ending
 from p2pfl.lockstep.rules.notes import SETTINGS_BYTES_MAX, Note, Position, Term, Update
 from p2pfl.lockstep.rules.rounds import Add, Rounds, Take
@@ -79,6 +80,7 @@ class Member:
     seal: Seal | None = None
     has_given_up: bool = False
     _is_loop_waiting: bool = False
+    _comparison: Comparison = field(default_factory=Comparison)
     _checked: set[bytes] = field(default_factory=set)
     _evaluations: dict[bytes, Evaluation] = field(default_factory=dict)
     _private_before_absence: State = field(default_factory=dict)
@@ -124,6 +126,7 @@ class Member:
             digest = self.links.blobs.hold(data)
             self._checked.add(digest)
             update = Update(digest, data.size, steps, rates, not rounds.has_skipped)
+            self.progress.round_norm = coding.norm(self.learner.layout, data)
         rounds.state(offer=update)
         self.state.count_steps(steps, now - self.progress.last_cycle_at)
         self.progress.record_cycle(steps, loss, seconds, now)
@@ -343,6 +346,10 @@ class Member:
             data = blobs.get(term.update.digest)
             assert data is not None
             updates.append(coding.Weighted(data, trained, statistics))
+        norms = [coding.norm(self.learner.layout, update.data) for update in updates]
+        for text in self._comparison.on_round(own.plan, terms, norms):
+            self.progress.warnings.append(text)
+            self._warn(text)
         is_complete = sum(not term.is_stand_in for term in terms) == len(own.plan.seats)
         is_first_absence = rounds.absences.before is None
         if not is_complete and is_first_absence and self.provenance().is_shared:

@@ -314,8 +314,10 @@ class LockstepLoop:
             return
         self.steps_left -= 1
         self._steps += 1
+        self._learner.schedule.on_steps(1, self._contract.learning_rate())
         if self._steps < self._steps_due:
             return
+        self._learner.schedule.on_update()
         seconds = self._clock() - self._began_at
         if not self._own.position.round:
             self._describe_model()  # a model may complete its configuration in its first step

@@ -22,6 +22,8 @@ from p2pfl.loop.learner import LoopLearner
 from p2pfl.node import Node
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, pack_json, unpack_json
+from p2pfl.support.text import printable
+from p2pfl.support.units import list_text
 
 log = logging.getLogger(__name__)
 
@@ -33,6 +35,9 @@ _RELATED_COSINE = 0.5
 _FAR = 0.5
 """A model at this share of another's norm is unrelated to it, and their average is neither."""
 _LEAD = 20
+_NAMES_SHOWN = 4
+_HEAD_START = 100
+"""A peer with fewer steps has merely begun the same run a moment earlier."""
 
 
 class LoopStart:
@@ -48,6 +53,8 @@ class LoopStart:
         self._age = age
         self._watched_norm: float | None = None
         self._where = ""
+        self._is_new_run = False
+        self._harmless_age = 0
 
     def choose(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint | None:
         """Return what the node starts from, given its checkpoint; None is the model at age 0."""
@@ -60,6 +67,7 @@ class LoopStart:
             known, first = unpack_json(saved.learner[LOOP_STARTS])
         digests = [*(other for other in known if other != digest), digest]
         self._learner.notes = {LOOP_STARTS: pack_json([digests[-_STARTS_KEPT:], first])}
+        is_first = digest in known and _sample(own).tolist() == first
         is_untrained = looks_untrained(layout, own)
         if saved is not None and self._resume is not False:
             if self._resume or is_untrained or digest in known or np.allclose(own, saved.weights):
@@ -76,7 +84,8 @@ class LoopStart:
                     saved.age,
                 )
                 return saved
-        start = self._own_start(own, saved, models)
+        start = self._own_start(own, saved, models, is_repeated=is_first)
+        self._is_new_run = self._resume is False and not start.age
         if saved is not None and saved.age:
             provenance = saved.provenance if saved.provenance.at else Provenance(0.0, saved.age)
             where = _keep(models, replace(saved, provenance=provenance))
@@ -92,6 +101,9 @@ class LoopStart:
             self._where = _keep(
                 models, replace(start, learner=self._learner.state_without_moments())
             )
+        elif self._is_new_run:
+            self._watched_norm = math.sqrt(squared(own))
+            self._harmless_age = min(saved.age // 2, _HEAD_START) if saved else _HEAD_START
         return start if saved is not None or start.age else None
 
     def choose_for_lockstep(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint:
@@ -110,12 +122,18 @@ class LoopStart:
             _keep(models, saved if at else replace(saved, provenance=Provenance(0.0, saved.age)))
         return replace(start, own_steps=saved.own_steps, cycles=saved.cycles, peers=saved.peers)
 
-    def _own_start(self, own: Vector, saved: Checkpoint | None, models: KeptModels) -> Checkpoint:
-        """The model's weights as a checkpoint; it inherits the history that it continues."""
+    def _own_start(
+        self, own: Vector, saved: Checkpoint | None, models: KeptModels, *, is_repeated: bool
+    ) -> Checkpoint:
+        """The model's weights as a checkpoint; it inherits the history that it continues.
+
+        Args:
+            is_repeated: the node's first run began from them too, so they continue nothing.
+        """
         provenance = Provenance(models.now(), self._age)
         last = next((model for model in models.listing().models if model.reason != BEST), None)
         is_related = saved is not None and are_related(self._learner.layout, own, saved.weights)
-        if last is not None and (self._age or is_related):
+        if last is not None and (self._age or (is_related and not is_repeated)):
             had_parted = last.reason == SHARED or last.provenance.steps_apart > 0
             provenance = replace(
                 provenance,
@@ -147,17 +165,29 @@ class LoopStart:
         if self._watched_norm is None or not (state.lineage or distance):
             return
         is_replaced = state.lineage > 0 and not node.recorder.counters.faults["training"]
-        if is_replaced or distance > _FAR * self._watched_norm:
-            what = "replaced by those" if is_replaced else "averaged with very different ones"
-            text = (
-                f"the weights that this program joined with were {what} of a peer (age "
-                f"{state.age}). If you had loaded them"
-                f"{self._where and f' (they are {self._where})'}, start the swarm from them with "
-                f"resume=False, age={_LEAD * max(state.age, 100)}, for one start"
-            )
-            log.warning("%s", text)
-            node.recorder.notice("replaced", text)
+        is_spoilt = is_replaced or distance > _FAR * self._watched_norm
         self._watched_norm = None
+        if not is_spoilt or state.age < self._harmless_age:
+            return
+        what = "replaced by those" if is_replaced else "averaged with very different ones"
+        names = sorted(printable(node.peers.peer(peer).name) for peer in node.peers.trainers())
+        company = f", trained by {list_text(names, _NAMES_SHOWN)}" if names else ""
+        text = (
+            f"the weights that this program joined with were {what} of a peer (age {state.age}"
+            f"{company})"
+        )
+        if self._is_new_run:
+            text += ". If this is another run, such as the next fold, give it its own swarm name"
+            node.progress.has_lost_start = True
+            node.progress.warnings.append(text)
+        if not self._harmless_age:
+            text += (
+                f". If you had loaded them{self._where and f' (they are {self._where})'}, start "
+                f"the swarm from them with resume=False, age={_LEAD * max(state.age, 100)}, for "
+                "one start"
+            )
+        log.warning("%s", text)
+        node.recorder.notice("replaced", text)
 
 
 def _sample(weights: Vector) -> Vector:

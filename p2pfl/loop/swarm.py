@@ -595,5 +595,7 @@ def _close_all(runtime: Runtime) -> None:
             swarm._close("error" if has_failed else "exit", sync=True)
         except OutOfMemoryError as error:
             log.error("the last steps may not be saved: %s", error)
+        except TaskError as refusal:
+            log.error("%s", refusal)
         except Exception:  # the loop may have died of a broken accelerator
             log.exception("the last steps could not be saved")

@@ -40,7 +40,7 @@ from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import ProofQueue, Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.result import Result, without_kept_models
-from p2pfl.node.status import describe, read_fields
+from p2pfl.node.status import describe, gossiped_fields
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.node.training.progress import Progress
@@ -315,7 +315,7 @@ class Node:
                 layout=self.layout.digest,
                 state=self.state,
                 clock=self.clock,
-                read_fields=lambda: read_fields(self),
+                read_fields=lambda: gossiped_fields(self),
                 is_live=self.peers.is_member,
                 relies_on_us=self.peers.reachability.relies_on_us,
             )

@@ -86,6 +86,8 @@ FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "cycles": lambda node: node.progress.cycles,
     "cycle_s": lambda node: node.state.cycle_s,
     "loss": lambda node: node.progress.loss,
+    "learning_rate": lambda node: node.progress.learning_rate,
+    "update_norm": lambda node: node.progress.update_norm,
     "accuracy": lambda node: node.progress.accuracy,
     "scored_model": lambda node: node.progress.scored_model if node.progress.evaluation else "",
     "own_accuracy": lambda node: node.progress.own_accuracy,
@@ -108,6 +110,19 @@ FIELDS: Mapping[str, Callable[[Components], Value]] = {
 def read_fields(node: Components) -> dict[str, Value]:
     """The present values of `FIELDS`."""
     return {key: read(node) for key, read in FIELDS.items()}
+
+
+def gossiped_fields(node: Components) -> dict[str, Value]:
+    """`read_fields`, and what only `core/mismatch.py` reads; a lockstep compares its rounds."""
+    fields, schedule = read_fields(node), node.learner.schedule
+    if (
+        fields["learning_rate"]
+        and schedule
+        and not schedule.is_rising
+        and node.mode.takes_exchanges
+    ):
+        fields |= {"peak_rate": schedule.peak, "optimizer": schedule.kind}
+    return fields | {"has_lost_start": node.progress.has_lost_start or None}
 
 
 def describe(node: Components) -> dict[str, Any]:
@@ -166,6 +181,7 @@ def describe(node: Components) -> dict[str, Any]:
             *node.responder.fault_models.warnings,
             *node.rpc.settings.warnings(node.peers.present()),
             *(shared.warnings if shared else ()),
+            *node.progress.warnings,
             *of_score.values(),
         ],
         "score_fell": int(FALL in of_score),

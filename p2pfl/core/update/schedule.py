@@ -74,7 +74,7 @@ class SharedSchedule:
         """The steps since the previous call have become an update."""
         peak = self.peak if self.kind in ("", self._next_kind) else 0.0
         self.rate, self.kind = self._mean, self._next_kind
-        self.peak, self.is_rising = max(peak, self.rate), self.rate > peak
+        self.peak, self.is_rising = max(peak, self.rate), self.rate > 1.001 * peak
         self._steps, self._mean = 0, 0.0
 
 

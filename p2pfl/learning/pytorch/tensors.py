@@ -38,7 +38,8 @@ class NamedTensors:
     def __getitem__(self, name: str) -> Tensor:
         if name in self._pinned:
             layer, attribute = self.places[name]
-            if (parameter := layer._parameters.get(attribute)) is not None:
+            own = layer._parameters  # that of a scripted module has no `get`
+            if attribute in own and (parameter := own[attribute]) is not None:
                 self._pinned[name] = parameter
             return self._pinned[name]
         # looked up each time: moving a module to a device replaces its buffers

@@ -28,6 +28,9 @@ _SCALE_MIN = 1e-30
 """Keeps products clear of the subnormal numbers, which some processors round to 0."""
 _SCALE_MAX = 1e12
 """No sum of such updates overflows."""
+_SAMPLED_BLOCKS = 1024
+_SQUARES = np.add.outer(*[np.arange(-8, 8, dtype=np.float32) ** 2] * 2).ravel()
+"""For each byte, the sum of the squares of its two values at a scale of 1."""
 
 
 class Weighted(NamedTuple):
@@ -96,6 +99,18 @@ def check(layout: Layout, data: Bytes) -> None:
     expected = scale_bytes + _BLOCK_BYTES * np.count_nonzero(scales)
     if data.size != expected:
         raise WireError(f"update has {data.size} bytes, expected {expected}")
+
+
+def norm(layout: Layout, data: Bytes) -> float:
+    """The l2 norm of a valid update; of a large one, from all scales and a sample of the codes."""
+    end = 4 * _block_count(layout)
+    scales = data[:end].view("<f4")
+    squares = scales[scales > 0].astype(np.float64) ** 2
+    if not squares.size:
+        return 0.0
+    every = -(-squares.size // _SAMPLED_BLOCKS)
+    of_codes = _SQUARES[data[end:].reshape(-1, _BLOCK_BYTES)[::every]].sum(axis=1)
+    return float(np.sqrt(squares.sum() * np.average(of_codes, weights=squares[::every])))
 
 
 def add(layout: Layout, x: Vector, updates: Sequence[Weighted]) -> Iterator[Vector]:

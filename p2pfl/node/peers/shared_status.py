@@ -13,6 +13,7 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.mismatch import in_statuses
 from p2pfl.core.parameters.sketch import BUCKETS, add_sketch, sketch_seed
 from p2pfl.core.replication.status import StatusGossip, consensus_distance, summary
 from p2pfl.core.topology import parse_rule
@@ -66,6 +67,7 @@ class SharedStatus:
         self._distance: float | None = None
         self._topology = f"{zlib.crc32(parse_rule(self.config.topology).text.encode()):08x}"
         self.warnings: list[str] = []
+        self._told: set[str] = set()
 
     def piggyback(self, to: str, body: Body) -> tuple[NodeStatus, ...]:
         """Return the states for a message to a member, refreshing our own if it is due."""
@@ -78,22 +80,23 @@ class SharedStatus:
             values["recent"] = [peer for peer, _ in recent]
             values["recent_ago_s"] = [max(now - at, 0.0) for _, at in recent]
             values["topology"] = self._topology
-            self._compare_topologies()
+            self._compare(values)
             self.gossip.write(values | self._sketch, now)
         if self.relies_on_us(to):
             return self.gossip.missed_by(to, now)
         return self.gossip.piggyback(to, now, brief=payload_of(body) is None)
 
-    def _compare_topologies(self) -> None:
-        ours = self._topology
-        if all(values.get("topology", ours) == ours for values in self.gossip.live()):
-            self.warnings = []
-        elif not self.warnings:
-            self.warnings = [
+    def _compare(self, own: dict[str, Value]) -> None:
+        _, *others = self.gossip.live()
+        found = in_statuses(own, others)
+        if any(values.get("topology", self._topology) != self._topology for values in others):
+            found["topology"] = (
                 "a member has another topology than this node, so the swarm follows neither; "
                 "give all the same --topology"
-            ]
-            log.warning("%s", self.warnings[0])
+            )
+        for key in sorted(found.keys() - self._told):
+            log.warning("%s", found[key])
+        self.warnings, self._told = list(found.values()), set(found)
 
     def on_exchange(self, peer: str, reply: Body | None) -> None:
         """Record a peer as a recent partner if the exchange transferred a model."""

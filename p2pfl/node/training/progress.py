@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pfl.config import NodeConfig
 from p2pfl.core import events
@@ -30,6 +30,9 @@ class Progress:
         scored_model: the name of the model that these two are of.
         own_accuracy: of the node's own model, while evaluations are of the one that users get.
         data_change: describes the latest change of the training data.
+        round_norm: the l2 norm of the latest update in a lockstep.
+        warnings: about what has gone into the model for good.
+        has_lost_start: a loop was to start from its own weights, and has got a peer's.
     """
 
     config: NodeConfig
@@ -46,11 +49,34 @@ class Progress:
     scored_model: str = ""
     own_accuracy: float | None = None
     data_change: str = ""
+    round_norm: float | None = None
+    warnings: list[str] = field(default_factory=list)
+    has_lost_start: bool = False
 
     @property
     def accuracy(self) -> float | None:
         """The accuracy of the newest evaluation that may be published."""
         return self.evaluation.accuracy if self.evaluation else None
+
+    @property
+    def learning_rate(self) -> float | None:
+        """That of the latest update; None if it is unknown or withheld."""
+        if not (self._tells_figures and self.config.train.share_schedule):
+            return None
+        if (schedule := self.learner.schedule) is not None:
+            return schedule.rate if schedule.kind else None
+        rate, peak = self.state.rule.schedule.rates or (0.0, 0.0)
+        return float(rate) if peak else None
+
+    @property
+    def update_norm(self) -> float | None:
+        """The l2 norm of the latest updates; None if it is unknown or withheld."""
+        norm = self.round_norm or float(self.state.distances.update_norm)
+        return norm if self._tells_figures and 0 < norm < math.inf else None
+
+    @property
+    def _tells_figures(self) -> bool:
+        return self.config.shares_stats and not self.config.privacy.is_on
 
     def record_cycle(self, steps: int, loss: float, seconds: float, now: float) -> None:
         """Count and publish a cycle that ended at `now`."""

@@ -139,3 +139,16 @@ def test_a_node_that_never_had_a_rate_is_idle_unless_its_peers_have_none_either(
     assert own.is_idle
     hear(own, after(peers_rate))
     assert own.is_idle == bool(peers_rate)
+
+
+@pytest.mark.parametrize(("rate", "is_idle"), [(0.01, False), (0.0005, True)])
+def test_a_peer_that_has_missed_its_peak_is_compared_by_its_rate(rate, is_idle):
+    rates = SharedSchedule()
+    rates.begin_anew("Adam")
+    rates.on_steps(5, 0.01)
+    rates.on_update()
+    own, resumed = after(1), Schedule(rates, is_shared=True)
+    divisor(resumed, 0.01)
+    hear(own, resumed)
+    divisor(own, rate)
+    assert own.is_idle == is_idle

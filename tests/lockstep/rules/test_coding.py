@@ -34,6 +34,7 @@ def test_a_value_is_off_by_at_most_a_fourteenth_of_the_largest_in_its_array(dens
         bound = 1.0001 * np.abs(ours).max(initial=0) / 14
         assert (np.abs(LAYOUT.views(x)[name] - ours) <= bound).all()
     assert not x[delta == 0].any()
+    assert coding.norm(LAYOUT, data) == pytest.approx(np.linalg.norm(x), rel=0.02)
     assert (data.size == coding.nbytes_max(LAYOUT)) == (density == 1)
 
 

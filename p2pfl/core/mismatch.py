@@ -1,0 +1,72 @@
+"""Finds members that do not seem to mean the same run, by what each states of its training.
+
+Each finding is a warning under a key that stays the same while its figures change. None changes
+the training: the members may well mean it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from p2pfl.support.text import printable
+
+_RATE_RATIO = 9.0
+"""Just below a slip by one digit."""
+_UPDATE_RATIO = 25.0
+"""Unequal data alone make the updates of SGD several times as long."""
+
+
+class Rate(NamedTuple):
+    """A member's learning rate, and the highest that it has had; it is not warming up."""
+
+    name: str
+    now: float
+    peak: float
+
+
+def unequal_rates(rates: Sequence[Rate]) -> dict[str, str]:
+    """Both figures must differ: schedules may be out of step, and a restart may miss the peak."""
+    moving = sorted((one for one in rates if one.now > 0), key=lambda one: (one.peak, one.name))
+    if not moving:
+        return {}
+    low, high = moving[0], moving[-1]
+    if high.peak < _RATE_RATIO * low.peak or high.now < _RATE_RATIO * low.now:
+        return {}
+    return {
+        "rate": f"{high.name} trains at a learning rate of {high.now:.3g} and {low.name} at "
+        f"{low.now:.3g}, which may spoil the model of all; give all members the same rate"
+    }
+
+
+def unequal_updates(lengths: Sequence[tuple[float, str]]) -> dict[str, str]:
+    """Compare the lengths of the members' updates from one model, each divided by its rates."""
+    moving = sorted(one for one in lengths if one[0] > 0)
+    if not moving or moving[-1][0] < _UPDATE_RATIO * moving[0][0]:
+        return {}
+    (short, of_short), (long, of_long) = moving[0], moving[-1]
+    return {
+        "update": f"the updates of {of_long} are {long / short:.0f} times as long as those of "
+        f"{of_short}, which may spoil the model of all; check that both scale their data and "
+        "their loss alike, and train the same layers"
+    }
+
+
+def in_statuses(own: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """Compare gossiped states, whose values may have any type."""
+    found = {}
+    by_optimizer = defaultdict(list)
+    for state in (own, *others):
+        name = printable(str(state.get("name")))
+        now, peak = state.get("learning_rate"), state.get("peak_rate")
+        if isinstance(now, float) and isinstance(peak, float):
+            by_optimizer[str(state.get("optimizer"))].append(Rate(name, now, peak))
+        if state.get("has_lost_start") is True and state is not own:
+            found["start"] = (
+                f"{name} has joined with resume=False, but has got the model of the run that is "
+                "going on here; if it means another run, give each run its own swarm name"
+            )
+    for rates in by_optimizer.values():
+        found |= unequal_rates(rates)
+    return found

@@ -1,0 +1,358 @@
+"""The four assumptions of docs/training-loop.md: each is followed, or the user is told."""
+
+import copy
+import gc
+import weakref
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import prune
+from torch.optim.lr_scheduler import MultiStepLR
+
+from p2pfl.cli.inspect import format_status
+from p2pfl.config import DeviceConfig
+from p2pfl.errors import TaskError
+from tests.loop import habits
+from tests.loop.habits import ITEMS, LABELS, RATE, Run
+from tests.loop.lockstep import loop
+from tests.loop.programs import join, polling, virtually
+from tests.loop.test_contract import callback_of, lightning_net, lightning_trainer
+from tests.loop.test_lockstep import EAST, Slope
+
+pytestmark = pytest.mark.slow
+LOCKSTEP = {"members": 2, "steps": 100}
+both_modes = pytest.mark.parametrize("options", [{}, LOCKSTEP], ids=["gossip", "lockstep"])
+
+
+def alone(loops, run=None, **options):
+    run = run or Run()
+    loops.use("a")
+    run.join(0, **options)
+    return run
+
+
+def rates(run):
+    run.swarm.sync()
+    return run.swarm._state.rule.schedule.rates
+
+
+# --- what trains is what was joined -------------------------------------------------------------
+
+
+def with_masters(run):
+    pairs = [(one, one.detach().double()) for one in run.model.parameters()]
+    run.optimizer = torch.optim.Adam([master for _, master in pairs], RATE)
+
+    def step():
+        run.backward()
+        for one, master in pairs:
+            master.grad = one.grad.double()
+        run.optimizer.step()
+        for one, master in pairs:
+            one.data.copy_(master)
+
+    run.step = step
+
+
+def prunes_for_a_while(run):
+    prune.identity(run.model[0], "weight")
+    run.train(90)
+    prune.remove(run.model[0], "weight")
+    run.train(10)
+
+
+def unfreezes(run):
+    run.model[:2].requires_grad_(False)
+    run.train(20)
+    run.model.requires_grad_(True)
+    run.train(80)
+
+
+@both_modes
+@pytest.mark.parametrize("habit", [with_masters, prunes_for_a_while, unfreezes])
+def test_each_member_learns_the_items_of_the_other(loops, caplog, options, habit):
+    def program(items):
+        run = Run(items)
+        if habit is with_masters:
+            habit(run)
+        with run.join(**options):
+            run.train(100) if habit is with_masters else habit(run)
+        return run.accuracy()
+
+    assert min(loops.together(a=partial(program, ITEMS[:12]), b=partial(program, ITEMS[12:]))) > 0.9
+    assert "not shared" not in caplog.text
+
+
+def resizes(run):
+    run.model[0].weight.data = run.model[0].weight.data.repeat(2, 1)
+
+
+def fixes_a_bias(run):
+    bias = run.model[1]._parameters.pop("bias")
+    run.model[1].bias = bias.detach()
+
+
+@pytest.mark.parametrize("options", [{}, LOCKSTEP | {"members": 1}])
+@pytest.mark.parametrize(
+    ("habit", "text"),
+    [
+        (resizes, r"'0.weight' has shape \(48, 8\), but was joined with \(24, 8\)"),
+        (fixes_a_bias, "'1.bias' is no longer a parameter"),
+        (habits.splits_a_weight, "is new since the node started"),
+    ],
+)
+@virtually
+def test_a_refusal_leaves_the_training_in_the_model_and_on_the_disk(loops, options, habit, text):
+    run = alone(loops, **options)
+    run.train(40)
+    run.swarm.sync()
+    habit(run)
+    with pytest.raises(TaskError, match=text):
+        [run.swarm.step() for _ in polling(lambda: False)]
+    assert not run.swarm.is_running
+    assert run.accuracy() > 0.9
+    assert loops.host("a").disk.checkpoint().saved.age >= 40
+
+
+class Anchored(torch.optim.SGD):
+    def step(self):
+        for one in self.param_groups[0]["params"]:
+            one.data.copy_(self.state[one].setdefault("own", one.data.clone()).sub_(one.grad / 9))
+
+
+def trains_more(run):
+    run.optimizer.add_param_group({"params": [nn.Parameter(torch.ones(7))]})
+
+
+def trains_a_copy(run):
+    run.model, run.optimizer = copy.deepcopy((run.model, run.optimizer))
+
+
+@pytest.mark.parametrize(
+    ("habit", "text"),
+    [
+        (trains_more, "outside the joined model, such as one of shape (7,)"),
+        (trains_a_copy, "have not moved in 128 steps"),
+        (lambda run: setattr(run, "optimizer", Anchored(run.model.parameters())), "its own copy"),
+        (lambda run: setattr(run.model, "gain", nn.Parameter(torch.ones(1))), "gain is new"),
+    ],
+)
+@virtually
+def test_what_is_not_shared_gets_one_warning(loops, caplog, habit, text):
+    run = alone(loops)
+    run.train(10)
+    habit(run)
+    run.train(140)
+    assert [text in message for message in caplog.messages] == [True]
+
+
+@virtually
+def test_no_optimizer_of_torch_gets_a_warning_or_is_kept_alive(loops, caplog):
+    run, made = alone(loops), []
+    habits.uses_a_closure(run)
+    names = "Adadelta Adafactor Adagrad Adamax AdamW ASGD NAdam RAdam RMSprop Rprop SGD LBFGS"
+    for name in names.split():
+        run.optimizer = getattr(torch.optim, name)(run.model.parameters())
+        made.append(weakref.ref(run.optimizer))
+        run.train(2)
+    run.swarm.close()
+    gc.collect()
+    assert not caplog.messages
+    assert not any(one() for one in made[:-1])
+    assert not run.optimizer._optimizer_step_pre_hooks
+
+
+def test_a_schedule_free_optimizer_is_refused_before_it_trains(tmp_path):
+    run = Run()
+    run.optimizer.param_groups[0]["train_mode"] = False
+    with pytest.raises(TaskError, match="second copy of the weights"):
+        run.join(state_dir=tmp_path, bind="127.0.0.1", mdns=False)
+
+
+# --- the rate is that of the steps --------------------------------------------------------------
+
+
+@pytest.mark.parametrize("host", ["a", "new"])
+@virtually
+def test_a_resumed_schedule_has_its_peak_from_the_node_or_else_from_the_scheduler(loops, host):
+    run = alone(loops)
+    if host == "new":
+        MultiStepLR(run.optimizer, [])
+    for rate in (RATE, RATE / 50):
+        run.optimizer.param_groups[0]["lr"] = rate
+        run.train(10)
+        run.swarm.sync()
+    run.swarm.close()
+    loops.use(host)
+    run.join(0, resume=False, age=20)
+    run.train(5)
+    assert rates(run) == pytest.approx((RATE / 50, RATE))
+
+
+@virtually
+def test_another_kind_of_optimizer_has_a_peak_of_its_own(loops):
+    run = alone(loops)
+    run.train(10)
+    run.optimizer = torch.optim.RMSprop(run.model.parameters(), 1e-4)
+    run.train(10)
+    assert rates(run) == pytest.approx((1e-4, 1e-4))
+
+
+@virtually
+def test_a_few_values_at_a_constant_rate_hide_no_decay(loops):
+    run = Run()
+    run.model.gain = nn.Parameter(torch.ones(1))
+    gain, *others = run.model.parameters()
+    run.optimizer = torch.optim.Adam([{"params": others, "lr": 0}, {"params": [gain]}], RATE)
+    alone(loops, run).train(5)
+    assert 0 < rates(run)[0] < RATE / 10
+
+
+@virtually
+def test_weights_that_move_by_hand_count_as_training(loops):
+    run = alone(loops)
+    run.train(10)
+    run.optimizer.param_groups[0]["lr"] = 0
+    run.train(10)
+    run.step = lambda: run.model[1].bias.data.add_(0.01).sum()
+    run.train(20)
+    run.swarm.sync()
+    run.train(5)
+    assert rates(run) == pytest.approx((RATE, RATE))
+
+
+# --- only steps are added -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("evaluates", [False, True])
+def test_an_edit_is_averaged_while_the_steps_of_other_parameters_are_added(loops, evaluates):
+    def edit(step, model, swarm):
+        if step == 1:
+            model.ballast.data[7] = 1
+        if evaluates:
+            swarm.sync()
+
+    program = partial(loop, EAST, model=Slope, after_step=edit)
+    first, _ = loops.together(a=program(20), b=program(8))
+    assert first.model.ballast[7].item() == pytest.approx(1)
+    assert first.model.w[0].item() == pytest.approx(28 * 0.05)
+
+
+def test_a_bound_that_a_hook_of_the_optimizer_keeps_holds_in_the_result(loops):
+    def clamping(values):
+        weights, _ = values
+        optimizer = torch.optim.Adam([weights], 0.05)
+        optimizer.register_step_post_hook(lambda *_: weights.data.clamp_(max=0.2))
+        return optimizer
+
+    program = loop(EAST, 5, model=Slope, optimizer=clamping)
+    assert loops.together(a=program, b=program)[0].model.w[0].item() == pytest.approx(0.2)
+
+
+def test_what_a_forward_pass_edits_inside_lightnings_step_is_averaged(loops, tmp_path):
+    def fit(name):
+        callback, net = callback_of("lightning", members=3), lightning_net()
+        net.rows = nn.Embedding.from_pretrained(torch.ones(24, 6), freeze=False, max_norm=1)
+        net.forward = lambda: {"loss": nn.functional.cross_entropy(net.rows(ITEMS), LABELS)}
+        net.configure_optimizers = lambda: torch.optim.Adam(net.parameters(), 0.01)
+        data = torch.utils.data.DataLoader([0] * 5)
+        lightning_trainer(tmp_path / name, [callback]).fit(net, data)
+        return net.rows.weight.norm(dim=1).max().item()
+
+    assert max(loops.together(**{name: partial(fit, name) for name in "abc"})) < 1.1
+
+
+@pytest.mark.parametrize(
+    ("takes_turns", "beta", "adds", "factor"),
+    [(False, 0.9, None, 2), (True, 0.9, None, 1), (False, 0.5, None, 1), (True, 0.5, True, 2)],
+)
+def test_by_default_the_steps_of_a_game_are_averaged(loops, takes_turns, beta, adds, factor):
+    def program():
+        players = nn.ParameterList([torch.zeros(1), torch.zeros(1)])
+        optimizers = [torch.optim.Adam([one], 0.1, (beta, 0.999)) for one in players]
+        with join(players, optimizers, members=2, steps=10, add_updates=adds) as swarm:
+            for _ in range(10):
+                for optimizer in optimizers:
+                    if takes_turns or optimizer is optimizers[0]:
+                        players.zero_grad()
+                        (-sum(players)).backward()
+                    optimizer.step()
+                swarm.step()
+        return [one.item() for one in players]
+
+    assert loops.together(a=program, b=program)[0] == pytest.approx([factor] * 2, rel=0.05)
+
+
+# --- all members mean the same run --------------------------------------------------------------
+
+
+def status_after(run, options):
+    with run.join(**options) as swarm:
+        run.train(90)
+        status = swarm.status()
+        run.train(10)
+    return status
+
+
+def statuses(loops, options, **runs):
+    for name in runs:
+        loops.host(name, 0.05)
+    return loops.together(**{n: partial(status_after, run, options) for n, run in runs.items()})
+
+
+@both_modes
+def test_every_member_names_a_mistyped_rate_and_shows_all_side_by_side(loops, caplog, options):
+    text = "b trains at a learning rate of 0.2 and a at 0.02"
+    for status in statuses(loops, options, a=Run(), b=Run(rate=10 * RATE)):
+        assert text in status["warnings"][0]
+        head, *rows = (line.split() for line in format_status(status).split("\n\n")[2].splitlines())
+        assert head == ["training", "rate", "loss", "update"]
+        assert {row[0]: row[2] for row in rows[:2]} == {"a": "0.02", "b": "0.2"}
+        assert all(float(row[4]) > 0 for row in rows[:2])
+    assert caplog.text.count(text) == 2
+
+
+@both_modes
+@pytest.mark.parametrize("level", [lambda step: step / 1000, lambda step: 0.9**step])
+def test_a_schedule_that_is_out_of_step_is_no_mistake(loops, caplog, options, level):
+    run = Run()
+    run.after_steps.append(torch.optim.lr_scheduler.LambdaLR(run.optimizer, level).step)
+    statuses(loops, options, a=Run(), b=run)
+    assert "may spoil" not in caplog.text
+
+
+def test_every_member_of_a_lockstep_names_one_whose_loss_has_another_scale(loops, caplog):
+    loops.together(a=loop(EAST, model=Slope), b=loop([64.0, 0.0], model=Slope))
+    assert caplog.text.count("the updates of b are 64 times as long as those of a") == 2
+
+
+@pytest.mark.parametrize(
+    ("keys", "told"),
+    [
+        ({}, [True, True]),
+        ({"train": {"share_schedule": False}}, [False, True]),
+        ({"table": {"share_stats": False}}, [False, False]),
+        ({"privacy": {"epsilon": 3}}, [False, False]),
+    ],
+)
+@virtually
+def test_the_rate_and_the_size_of_updates_can_be_withheld(loops, keys, told):
+    run = alone(loops)
+    run.train(5)
+    run.swarm.sync()
+    progress = replace(loops.host("a").node.progress, config=DeviceConfig(task="rows.csv", **keys))
+    assert [one is not None for one in (progress.learning_rate, progress.update_norm)] == told
+
+
+def test_both_sites_say_that_the_next_fold_has_got_the_last_folds_model(loops, caplog):
+    def folds(*lengths):
+        for steps in lengths:
+            with (run := Run()).join(resume=False):
+                run.train(steps)
+
+    loops.together(a=partial(folds, 60, 200), b=partial(folds, 300))
+    assert caplog.text.count("trained by b). If this is another run, such as the next fold") == 1
+    assert caplog.text.count("a has joined with resume=False, but has got the model") == 1
