@@ -110,6 +110,7 @@ class Member:
             position=Position(0, steps_of(self.state.age), model),
             adds=adds,
             can_fall_back=True,
+            averages_edits=True,
         )
         wait_s = 60 * config.stop.wait_minutes
         self.rounds = Rounds(own, self.links.blobs, model_bytes=self.state.x.nbytes, wait_s=wait_s)
@@ -133,6 +134,13 @@ class Member:
         self._let_wait()
         if data is not None:
             self._share_moments(data)
+
+    async def on_edits(self) -> None:
+        """The loop has changes that must be averaged; warn of members that would add theirs."""
+        names = [note.name for note in self._rounds.holders() if note and not note.averages_edits]
+        if names and (text := wording.adding_edits(names)) not in self.progress.warnings:
+            self.progress.warnings.append(text)
+            self._warn(text)
 
     async def finish(self) -> None:
         """The loop takes no more steps."""

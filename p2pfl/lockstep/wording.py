@@ -101,6 +101,15 @@ def too_many(rounds: Rounds, unseated: Sequence[Note]) -> str:
     )
 
 
+def adding_edits(names: list[str]) -> str:
+    """Warn of members whose release takes every change for a step."""
+    return (
+        "this loop makes changes that must be averaged, such as a clamp, a rollback or the steps "
+        f"of a GAN, but the older p2pfl of {', '.join(names)} adds them up, which may spoil the "
+        "model; upgrade it there, or give all members add_updates=False"
+    )
+
+
 def lopsided(plan: Plan) -> str:
     """The warning that the members' steps differ too much."""
     least, *_, most = sorted(plan.seats, key=lambda seat: seat.steps)

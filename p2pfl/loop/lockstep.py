@@ -399,8 +399,10 @@ class LockstepLoop:
 
     def _encode(self) -> Bytes | None:
         start = self._thread.state.x if self._start is None else self._start
+        if (shares := self._round.shares()) and self._share.add_updates:
+            self._thread.call(self._member.on_edits)
         try:
-            data = coding.encode(self._weights.layout, self._arrays(), start, self._round.shares())
+            data = coding.encode(self._weights.layout, self._arrays(), start, shares)
             self._learner.after_round()
         except LearnerError as error:
             from p2pfl.loop.optimizers import LoopOptimizers
