@@ -7,6 +7,7 @@ simulator an in-memory network, a virtual clock and a modelled compute time.
 from __future__ import annotations
 
 import json
+from asyncio import Future
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field, replace
@@ -18,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.codecs import Bytes
+from p2pfl.core.cycle.cues import Cues
 from p2pfl.core.events import Event
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
@@ -57,6 +59,7 @@ class Update:
         loss: mean training loss over these steps; NaN if it is not known.
         learning_rate: eta, needed to convert movement into momentum.
         movement: stands for an empty `delta`, if a loop lets the node read its model instead.
+        pushed: the multiple of the momentum that was subtracted, if not `learning_rate` x `steps`.
     """
 
     delta: Vector
@@ -64,6 +67,7 @@ class Update:
     loss: float
     learning_rate: float
     movement: Movement | None = None
+    pushed: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +198,8 @@ class Learner(Protocol):
             momentum as `Halves`, and keeps no reference to its weights, which are the node's base.
         lends_model: its loop's weights are float32 on the CPU, so a lean node reads them in place.
         has_private: the model has values of its own, so equal weights give unequal models.
+        cues: let it end a cycle when a peer calls, and take flows in between two steps. Without
+            them, both have to wait for the end of `step`.
         moments: shares the second moments of its optimizer, if that has some.
         schedule: is told its learning rates, if its updates do not state their true mean.
         examiner: of models that are sealed; without one they are only evaluated.
@@ -214,6 +220,7 @@ class Learner(Protocol):
     is_lean: bool = False
     lends_model: bool = False
     has_private: bool = False
+    cues: Cues | None = None
     moments: SharedMoments | None = None
     schedule: SharedSchedule | None = None
     examiner: Examiner | None = None
@@ -296,6 +303,11 @@ class Wrapper:
         """See `Learner`; a wrapper with a `step` of its own may expect plain arrays."""
         return not hasattr(type(self), "step") and getattr(self._inner, "is_lean", False)
 
+    @property
+    def cues(self) -> Cues | None:
+        """See `Learner`; a wrapper with a `step` of its own may pass other weights on."""
+        return None if hasattr(type(self), "step") else getattr(self._inner, "cues", None)
+
     def __getattr__(self, name: str) -> Any:
         if hasattr(self._inner, name):
             return getattr(self._inner, name)
@@ -371,6 +383,15 @@ class Service(Protocol):
     def status(self) -> dict[str, Any]:
         """Return the node's public status as JSON values."""
         ...
+
+
+def held(service: Service, packet: Packet) -> Future[None] | None:
+    """Return what a transport awaits between `admit` and `handle`, if anything.
+
+    A node's service lets an exchange wait briefly for its learner's latest steps.
+    """
+    hold: Callable[[Packet], Future[None] | None] | None = getattr(service, "hold", None)
+    return None if hold is None else hold(packet)
 
 
 def _no_pause() -> float:

@@ -179,6 +179,7 @@ async def assemble(
             first_seq=secrets.randbits(31) * SEQS_PER_INCARNATION,
             home=str(path / IDENTITY),
             queued_s=system.queued_s,
+            cpu_clock=time.thread_time,
         )
         disk.saved = None  # or its arrays would live as long as the node
         stack.callback(_remember_data, node, role, path, node.state.own_steps)

@@ -32,6 +32,20 @@ Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 age = fields.count_to(53)
 
 
+GAIN = 1.5
+"""By which releases up to 0.7 lengthened the updates of large loops."""
+
+
+def beside_gain(beta: float) -> float:
+    """The beta that went with `GAIN`."""
+    return max(2 * beta - 1, 0.0)
+
+
+def can_mix_midway(_: object) -> bool:
+    """`GossipState.can_mix_midway`: no cycle is taken in halves."""
+    return False
+
+
 def no_peer(_: object) -> None:
     """`Fault.peer`: every fault is the node's own; what concerns a peer is a `Notice`."""
 

@@ -65,7 +65,6 @@ MOVED: dict[str, str] = {
     **_moved("learning.pytorch", "learning.simulated", "stack"),
     **_moved("learning", "learning.private", "private_data generators inversion"),
     **_moved("learning", "learning.data", "batches scaling workers"),
-    **_moved("learning", "loop", "hand_over_pace"),
     **_moved("", "build", "without_data"),
     **_moved("lan", "node", "model_change"),
     **_moved("", "tables", "analytics readers"),
@@ -215,7 +214,7 @@ SUCCESSORS: Mapping[str, str] = {
 NAMES: Mapping[str, Mapping[str, str]] = {
     "p2pfl.config": _from("config", CourtesyConfig="ThrottleConfig", FiguresConfig="StatusConfig"),
     "p2pfl.core.events": _from("core.events", Measured="Evaluated"),
-    "p2pfl.core.update.momentum": _from("core.update.gain", "GAIN beside_gain"),
+    "p2pfl.core.update.momentum": _from("compat.adapters", "GAIN beside_gain"),
     "p2pfl.lan.discovery.mdns": _from("lan.discovery.announcement", "incompatibility keyed_name"),
     "p2pfl.core.wire.fields": {
         **_from("core.wire.fields", shown="brief_repr"),
@@ -268,6 +267,7 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
     "core.events:Fault": {"peer": "compat.adapters:no_peer"},
     "core.events:Started": {"run": "swarm"},
     "core.limits:StepController": {"took": "record_cycle"},
+    "core.exchange.exchange:GossipState": {"can_mix_midway": "compat.adapters:can_mix_midway"},
     "core.membership.membership:Membership": {
         "heard": "on_message",
         "failed": "on_failure",

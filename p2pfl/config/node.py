@@ -184,10 +184,16 @@ class NodeConfig(Frozen):
 
     @property
     def tells_samples(self) -> bool:
-        """Whether peers learn the number of samples, by which they weight their own updates."""
+        """Whether peers learn the number of samples, by which members are weighted."""
         return self.train.weighting != "equal" and not self._is_guarded
 
     @property
     def weighting(self) -> str:
         """The rule of weighting by data, as it is used."""
         return self.train.weighting if self._allows("weighting") else "equal"
+
+    @property
+    def uses_masses(self) -> bool:
+        """Whether the average is weighted, as long as all members agree, and not the updates."""
+        is_auto = self.train.is_auto("weighting") and self._allows("weighting")
+        return is_auto or self.weighting == "rows"

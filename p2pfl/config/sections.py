@@ -23,6 +23,7 @@ class TrainConfig(WithAuto):
 
     AUTO_KEYS = (
         "cycle_target_s",
+        "steps_max",
         "momentum",
         "drift_correction",
         "share_schedule",
@@ -33,13 +34,15 @@ class TrainConfig(WithAuto):
     cycle_target_s: Positive = Field(
         0.1,
         description="a cycle aims at this much training time; local steps K adapt to it. auto: "
-        "0.1, and more with a large model",
+        "0.1, or `cycle_min_s` for a loop, and more where exchanges are costly",
     )
     cycle_min_s: NonNegative = Field(
         0.1, description="a shorter cycle waits, so that a small model does not flood the LAN"
     )
     steps_max: Count = Field(
-        20, description="upper bound of K; more local steps drift apart on non-IID data"
+        20,
+        description="upper bound of K; more local steps drift apart on non-IID data. auto: 20, "
+        "and none for a loop",
     )
     momentum: float = Field(
         0.9,
@@ -66,10 +69,10 @@ class TrainConfig(WithAuto):
         2.0,
         description="shortest pause between evaluations; slow ones wait longer, up to an hour",
     )
-    weighting: Literal["equal", "linear", "sqrt"] = Field(
+    weighting: Literal["equal", "linear", "sqrt", "rows"] = Field(
         "linear",
-        description="share of its own update that a node applies, from 0.1 to 1, by r = its "
-        "samples / the mean: linear (2 r), sqrt, or equal (1). auto: linear",
+        description="how much a member's data count: by its rows, or equal. auto: by the root of "
+        "its rows. With linear and sqrt, a node with few rows shortens its updates instead",
     )
     rest_s: NonNegative = Field(
         120.0,
@@ -102,9 +105,8 @@ class GossipConfig(WithAuto):
     max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
     exchanges_per_cycle: Count = Field(
         2,
-        description="exchanges started after each cycle. auto: 2, and 1 on a busy processor; with "
-        "a small model, a fast link and over 10 steps, the first of the two starts halfway. "
-        "`random-S` has S",
+        description="exchanges started after each cycle. auto: 2, or 1 where the pace affords no "
+        "more or there is only one neighbour. `random-S` has S",
     )
     fresh_cycles: Positive = Field(
         1.0,

@@ -12,7 +12,6 @@ Time is the argument `now`, by this node's clock. Every table keyed by untrusted
 from __future__ import annotations
 
 import math
-from collections import deque
 from typing import TypeVar
 
 from p2pfl.config import NodeConfig, TrainConfig
@@ -165,15 +164,6 @@ class ContactBackoff:
 # --- pace -----------------------------------------------------------------------------------------
 
 
-CYCLE_PER_UPDATE = 25
-"""A cycle's copies and exchanges take about five times as long as adding its update, and should
-take a fifth of the time of its steps."""
-UPDATE_STEPS = 10
-"""A cycle of more steps is worth two updates, with an exchange after each."""
-_UPDATES_KEPT = 3
-"""The shortest of them counts: fresh memory and busy moments only ever make one longer."""
-
-
 class StepController:
     """Chooses the local steps per cycle so that cycles take similar time on unequal devices.
 
@@ -181,9 +171,8 @@ class StepController:
     takes fewer steps a cycle instead of ten times as long, and its model stays fresh. It begins
     with a single step, to measure.
 
-    Unless T_target is set, it grows with what a cycle costs besides its steps, as it does with a
-    large model. Waiting for a shared processor is no part of T_step: shorter cycles would only
-    add to the load.
+    Attributes:
+        target_s: T_target, which the node's pace sets.
     """
 
     def __init__(self, config: TrainConfig) -> None:
@@ -191,15 +180,14 @@ class StepController:
         self._step_s: float | None = None
         self._is_cold = True
         self._stalls = StallFilter()
-        self._updates_s = deque[float](maxlen=_UPDATES_KEPT)
-        self._target_s = config.cycle_target_s
+        self.target_s = config.cycle_target_s
 
     @property
     def steps(self) -> int:
         """K for the coming cycle."""
         if self._step_s is None:
             return 1
-        fitting = self._target_s / max(self._step_s, 1e-9)
+        fitting = self.target_s / max(self._step_s, 1e-9)
         return int(min(max(round(fitting), 1), self._config.steps_max))
 
     def record_cycle(self, steps: int, seconds: float) -> None:
@@ -210,11 +198,7 @@ class StepController:
         self._step_s = self._stalls.smoothed(mean_s, step_s, share=0.3)
 
     def record_update(self, seconds: float) -> None:
-        """Record how long an update took to be added to the model."""
-        self._updates_s.append(seconds)
-        if self._config.is_auto("cycle_target_s"):
-            least_s = CYCLE_PER_UPDATE * min(self._updates_s)
-            self._target_s = max(self._config.cycle_target_s, least_s)
+        """Has no effect, since the pace measures that cost; released programs call it."""
 
     def pause(self, seconds: float, share: float = 1.0) -> float:
         """Return the pause needed after `seconds` to reach this share of `cycle_min_s`."""

@@ -5,20 +5,18 @@ It keeps the contract in docs/training-loop.md, "What the node writes into your 
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from p2pfl.core.parameters import LARGE_VALUES, Vector
+from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors_text
 from p2pfl.errors import ConfigError
 from p2pfl.loop.arrays import ArrayWeights
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.protocol import CloseCause
-from p2pfl.loop.thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
+from p2pfl.loop.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
 from p2pfl.support.text import one_line
@@ -27,8 +25,6 @@ log = logging.getLogger(__name__)
 
 _LOAD_S = 120.0
 """How long a kept model may take to be written and read."""
-_LAST_UPDATES_S = 30.0
-_LULL_S = 0.3
 
 
 class GossipLoop:
@@ -50,14 +46,12 @@ class GossipLoop:
         on_steps: Callable[[int], None],
         *,
         choice: str | None,
-        quiet: bool,
     ) -> None:
         self._model = model
         self._thread = thread
         self._learner = learner
         self._on_steps = on_steps
         self._choice = choice
-        self._quiet = quiet
         self._weights = learner.weights
         self._state = thread.state
         self._keeper = thread.keeper
@@ -67,7 +61,6 @@ class GossipLoop:
         self._edits: dict[str, Any] = {}  # the program's, while other weights are in its module
         self._synced: Vector | None = None
         self._told_of_age = -1
-        self._may_wait = False
         self._is_closed = False
         self._has_unseen_weights = False
 
@@ -81,16 +74,6 @@ class GossipLoop:
         """See `Loop`."""
         is_kept = (self._choice or self._thread.node.result().name) not in (MEAN, LATEST)
         return is_kept or self._keeper.latest().is_shared
-
-    @property
-    def last_updates_s(self) -> float:
-        """How long a loop that ends waits for its peers' next updates.
-
-        Only a large model's updates are so rare that the lack of a peer's last one matters.
-        """
-        if self._state.x.size > LARGE_VALUES and self._learner.has_peers:
-            return min(2 * self._state.cycle_s, _LAST_UPDATES_S)
-        return 0.0
 
     def begin(self) -> None:
         """See `Loop`."""
@@ -129,8 +112,6 @@ class GossipLoop:
 
     def result(self, model: str | None, *, is_urgent: bool) -> Any:
         """See `Loop`."""
-        if not is_urgent:
-            self._finish()
         return self.show(model)
 
     def show(self, model: str | None) -> Any:
@@ -209,8 +190,6 @@ class GossipLoop:
             if sync and self._thread.is_running:
                 self.put_back()
                 self._learner.flush(self._state, SYNC_TIMEOUT_S)
-                if cause not in ("exception", "error"):
-                    self._finish()
                 self.sync()
                 if self._learner.has_steps:
                     log.warning(
@@ -258,41 +237,7 @@ class GossipLoop:
 
     def _advance(self, steps: int, loss: Any) -> None:
         self._on_steps(steps)
-        self._may_wait = True
         self._learner.advance(self._state, steps, loss)
-
-    def _finish(self) -> None:
-        """Wait for the peers' last updates, once after the latest step."""
-        limit_s = self.last_updates_s if self._thread.is_running else 0.0
-        if not (limit_s and self._may_wait):
-            return
-        self._may_wait = False
-        self.put_back()
-        self._learner.flush(self._state, SYNC_TIMEOUT_S)
-        if not self._quiet:
-            sys.stderr.write(f"waiting up to {2 * limit_s:.0f} s for the peers' last updates\n")
-        self._thread.call(partial(self._await_updates, limit_s), 2 * limit_s)
-
-    async def _await_updates(self, limit_s: float) -> None:
-        """Wait at most `limit_s` for an update of each peer, and as long again for its exchange.
-
-        This runs in the node's thread.
-        """
-        node = self._thread.node
-        peers = node.peers
-        neighbours = filter(peers.has_data, node.initiator.neighbours())
-        steps = {peer: peers.peer(peer).steps for peer in neighbours}
-        deadline = node.clock() + limit_s
-        while node.clock() < deadline and any(  # noqa: ASYNC110 (the core has no events)
-            peers.is_alive(peer) and peers.peer(peer).steps == steps[peer] for peer in steps
-        ):
-            await asyncio.sleep(WATCH_S)
-        mixes = -1
-        while mixes != self._state.mixes or self._state.reply_cache.arriving_bytes:
-            mixes = self._state.mixes
-            await asyncio.sleep(_LULL_S)
-            if node.clock() > deadline + limit_s:
-                return
 
     def _explain(self, result: Checkpoint | None) -> None:
         """Warn if the node has chosen a model that the program may not expect."""

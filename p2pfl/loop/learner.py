@@ -1,8 +1,8 @@
 """The learner whose local steps are those of somebody else's training loop.
 
-The loop trains its own copy of the weights (`working_copy.py`), and waits for no peer. It hands its
-steps over only when the node has asked for an update, and so rarely that this takes a bounded share
-of its time (`hand_over_pace.py`). In between, a large model is refreshed by what was mixed.
+The loop trains its own copy of the weights (`working_copy.py`), and waits for no peer. After each
+step it looks at the node's cues: it hands its steps over if the cycle is up or a peer calls, and
+otherwise takes in what exchanges have mixed.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.cycle.cues import Cues
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
-from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite
+from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.update.base import Movement
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.errors import LearnerError
 from p2pfl.loop.arrays import ArrayWeights
-from p2pfl.loop.hand_over_pace import HandOverPace
 from p2pfl.loop.timing import Channel, Timing
 from p2pfl.loop.working_copy import Weights, WorkingCopy
 from p2pfl.ports import Evaluation, Learner, State, Update
@@ -33,6 +33,10 @@ from p2pfl.ports import Evaluation, Learner, State, Update
 if TYPE_CHECKING:
     from p2pfl.loop.contract import Contract
     from p2pfl.loop.optimizers import LoopOptimizers
+
+_LAG = 2
+"""A node that lags behind its loop by more than so many times its age would catch up with a model
+that has learnt less."""
 
 
 class LoopLearner(Learner):
@@ -66,16 +70,19 @@ class LoopLearner(Learner):
         self.describe: Callable[[], State] = dict
         self.weights = weights
         self._clock = timing.clock
-        self._cpu_clock = timing.cpu_clock
+        self._queued_s = timing.queued_s
+        self.cues: Cues | None
+        self.cues = self._cues = Cues(self.layout.size, timing.cpu_clock)
         self._requests: Channel[Vector | None] = timing.channel()
         self._updates: Channel[Update | Exception] = timing.channel()
         self._copy = WorkingCopy(weights, timing, self._accept, self._send, is_lean=self.is_lean)
         self._is_asked = False
         self._descend: Callable[[float], None] | None = None
-        self._steps = 0
-        self._usual_steps = self._steps_pushed = 0.0
+        self._steps = self._steps_max = 0
+        self._usual_steps = self._steps_pushed = self._pushed = 0.0
         self.schedule: SharedSchedule = SharedSchedule()
-        self._pace = HandOverPace(self.layout.size)
+        self._handed_at = self._clock()
+        self._queued_before = 0.0
         self._loss: Any = math.nan
         self._rate: Callable[[], float] = lambda: 1.0
         self._captured: State = {}
@@ -104,11 +111,12 @@ class LoopLearner(Learner):
         return self.weights.read()
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
-        """Wait for the loop's next hand-over, however many steps that has.
+        """Wait for the loop's next hand-over, for which `steps` is only a limit.
 
         Raises:
             LearnerError: its weights were not finite.
         """
+        self._steps_max = steps
         self._requests.put(momentum)
         update = self._updates.get()
         if isinstance(update, Exception):
@@ -161,25 +169,34 @@ class LoopLearner(Learner):
             self._loss = loss.detach() if hasattr(loss, "detach") else loss
         if not self._is_asked and not self._requests.empty():
             self._await_request(0)
-        if self._descend is not None and self.has_peers:
-            began = self._cpu_clock()
-            # a large model gets it all at once, which is a single pass
-            is_small = self.layout.size <= LARGE_VALUES
-            due = min(self._steps, self._usual_steps) if is_small else self._usual_steps
-            # it was learnt at rates up to the peak, and may be far too long at a higher one
-            self._descend((due - self._steps_pushed) * min(rate, self.schedule.peak))
-            self._steps_pushed = due
-            if due == self._usual_steps:
-                self._descend = None
-                self._pace.on_descent(self._cpu_clock() - began)
         if not self._is_asked:
             return
-        now = self._clock()
-        self._pace.on_step(mixed.mixes, now)
-        if self._pace.is_due(self._steps, mixed.age, now, has_peers=self.has_peers):
+        if self._descend is not None and self.has_peers:
+            due = min(self._steps, self._usual_steps)
+            # it was learnt at rates up to the peak, and may be far too long at a higher one
+            push = (due - self._steps_pushed) * min(rate, self.schedule.peak)
+            self._descend(push)
+            self._steps_pushed, self._pushed = due, self._pushed + push
+            if due == self._usual_steps:
+                self._descend = None
+        if self._is_due(mixed):
             self._hand_over(mixed)
-        elif self._pace.take_refresh(now):
-            self._copy.refresh(mixed.x)
+        elif has_changed := self._cues.take_flows():
+            self.weights.wait()  # before the cost is timed
+            with self._cues.work:
+                self._copy.refresh(mixed.x, has_changed)
+
+    def _is_due(self, mixed: GossipState) -> bool:
+        plan, seconds = self._cues.plan, self._clock() - self._handed_at
+        if self._cues.is_called or not mixed.age or not self._copy.stems_from(mixed.x):
+            return True
+        if seconds < plan.least_s:
+            return False
+        if self._steps >= self._steps_max or self._steps > _LAG * mixed.age:
+            return True
+        left_s = (plan.training_s if self.has_peers else plan.alone_s) - seconds
+        # a wait for the processor is no training; reading it is too slow for every step
+        return left_s <= 0 and self._queued_s() - self._queued_before <= -left_s
 
     def flush(self, mixed: GossipState, timeout_s: float) -> bool:
         """Hand over now, and wait until the node has added the update; False on a timeout."""
@@ -225,12 +242,10 @@ class LoopLearner(Learner):
     def _hand_over(self, mixed: GossipState, *, keeps_own: bool = False) -> None:
         self.weights.wait()  # before the cost is timed
         self._loss = float(self._loss)
-        steps_in_company = self._steps if self.has_peers else 0
-        wall_s, cpu_s = self._copy.hand_over(
-            mixed, is_alone=not self.has_peers, keeps_own=keeps_own
-        )
-        now = self._clock()
-        self._pace.on_hand_over(steps_in_company, now - wall_s, now, cpu_s)
+        self._cues.take_flows()  # it goes on from the node's weights, which have them
+        with self._cues.work:
+            self._copy.hand_over(mixed, is_alone=not self.has_peers, keeps_own=keeps_own)
+        self._handed_at, self._queued_before = self._clock(), self._queued_s()
 
     def _accept(self, z: list[Vector]) -> bool:
         """Note what the steps have changed besides z; or undo that, if they have diverged."""
@@ -256,10 +271,12 @@ class LoopLearner(Learner):
         if moved is None:
             update = LearnerError("the loop's weights are not finite")
         elif isinstance(moved, Movement):
-            update = Update(np.empty(0, np.float32), self._steps, self._loss, rate, moved)
+            update = Update(
+                np.empty(0, np.float32), self._steps, self._loss, rate, moved, self._pushed
+            )
         else:
-            update = Update(moved, self._steps, self._loss, rate)
-        self._steps_pushed = 0.0
+            update = Update(moved, self._steps, self._loss, rate, pushed=self._pushed)
+        self._steps_pushed = self._pushed = 0.0
         self._is_asked, self._descend, self._steps = False, None, 0
         self._updates.put(update)
 

@@ -43,6 +43,7 @@ class PrivateLoop(LoopLearner):
         timing: Timing,
     ) -> None:
         super().__init__(weights, optimizer, 0, timing)
+        self.cues = None  # a cycle is one step, and its time may depend on the records
         self._module = module
         self._mechanism = mechanism
         self._task = Task(name="join", model=tuple, train_data=tuple, test_data=tuple, loss=loss)

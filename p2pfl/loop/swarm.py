@@ -552,7 +552,7 @@ class Swarm:
     def _make_loop(self, model: Any, thread: NodeThread) -> Loop:
         parts = model, thread, self._learner, self._runtime.on_steps
         if self._share is None:
-            return GossipLoop(*parts, choice=self._choice, quiet=self._quiet)
+            return GossipLoop(*parts, choice=self._choice)
         leave = partial(self._close, "error", sync=False)
         return LockstepLoop(*parts, share=self._share, leave=leave, quiet=self._quiet)
 

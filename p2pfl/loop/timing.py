@@ -9,6 +9,7 @@ from queue import SimpleQueue
 from typing import Any, Protocol, TypeVar
 
 from p2pfl.ports import Clock
+from p2pfl.support import system
 
 T = TypeVar("T")
 
@@ -35,8 +36,10 @@ class Timing:
 
     Attributes:
         cpu_clock: seconds for which the calling thread has computed.
+        queued_s: seconds for which it has waited for a processor.
     """
 
     clock: Clock = time.perf_counter  # `monotonic` counts in ticks of 1/64 s on Windows
     cpu_clock: Clock = time.thread_time
     channel: Callable[[], Channel[Any]] = SimpleQueue
+    queued_s: Clock = system.queued_s

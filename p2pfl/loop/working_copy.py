@@ -34,10 +34,6 @@ if TYPE_CHECKING:
 
 Weights: TypeAlias = "ModuleWeights | ArrayWeights"
 
-_LENDING_COST = 2
-"""Lending a model takes the loop half the passes of giving a delta, and counts so many times, so
-that both have one pace. Counting the wait instead made it six times rarer on a busy machine."""
-
 
 class WorkingCopy:
     """z and its `start`; all but `close` runs in the loop's thread.
@@ -57,7 +53,6 @@ class WorkingCopy:
         is_lean: bool,
     ) -> None:
         self._weights = weights
-        self._timing = timing
         self._accept = accept
         self._send = send
         self._start = Base()
@@ -85,12 +80,24 @@ class WorkingCopy:
             self._weights.load(self._start.weights, in_place=True)
         self._origin = x
 
-    def refresh(self, x: Vector) -> None:
+    def stems_from(self, x: Vector) -> bool:
+        """False if the node's weights were replaced since z was set, so that its steps are lost."""
+        return x is self._origin
+
+    def refresh(self, x: Vector, has_changed: Callable[[slice], bool]) -> None:
         """Move z and `start` by what was mixed into x; the delta stays as it is."""
-        if x is self._origin and self._weights.is_exact:
-            self._origin = None
-            cast("ModuleWeights", self._weights).move(partial(self._start.follow, x))
-            self._origin = x
+        if x is not self._origin:
+            return
+        self._origin = None
+        self._leave_base_if_moved()
+        if self._weights.is_exact:
+            cast("ModuleWeights", self._weights).move(partial(self._start.follow, x), has_changed)
+        else:  # what z's type rounds away must not count as steps
+            z = self._delta = self._weights.read(self._delta)
+            delta = np.subtract(z, self._start.weights, out=self._start.weights)
+            self._weights.write(np.add(x, delta, out=z), read_back=True)
+            np.subtract(z, delta, out=self._start.weights)
+        self._origin = x
 
     def edits(self) -> dict[str, Any]:
         """The parameters of a module that differ from `start`, each with its move."""
@@ -102,22 +109,17 @@ class WorkingCopy:
         """Whether nothing was mixed into x since z was set."""
         return mixed.x is self._origin and mixed.mixes == self._mixes
 
-    def hand_over(
-        self, mixed: GossipState, *, is_alone: bool, keeps_own: bool
-    ) -> tuple[float, float]:
-        """Give or lend; return what that has cost the loop, in seconds of wall and of CPU time.
+    def hand_over(self, mixed: GossipState, *, is_alone: bool, keeps_own: bool) -> None:
+        """Give or lend.
 
         Args:
             keeps_own: z stays as it is; only for arrays.
         """
-        clock, cpu_clock = self._timing.clock, self._timing.cpu_clock
-        began_at, began = clock(), cpu_clock()
         self._leave_base_if_moved()
-        if not self._shares_base:
+        if self._shares_base:
+            self._lend(mixed, is_alone=is_alone)
+        else:
             self._give(mixed, is_alone=is_alone, keeps_own=keeps_own)
-            return clock() - began_at, cpu_clock() - began
-        began_at += self._lend(mixed, is_alone=is_alone)
-        return _LENDING_COST * (clock() - began_at), _LENDING_COST * (cpu_clock() - began)
 
     def close(self) -> None:
         """Let a lent model go on as it is, since the node has stopped."""
@@ -167,13 +169,12 @@ class WorkingCopy:
 
     # --- lending the model ------------------------------------------------------------------------
 
-    def _lend(self, mixed: GossipState, *, is_alone: bool) -> float:
-        """Return the seconds for which the loop has waited."""
+    def _lend(self, mixed: GossipState, *, is_alone: bool) -> None:
         weights = cast("ModuleWeights", self._weights)
         if not self._accept(weights.flat_views()):
             self.load(mixed)
             self._send(None)
-            return 0.0
+            return
         if self._origin is not mixed.x:
             self.load(mixed)
         movement = Movement(weights.flat_views(), self._start.weights, self._release)
@@ -182,7 +183,7 @@ class WorkingCopy:
         self._origin, self._mixes, self._is_lent = None, mixed.mixes, True
         self._send(movement)
         try:
-            return take_back()
+            take_back()
         except (KeyboardInterrupt, SystemExit):
             take_back()  # the program's handler may change the model, or train on
             raise
@@ -191,14 +192,12 @@ class WorkingCopy:
         self._is_lent = False
         self._wake.put(None)
 
-    def _take_back(self, mixed: GossipState, origin: Vector | None, *, is_current: bool) -> float:
-        """Wait until the node has read z, set it, and return the wait; this may be repeated."""
-        since = self._timing.clock()
+    def _take_back(self, mixed: GossipState, origin: Vector | None, *, is_current: bool) -> None:
+        """Wait until the node has read z, and set it; this may be repeated."""
         while self._is_lent:
             if self._is_closed:
-                return 0.0
+                return
             self._wake.get()
-        waited_s = self._timing.clock() - since
         if self._start.keeps_flows:  # the node has moved the base to x + delta
             self._weights.write(self._start.weights)
             self._origin = origin
@@ -207,4 +206,3 @@ class WorkingCopy:
             self._origin = origin
         else:
             self.load(mixed)
-        return waited_s

@@ -5,11 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 from p2pfl.config import NodeConfig
+from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout
 from p2pfl.core.update.rest import Rest
+from p2pfl.node.exchange.calls import Calls
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.responder import Responder
@@ -45,9 +48,12 @@ class Components(Protocol):
     state: GossipState
     members: Membership
     peers: PeerTable
+    masses: MassTable
     recorder: Recorder
     throttle: Throttle
     rest: Rest
+    pace: Pace
+    calls: Calls
     trust: Trust
     incompatible: Incompatible
     status: SharedStatus | None

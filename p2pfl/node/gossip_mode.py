@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pfl.core.results.provenance import Provenance
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.hooks import Run, Service
@@ -48,7 +49,8 @@ class GossipMode:
         self.trainer = self._make_trainer(rng, spawn, queued_s)
         self.spending = self.trainer.spending
         self.update_rule = node.state.rule.names
-        self.capabilities = 0
+        self.capabilities = Capability.HANDS_OVER.value if node.learner.cues else 0
+        self.capabilities |= node.masses.capabilities
         self.handlers: Handlers = {}
         loops: dict[str, Routine] = {"checkpoints": node.checkpointer.run}
         if node.keeper is not None:
@@ -75,6 +77,7 @@ class GossipMode:
             state=node.state,
             progress=node.progress,
             peers=node.peers,
+            masses=node.masses,
             rest=node.rest,
             throttle=node.throttle,
             keeper=node.keeper,
@@ -85,9 +88,9 @@ class GossipMode:
             queued_s=queued_s,
             scratch=node.scratch,
             neighbours=initiator.neighbours,
-            can_mix_midway=lambda: initiator.can_mix_midway,
-            after_cycle=lambda: spawn(initiator.after_cycle(), name="exchanges"),
-            after_half=lambda: spawn(initiator.after_cycle(is_half=True), name="exchanges"),
+            pace=node.pace,
+            calls=node.calls,
+            after_cycle=lambda met: spawn(initiator.after_cycle(met), name="exchanges"),
             before_update=self._before_update,
             is_halted=self._is_halted,
             before_pause=node.checkpointer.save_if_due,

@@ -245,7 +245,7 @@ class Lifetime:
                     self.tasks.start(group, resolving, name=f"resolve {exchange.seq}")
         await self.tasks.guarded(self.proofs.flush(), name="evidence")
         await self.save(is_last=True)
-        peers = node.initiator.sample_neighbours(_GOODBYES)
+        peers = node.initiator.partners.sample_neighbours(_GOODBYES)
         node.members.leave()
         async with asyncio.TaskGroup() as group:
             for peer in peers:

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from p2pfl.config import NodeConfig
+from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.links.data_plan import DataPlan
@@ -23,10 +25,12 @@ from p2pfl.core.wire.messages import AGE_MAX, SwapMoments
 from p2pfl.errors import ConfigError
 from p2pfl.node import features
 from p2pfl.node.config_checks import check_config, check_throttle, with_draws
+from p2pfl.node.exchange.calls import Calls
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.neighbourhood import Neighbourhood
+from p2pfl.node.exchange.partners import Partners
 from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.gossip_mode import GossipMode
 from p2pfl.node.hooks import Run
@@ -81,9 +85,12 @@ class Node:
         recorder: writes events to the journal, and counts them.
         throttle: holds training and traffic within the device's limits.
         rest: pauses training while the swarm learns nothing.
+        pace: says how long a cycle is, and how many exchanges it affords.
+        calls: holds peers' exchanges until the learner has handed over.
         members: the failure detector, which judges the peers that this node hears or hears of.
         trust: checks signatures, and suspends or bans peers for their faults.
         peers: says who is in the swarm: those `members`, and the ones that they vouch for.
+        masses: says how much each member's data count.
         incompatible: remembers the nodes that cannot mix with this one, and why.
         status: gossips what the members' pages show; None if that is switched off.
         rpc: sends requests, and reads the rumours and statuses that every packet carries.
@@ -122,6 +129,7 @@ class Node:
         first_seq: number of the first exchange; see `OpenExchanges`.
         home: path of the node's identity file, for messages.
         queued_s: how long the calling thread has waited for a processor so far.
+        cpu_clock: how long it has computed.
         learner_executor: runs the learner in place of `executor`.
         scratch: gives room for models that are written once.
         memory_estimate_bytes: the expected peak of its process, for the status.
@@ -169,6 +177,7 @@ class Node:
         first_seq: int = 0,
         home: str = "",
         queued_s: Clock = lambda: 0.0,
+        cpu_clock: Clock = lambda: 0.0,
         learner_executor: Executor | None = None,
         scratch: Scratch = in_memory,
         memory_estimate_bytes: int | None = None,
@@ -198,6 +207,8 @@ class Node:
             learner.restore(saved.learner)
         pace = CheckpointPace(config, self.layout.size, self.started_at)
         self._build_model(saved, pace, journal, plan, first_seq)
+        self.pace = Pace(config, learner.cues, is_loop=learner.is_loop, cpu_clock=cpu_clock)
+        self.calls = Calls(learner.cues, self.pace, clock)
         self._tasks = PeerTasks(self.recorder)
         self._spawn = self._tasks.spawn
         self._proofs = ProofQueue(evidence, executor, self._spawn)
@@ -242,6 +253,7 @@ class Node:
             first_seq=first_seq,
         )
         self.state.mean = SwarmMean(saved.mean, self.state.age, models_seen=saved.cycles)
+        self.state.cues = learner.cues
         if not saved.is_last and pace.loss_s() > LOSS_S:
             self.state.catching_up.fall_behind()
         self.recorder = Recorder(journal, clock, config.limits.max_peers)
@@ -294,6 +306,7 @@ class Node:
             is_banned=self.trust.is_banned,
             last_addresses=saved.peers,
         )
+        self.masses = MassTable(self.config, self.peers, lambda: self.learner.samples)
         self.incompatible = Incompatible(
             me=self.id,
             swarm=self.config.swarm,
@@ -367,10 +380,14 @@ class Node:
             rng=self._rng,
             spawn=self._spawn,
         )
+        partners = Partners(
+            rule=parse_rule(self.config.topology), masses=self.masses, rpc=self.rpc, rng=self._rng
+        )
         self.initiator = Initiator(
             me=self.id,
             config=self.config,
-            rule=parse_rule(self.config.topology),
+            partners=partners,
+            pace=self.pace,
             state=self.state,
             members=self.members,
             trust=self.trust,
@@ -378,7 +395,6 @@ class Node:
             peers=self.peers,
             rpc=self.rpc,
             swaps=self._swaps,
-            recorder=self.recorder,
             clock=self.clock,
             rng=self._rng,
             spawn=self._spawn,
@@ -387,11 +403,12 @@ class Node:
             learner=self.learner,
             peers=self.peers,
             neighbours=self.initiator.neighbours,
+            masses=self.masses,
             tells_samples=self.config.tells_samples,
             limit=self.config.limits.max_peers,
         )
         self.puller = Puller(
-            is_linked=self.initiator.is_linked,
+            is_linked=partners.is_linked,
             state=self.state,
             members=self.members,
             trust=self.trust,
@@ -503,6 +520,8 @@ class Node:
             one_way=self.one_way,
             uploads=self.puller.uploads,
             neighbourhood=self._neighbourhood,
+            pace=self.pace,
+            calls=self.calls,
             peers=self.peers,
             rpc=self.rpc,
             handlers={SwapMoments: self._swaps, **self.mode.handlers},

@@ -19,7 +19,7 @@ import numpy as np
 from p2pfl.core.events import Event
 from p2pfl.core.parameters import Vector
 from p2pfl.node import Node
-from p2pfl.ports import Executor, Learner
+from p2pfl.ports import Executor, Learner, Wrapper
 from p2pfl.sim.disk import Disk
 from p2pfl.sim.loop import HostContext
 
@@ -102,6 +102,14 @@ class Device:
         if seconds and self._jitter:
             seconds *= float(np.exp(self._jitter * self._rng.standard_normal()))
         return seconds
+
+
+def without_cues(learner: Learner) -> None:
+    """A `Device` takes a cycle's steps in one instant, so nothing can happen between them."""
+    while isinstance(learner, Wrapper):
+        learner = learner._inner
+    if getattr(learner, "cues", None) is not None:
+        learner.cues = None
 
 
 async def at_once(function: Callable[..., T], /, *args: Any) -> T:

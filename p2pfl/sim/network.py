@@ -34,7 +34,7 @@ from p2pfl.core.wire.messages import (
     unreachable_reply,
 )
 from p2pfl.errors import PeerError, PeerGone, PeerTimeout, PeerUnreachable, WireError
-from p2pfl.ports import PeerAnnouncement, Relay, Service, Traffic
+from p2pfl.ports import PeerAnnouncement, Relay, Service, Traffic, held
 from p2pfl.sim.bandwidth import Bandwidth
 from p2pfl.sim.faults import Conditions, Links
 from p2pfl.sim.loop import NS, HostContext, VirtualLoop
@@ -262,7 +262,18 @@ class Network:
             service.on_malformed(call.source.address, error)
             self._fail(call, PeerTimeout(f"{target.address} aborted the connection: {error}"))
             return
-        reply = self._check_identity(packet, call) or service.admit(packet)
+        refusal = self._check_identity(packet, call) or service.admit(packet)
+        if refusal is None and (waiting := held(service, packet)) is not None:
+            waiting.add_done_callback(lambda _: self._answer(call, service, packet, None))
+        else:
+            self._answer(call, service, packet, refusal)
+
+    def _answer(self, call: Call, service: Service, packet: Packet, reply: Packet | None) -> None:
+        """Send this reply, or else the service's."""
+        target = call.target
+        if target.service is not service or target.is_unplugged:  # while the request was held
+            self._fail(call, PeerTimeout(f"{target.address} aborted the connection"))
+            return
         if reply is None:
             response = service.handle(packet)  # the payload is there, so it needs no `room`
             if isinstance(response, Relay):

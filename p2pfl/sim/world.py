@@ -41,7 +41,7 @@ from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Learner, PeerAnnouncement, Transport, with_defaults
 from p2pfl.sim.disk import Disk, OpenDisk
 from p2pfl.sim.faults import Conditions
-from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner, at_once
+from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner, at_once, without_cues
 from p2pfl.sim.isolation import isolated
 from p2pfl.sim.loop import HostContext, VirtualLoop
 from p2pfl.sim.network import MemoryDiscovery, MemoryTransport, Network
@@ -236,6 +236,8 @@ class World:
         config = (program.config or self._config).model_copy(update={"name": host.name})
         if not learner.has_data:
             config = config.model_copy(update={"privacy": PrivacyConfig()})
+        if program.learner_executor is None:
+            without_cues(learner)
         device_rng = self.rng("device", host.place, host.starts)
         device = process.device = Device(
             learner,

@@ -74,7 +74,7 @@ def runtime_of(
         sleep(host.process.device.seconds(steps) if host.process else steps * host.step_s)
 
     return Runtime(
-        timing=Timing(world.clock(host), cpu_clock, VirtualQueue),
+        timing=Timing(world.clock(host), cpu_clock, VirtualQueue, lambda: 0.0),
         start=partial(SimulatedRunner, world, host, kill),
         at_exit=exits.callback,
         on_steps=take_steps,

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 import torch
+from p2pfl.core.update.gain import GAIN
 from torch import nn
 
 from p2pfl.core.parameters import LARGE_VALUES
-from p2pfl.core.update.gain import GAIN
 from tests.loop.programs import Loops, join, meet
 from tests.sim.threads import sleep
 

@@ -4,6 +4,7 @@ import asyncio
 
 import numpy as np
 import pytest
+from tests.node.test_gain import Steady
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import LARGE_VALUES
@@ -12,7 +13,6 @@ from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.node.status import describe
 from p2pfl.ports import Checkpoint
 from tests.node.swarm import Quadratic, virtual
-from tests.node.test_gain import Steady
 
 FRESH = Checkpoint(np.zeros(1, np.float32), None, None, 0, 0, 0)
 ALL = ["data_share", "schedule", "momentum", "gain", "correction", "shared_moments"]

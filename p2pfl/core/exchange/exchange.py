@@ -14,6 +14,7 @@ processes one chunk per step and must be exhausted. Other calls may interleave b
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import numpy as np
 
@@ -23,6 +24,7 @@ from p2pfl.core.codecs import (
     AUTO,
     NEAR,
     TERNARY,
+    Bytes,
     Encoded,
     Snapshot,
     codec_of,
@@ -49,7 +51,7 @@ from p2pfl.core.exchange.weighting import RULES, Meeting, Pair, Surroundings
 from p2pfl.core.limits import smoothed
 from p2pfl.core.links.link_policy import LinkPolicy
 from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
-from p2pfl.core.parameters import LARGE_VALUES, Vector
+from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import FlowWatcher, Part, size_of
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
@@ -76,6 +78,8 @@ from p2pfl.core.wire.messages import (
 _BUSY_RETRY_S = 0.05
 _NO_HISTORY_RETRY_S = 0.5
 _WEIGHT_SEEN_MIN = 0.01
+_LAGGING_CYCLES = 0.1
+"""On a faster link, so few replies come after the next update that a copy is not worth it."""
 _EXPIRIES_PER_HORIZON = 100
 """Expiry scans all entries, so it runs only this often per deduplication window."""
 
@@ -157,22 +161,6 @@ class GossipState(Replica):
         # a long cycle may have as many more steps, so cutting its time would overstate the pace
         self.rule.on_cycle(steps, smoothed(usual_s, seconds), self._round_trip_s, now)
 
-    @property
-    def can_mix_midway(self) -> bool:
-        """Whether one of a cycle's exchanges had better follow the first half of its steps.
-
-        Models then drift half as far apart, for the same bytes. That takes an exchange which is
-        over within half a cycle, and a model whose second update costs little. Robust mode lost by
-        it, a point of accuracy under attack.
-        """
-        return (
-            self._config.is_auto("exchanges_per_cycle")
-            and self.link_policy.exchanges_per_cycle() > 1
-            and 2 * self._round_trip_s <= self.cycle_s
-            and self.x.size <= LARGE_VALUES
-            and self.robust is None
-        )
-
     # --- the initiator --------------------------------------------------------------------------
 
     def can_initiate(self) -> bool:
@@ -210,6 +198,10 @@ class GossipState(Replica):
         """Build the request of an open exchange."""
         exchange.part, exchange.nbytes = snapshot.encoded.part, snapshot.encoded.data.nbytes
         exchange.carried = _carried(snapshot.encoded)
+        if snapshot.encoded.codec == NEAR:
+            exchange.ranges = near.asked_ranges(snapshot.encoded.data).copy()
+        if self.robust is None and self.times.of(exchange.peer).lag_cycles > _LAGGING_CYCLES:
+            exchange.sent = self._values(exchange.part)[0 : snapshot.encoded.size].copy()
         return Exchange(
             seq=exchange.seq,
             age=snapshot.age,
@@ -294,9 +286,10 @@ class GossipState(Replica):
         if exchange.is_settling:
             return None
         x, payload = self._values(exchange.part), flow.payload
-        subtract = subtract_flow_step(
-            x, payload, norm, self._watchers(exchange.peer, flow, peers_pace)
-        )
+        taken = min(flow.mass_ratio, 1.0)
+        self._count(flow, peers_pace)
+        watchers = self._watchers(exchange.peer, flow, taken, exchange.ranges, exchange.sent)
+        subtract = subtract_flow_step(x, payload, norm, watchers, taken)
         if payload.codec == TERNARY:
             x = Part(self.x, exchange.part)
         exchange.is_settling = True
@@ -314,7 +307,7 @@ class GossipState(Replica):
 
         def finalize(_: bool) -> None:
             exchange.is_settling = False
-            self._version += 1
+            self._on_mixed(exchange.part)
 
         return Mixing(flow.payload, step, finalize, done=exchange.settled)
 
@@ -322,6 +315,7 @@ class GossipState(Replica):
         """Free the exchange's slot and schedule a `QueryOutcome`, with exponential backoff."""
         since = max(now, exchange.started)
         self.open_exchanges.mark_unresolved(exchange, since)
+        exchange.sent = None  # many may stay unresolved
         exchange.attempts += 1
         exchange.next_attempt = since + min(0.1 * 2.0 ** min(exchange.attempts, 10), 8.0)
 
@@ -477,30 +471,29 @@ class GossipState(Replica):
         if received.codec == NEAR:
             zeros = np.zeros(codec_of(TERNARY).nbytes(received.size), np.uint8)
             payload = Encoded(TERNARY, received.size, zeros, received.part)
-        flow = Flow(request.seq, self.age, weight, tau, payload)
+        flow = Flow(request.seq, self.age, weight, tau, payload, self.surroundings.mass_ratio(peer))
         cached = self.reply_cache.keep(peer, incarnation, flow, now)
         cached.is_mixing = True
         self._version += 1
 
         def finalize(is_whole: bool) -> None:
             cached.is_mixing = False
-            self._version += 1
+            self._on_mixed(received.part)
             if is_whole:
                 self.filter.on_mixed(norm.norm / weight)
-            else:
-                self.averaged.forget()
-                self.link_policy.repeats.tell_again()
 
-        watchers = self._watchers(peer, flow, peers_pace)
-        if self.x.size >= LARGE_VALUES:
-            equalises = weight * carried == 0.5
-            watchers.append(self.averaged.watch_flow(peer, received.part, equalises=equalises))
+        taken = min(1 / flow.mass_ratio, 1.0)
+        self._count(flow, peers_pace)
+        ranges = near.asked_ranges(received.data) if received.codec == NEAR else None
+        watchers = self._watchers(peer, flow, taken, ranges)
         if received.codec == NEAR:
             part = Part(self.x, received.part)
-            step = add_near_flow_step(part, received, payload, weight, self.ranges, norm, watchers)
+            step = add_near_flow_step(
+                part, received, payload, weight, self.ranges, norm, watchers, taken
+            )
         else:
             x = self._values(received.part)
-            step = add_flow_step(x, received, weight, self._rng, norm, watchers)
+            step = add_flow_step(x, received, weight, self._rng, norm, watchers, taken)
         mixing = Mixing(received, step, finalize, is_reply=payload is received)
         return flow, MixResult(Outcome.FLOW, weight, tau, norm), mixing
 
@@ -525,21 +518,38 @@ class GossipState(Replica):
             self._config,
         )
 
-    def _watchers(self, peer: str, flow: Flow, peers_pace: float) -> list[FlowWatcher]:
-        """Announce a flow to the update rule and the estimate, which learn from it."""
-        part, carried = flow.payload.part, _carried(flow.payload)
-        mixed_weight = min(flow.weight, 1) * carried * flow.payload.size / self.x.size
-        of_rule = self.rule.watch_flow(part, peers_pace, mixed_weight)
+    def _count(self, flow: Flow, peers_pace: float) -> None:
+        """Announce a flow to the update rule."""
+        weight = min(flow.weight, 1) * _carried(flow.payload)
+        self.rule.on_flow(peers_pace, weight * flow.payload.size / self.x.size)
+
+    def _watchers(
+        self, peer: str, flow: Flow, taken: float, ranges: Bytes | None, sent: Vector | None = None
+    ) -> list[FlowWatcher]:
+        """Return what updates the estimate of the mean from a flow; see `OpenExchange`."""
+        payload, is_shown = flow.payload, None
+        if ranges is not None and payload.codec == TERNARY:
+            is_shown = partial(near.was_in_range, ranges, payload.data)
         nodes = 1 + self.surroundings.degrees(peer)[0]
         if self.robust is not None:
             # The filter bounds a liar's flow, not the weight that it claims. So here the estimate
             # is an average of the own model, which no peer can move farther than the model itself.
             reach = 1.0
         else:  # a tiny weight would blow up the flow's rounding
-            weight = max(flow.weight, _WEIGHT_SEEN_MIN) * carried
+            weight = max(flow.weight, _WEIGHT_SEEN_MIN) * _carried(payload)
             reach = self.surroundings.share_of_others(peer, nodes) / weight
-        of_mean = self.mean.watch(self.x, part, reach=reach, nodes=nodes, age=self.age)
-        return [of_mean] if of_rule is None else [of_rule, of_mean]
+        watcher = self.mean.watch(
+            self.x,
+            payload.part,
+            reach=reach,
+            nodes=nodes,
+            age=self.age,
+            taken=taken,
+            importance=self.surroundings.importance(peer),
+            sent=sent,
+            is_shown=is_shown,
+        )
+        return [watcher]
 
     def _may_over_relax(self, request: Exchange) -> bool:
         """Whether this is a small part in the near codec, and neither end has other requests out.

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.codecs import Encoded, codec_of, near
 from p2pfl.core.events import Outcome, Refusal
-from p2pfl.core.parameters import squared
+from p2pfl.core.parameters import Vector, squared
 from p2pfl.core.parameters.parts import FlowWatcher, Part, Step, Values
 
 STALENESS_MAX = 1e6
@@ -285,6 +285,7 @@ def add_flow_step(
     rng: np.random.Generator,
     norm: FlowNorm,
     watchers: Sequence[FlowWatcher] = (),
+    taken: float = 1.0,
 ) -> Step:
     """Return the responder's step, which mixes a received model into `x`.
 
@@ -297,6 +298,7 @@ def add_flow_step(
         rng: for codecs with stochastic rounding.
         norm: adds up the size of the flow, and may stop it.
         watchers: see each chunk of the flow while it is in the CPU cache.
+        taken: the share of the flow by which x moves; below 1 at the heavier end (`masses.py`).
     """
     codec = codec_of(received.codec)
 
@@ -316,7 +318,7 @@ def add_flow_step(
             if not codec.in_place:
                 codec.encode(flow, rng, data)
                 flow = codec.decode(data, size)
-            x[at] += flow
+            x[at] += _share(flow, taken)
         for watch in watchers:
             watch(at, flow, 1)
         return True
@@ -332,6 +334,7 @@ def add_near_flow_step(
     ranges: near.Ranges,
     norm: FlowNorm,
     watchers: Sequence[FlowWatcher] = (),
+    taken: float = 1.0,
 ) -> Step:
     """As `add_flow_step` for a request in the near codec; the flow goes into the zeroed `reply`."""
 
@@ -345,7 +348,7 @@ def add_near_flow_step(
             return False
         ranges.update(x.blocks(at), data.view(near.REPLY), is_near)
         reply.chunk(at)[:] = data
-        x[at] += flow
+        x[at] += _share(flow, taken)
         for watch in watchers:
             watch(at, flow, 1)
         return True
@@ -354,7 +357,11 @@ def add_near_flow_step(
 
 
 def subtract_flow_step(
-    x: Values, flow: Encoded, norm: FlowNorm, watchers: Sequence[FlowWatcher] = ()
+    x: Values,
+    flow: Encoded,
+    norm: FlowNorm,
+    watchers: Sequence[FlowWatcher] = (),
+    taken: float = 1.0,
 ) -> Step:
     """Return the initiator's step, which subtracts the responder's flow from `x`, (d,) float32.
 
@@ -366,12 +373,16 @@ def subtract_flow_step(
         with np.errstate(over="ignore", invalid="ignore"):
             if not norm.try_add(squared(values)):
                 return False
-            x[at] -= values
+            x[at] -= _share(values, taken)
         for watch in watchers:
             watch(at, values, -1)
         return True
 
     return step
+
+
+def _share(flow: Vector, taken: float) -> Vector:
+    return flow if taken == 1 else flow * np.float32(taken)
 
 
 def consensus_distance(stack: NDArray[np.float32]) -> float:

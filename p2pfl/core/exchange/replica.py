@@ -20,6 +20,7 @@ from p2pfl.core.codecs import (
     Snapshots,
     near,
 )
+from p2pfl.core.cycle.cues import Cues
 from p2pfl.core.exchange.byzantine import ByzantineFilter, DistanceFilter
 from p2pfl.core.exchange.catch_up import CatchUpState
 from p2pfl.core.exchange.filters import CrashFilter, ModelFilter
@@ -29,7 +30,6 @@ from p2pfl.core.exchange.mixing import (
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.generations import NEGLIGIBLE_AGE, is_behind
 from p2pfl.core.limits import smoothed
-from p2pfl.core.links.repeats import AveragedParts
 from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.parameters.halves import Estimate
 from p2pfl.core.parameters.parts import Part, Values, size_of, values_of
@@ -51,6 +51,7 @@ class Replica:
         x, age, own_steps: the weights, u and h.
         cycle_steps, cycle_s: K of the latest cycle, and the mean time between cycles.
         mixes: how many exchanges have changed the weights.
+        cues: tell the learner of those changes, if it has some.
         mean: estimates the mean of the swarm's models.
         rule: what happens to a training update.
         catching_up: whether the node is behind, or fetching a model.
@@ -77,7 +78,7 @@ class Replica:
         self.cycle_steps = 1
         self.cycle_s = 0.0
         self.mixes = 0
-        self.averaged = AveragedParts(weights.size)
+        self.cues: Cues | None = None
         self.lineage = 0
         self.mean = SwarmMean()
         self.rule = rule
@@ -194,15 +195,13 @@ class Replica:
             learning_rate: eta.
             lineage: `self.lineage` when the cycle began; an update of replaced weights is dropped.
             share: by which `delta` has been scaled.
-            cycle_steps: of the whole cycle, if the update is one of its halves.
+            cycle_steps: of the whole cycle, if the update is only a part of it.
         """
         if lineage != self.lineage:
             return
         self._version += 1
         rates = learning_rate * steps
-        update_norm = yield from self.rule.add(
-            self.x, delta, rates, share, self.mixes, self.averaged.on_update
-        )
+        update_norm = yield from self.rule.add(self.x, delta, rates, share, self.mixes)
         self._version += 1
         if lineage != self.lineage:
             return
@@ -238,7 +237,12 @@ class Replica:
             for at in chunks(x.size):
                 x[at] += moved[at]
                 yield
-            self._version += 1
+            self._on_mixed(b"")
+
+    def _on_mixed(self, part: bytes) -> None:
+        self._version += 1
+        if self.cues is not None:
+            self.cues.on_flow(part)
 
     def roll_back(self, good: Vector) -> Mixing:
         """Restore earlier weights, (d,) float32, and start a new lineage."""
@@ -252,7 +256,6 @@ class Replica:
             self.distances.record_norm(math.sqrt(squared(weights)))
         self.lineage += 1
         self.mean = SwarmMean()
-        self.averaged.forget()
         self.catching_up.on_replaced()
         self.age = min(age, AGE_MAX)
         self.rule.reset(self.mixes)

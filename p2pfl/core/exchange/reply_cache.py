@@ -12,8 +12,10 @@ All state is bounded, and the responder always expires an exchange later than th
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from p2pfl.core.codecs import Bytes
+from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import covers_most
 from p2pfl.core.wire.messages import Cancelled, CaughtUp, Flow, payload_of
 
@@ -39,6 +41,8 @@ class OpenExchange:
         settled: number of values subtracted before the reply was interrupted.
         is_settling: a flow is being subtracted, so a duplicate reply must be ignored.
         carried: the share of its weight that takes effect in its codec.
+        sent: a copy of the values, while it is in flight on a link that is slower than a cycle.
+        ranges: those of a request in the near codec.
     """
 
     peer: str
@@ -57,6 +61,8 @@ class OpenExchange:
     is_settling: bool = False
     next_attempt: float = 0.0
     carried: float = 1.0
+    sent: Vector | None = field(default=None, compare=False)
+    ranges: Bytes | None = field(default=None, compare=False)
 
 
 class OpenExchanges:

@@ -8,13 +8,19 @@ nodes, x + (1 - 1 / N) f / c is therefore a sample of the mean, and the estimate
 
 The rate falls as in polynomial-decay averaging (Shamir and Zhang, ICML 2013), so the estimate lags
 little while learning is fast. It moves only with flows, and changes neither x nor what is sent.
+
+Two things would make it lean to the own data after all: steps that x has taken while the flow was
+under way, and values too distant for the codec, whose flow of 0 looks like agreement. Leaving both
+out gains two points in the race's fleet `skew`.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import smoothed
@@ -56,13 +62,29 @@ class SwarmMean:
         """Whether there is an estimate, and it has most of the training of a model of this age."""
         return self.weights is not None and not is_behind(self.age, age, _OUTDATED_AGE)
 
-    def watch(self, x: Vector, part: bytes, *, reach: float, nodes: int, age: int) -> FlowWatcher:
+    def watch(
+        self,
+        x: Vector,
+        part: bytes,
+        *,
+        reach: float,
+        nodes: int,
+        age: int,
+        taken: float = 1.0,
+        importance: float = 1.0,
+        sent: Vector | None = None,
+        is_shown: Callable[[slice], NDArray[np.bool_]] | None = None,
+    ) -> FlowWatcher:
         """Return what updates the estimate from a flow into a part of x.
 
         Args:
             reach: the multiple of the flow that leads from x to the sample.
             nodes: this node and its neighbours.
             age: of x.
+            taken: the share of the flow by which x moves.
+            importance: of this sample, beside the usual one.
+            sent: the part of x from which the flow leads, if x has trained on since.
+            is_shown: tells the values whose distance the codec could carry, if not all.
         """
         if self.weights is None or not self.is_current(age):
             if self.weights is None:
@@ -70,6 +92,8 @@ class SwarmMean:
             self.weights[:], self.models_seen = x, 0
             self._unit_steps = _alike(x, age)
         own = values_of(x, part) if part else x
+        if sent is not None:
+            own, taken = sent, 0.0
         mean = values_of(self.weights, part) if part else self.weights
         horizon = min(1 + self.models_seen / _YOUTH, _HORIZON_PER_NODE * nodes, _HORIZON_MAX)
         self.models_seen += own.size / x.size
@@ -80,15 +104,17 @@ class SwarmMean:
         def watching(at: slice, flow: Vector, sign: int) -> None:
             with np.errstate(over="ignore", invalid="ignore"):
                 move = own[at] - mean[at]
-                if reach != 1:  # x has moved by one flow already
-                    move += np.float32(sign * (reach - 1)) * flow
+                if reach != taken:  # x has moved already
+                    move += np.float32(sign * (reach - taken)) * flow
+                if is_shown is not None:
+                    move *= is_shown(at)
             lag, lean = squared(move), reach**2 * squared(flow)
             if not math.isfinite(lag + lean):  # x has overflowed, and will be rolled back
                 return
             if has_learnt:  # without new steps the models soon agree, however much they lean
                 self._lag, self._lean = smoothed(self._lag, lag), smoothed(self._lean, lean)
             haste = max(self._lag / (_LAG_PER_LEAN * self._lean), 1) if self._lean else 1
-            move *= min(haste / horizon, 1)
+            move *= min(importance * haste / horizon, 1)
             mean[at] += move
 
         return watching

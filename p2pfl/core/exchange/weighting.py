@@ -53,6 +53,12 @@ class Surroundings(Protocol):
     def share_of_others(self, peer: str, nodes: int) -> float:
         """Return the share of the mean of so many nodes for which a peer's model stands."""
 
+    def mass_ratio(self, peer: str) -> float:
+        """Return this node's mass over a peer's."""
+
+    def importance(self, peer: str) -> float:
+        """Return how much a peer's model counts as a sample of the mean; 1 is usual."""
+
 
 class Pair:
     """The `Surroundings` of a swarm of two, of which nothing more is known."""
@@ -68,6 +74,14 @@ class Pair:
     def share_of_others(self, peer: str, nodes: int) -> float:
         """One of two."""
         return 0.5
+
+    def mass_ratio(self, peer: str) -> float:
+        """They are equal."""
+        return 1.0
+
+    def importance(self, peer: str) -> float:
+        """It is the only one."""
+        return 1.0
 
 
 Weigh: TypeAlias = Callable[[Meeting], float]

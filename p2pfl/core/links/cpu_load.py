@@ -26,7 +26,6 @@ _TIMERS_KEPT = 16
 _TIMED_VALUES = 1 << 15
 """Shorter encodings are mostly overhead."""
 _SLOWDOWN_KEPT = 0.95
-_BUSY_DELAY_S = 0.002
 _DELAY_MAX_S = 0.25
 _SLOWDOWN_MAX = 50.0
 _EXTENSION = "load"
@@ -43,11 +42,6 @@ class Load(NamedTuple):
 
     delay_s: float = 0.0
     slowdown: float = 0.0
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether processes queue for the processor, so that each exchange costs local steps."""
-        return self.delay_s > _BUSY_DELAY_S
 
     def exchange_s(self, codec: str, size: int) -> float:
         """The time that this node adds to an exchange of `size` values."""

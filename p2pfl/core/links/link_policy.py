@@ -85,12 +85,6 @@ class LinkPolicy:
 
     # --- what to send ---------------------------------------------------------------------------
 
-    def exchanges_per_cycle(self) -> int:
-        """How many exchanges follow a cycle: on a busy processor one, unless it is configured."""
-        if self.meter.load.is_busy and self._config.is_auto("exchanges_per_cycle"):
-            return 1
-        return self._config.exchanges_per_cycle
-
     @property
     def takes_turns(self) -> bool:
         """Whether the node's line is slow, or may be, so that its exchanges follow one another."""
@@ -154,6 +148,18 @@ class LinkPolicy:
         if link.rates:
             self._latest_budget = max(budget, links.FIRST_BYTES)
         return link.choice
+
+    def shortest_cycle_s(self, peer: str, plan_bytes_per_s: float | None) -> float:
+        """The cycle from which on an exchange has the whole model; 0 while that is not known."""
+        rate = min(self._times.rate(peer), plan_bytes_per_s or math.inf)
+        densest = self._choose(peer, 0.0, plan_bytes_per_s).codec
+        return self._config.exchanges_per_cycle * round_trip_nbytes(densest, self._size) / rate
+
+    def equalises(self, peer: str) -> bool:
+        """Whether an exchange like the latest with `peer` leaves nothing for a second one."""
+        choice = self._times.of(peer).choice
+        is_whole = choice is not None and choice.share == 1 and choice.codec != NEAR
+        return is_whole and self._config.mixing_weight == 0.5 and not self._is_robust
 
     def on_partial_exchange(self, choice: Choice) -> Choice:
         """Return `choice`, or now and then as many bytes uncompressed (`_REMEASURE_EVERY`)."""

@@ -106,7 +106,7 @@ class PeerTable:
 
     def trainers(self) -> Mapping[str, Claim]:
         """The other members that train, with what they say of their data."""
-        first_hand = self._alive_first_hand()
+        first_hand = self.alive_first_hand()
         if indirect := self.reachability.indirect:
             return self._with_data([*first_hand, *indirect])
         if self._trainers is None:  # every update asks, and the answer rarely changes
@@ -134,7 +134,7 @@ class PeerTable:
 
     def is_alone(self) -> bool:
         """Whether every member that has spoken to this node is now suspected or gone."""
-        return not self._alive_first_hand()
+        return not self.alive_first_hand()
 
     def acquaintances(self) -> set[str]:
         """The ids that the failure detector remembers, also of those gone or only heard of."""
@@ -185,7 +185,8 @@ class PeerTable:
         """Whether a peer trains, as far as is known."""
         return self.claim_of(peer).has_data
 
-    def _alive_first_hand(self) -> list[str]:
+    def alive_first_hand(self) -> list[str]:
+        """The other members that have spoken to this node, and are not suspected."""
         members = self._members
         if self._first_hand_version != members.version:
             self._first_hand_version = members.version

@@ -105,7 +105,7 @@ Values: TypeAlias = Vector | Part
 Step: TypeAlias = Callable[[slice], bool]
 """Processes one chunk; returns False to stop the flow from that chunk on."""
 FlowWatcher: TypeAlias = Callable[[slice, Vector, int], None]
-"""Gets `at`, `flow` and `sign` after `x[at] += sign * flow`. It must not change the flow."""
+"""Gets `at`, `flow` and `sign` after x has taken `sign * flow`. It must not change the flow."""
 
 
 def values_of(x: Vector, bitmap: bytes) -> Values:

@@ -31,16 +31,10 @@ class Delta(Protocol):
 
 
 class Learning(Protocol):
-    """What learns from one cycle. It clips by whole norms, so it measures before it learns."""
+    """What learns from one cycle."""
 
-    def measure(self, at: slice, flow: Vector, delta: Vector) -> None:
-        """Take a chunk, whose `flow` it may overwrite, and add it to the norms."""
-
-    def clip(self, delta_norm: float) -> None:
-        """Choose the rates, once all chunks are measured."""
-
-    def learn(self, at: slice) -> None:
-        """Learn from the chunk that was measured last."""
+    def learn(self, at: slice, flow: Vector, delta: Vector) -> None:
+        """Take a chunk, whose `flow` it may overwrite."""
 
 
 class Base:
@@ -66,34 +60,25 @@ class Base:
         x: Vector,
         delta: Delta,
         learning: Learning | None,
-        on_added: Callable[[slice], None] | None = None,
     ) -> Generator[None, None, float]:
         """Add an update to x, (d,) float32, and return its l2 norm; b moves only if one learns."""
         learner = learning if self.keeps_flows else None
-        every = list(chunks(x.size))
+        if learning is not None and not self.weights.size:
+            self.weights = np.empty_like(x)
         delta_squared = 0.0
-        for at in every:
-            added = self._read(x, delta, at, learner)
-            delta_squared += squared(added)
-            if len(every) > 1:
+        for at in chunks(x.size):
+            if at.start:
                 yield
-        if learning is not None:
-            learning.clip(math.sqrt(delta_squared))
-            if not self.weights.size:
-                self.weights = np.empty_like(x)
-        for at in every:
-            if len(every) > 1:  # a single chunk is still at hand
-                added = self._read(x, delta, at, learner)
+            part, added = x[at], delta[at]
+            delta_squared += squared(added)
             if learner is not None:
-                learner.learn(at)
-            part = x[at]
+                flow = part - self.weights[at]
+                if self._earlier_flow is not None:
+                    flow += self._earlier_flow[at]
+                learner.learn(at, flow, added)
             part += added
-            if on_added is not None:
-                on_added(at)
             if learning is not None:
                 self.weights[at] = part
-            if len(every) > 1:
-                yield
         self.keeps_flows = learning is not None
         self._earlier_flow = None
         return math.sqrt(delta_squared)
@@ -118,16 +103,6 @@ class Base:
             earlier = self._earlier_flow = self._earlier_flow or Halves(x.size)
             earlier[at] += moved
         return moved
-
-    def _read(self, x: Vector, delta: Delta, at: slice, learner: Learning | None) -> Vector:
-        """Return a chunk of the delta, and have it measured with its flow."""
-        added = delta[at]
-        if learner is not None:
-            flow = x[at] - self.weights[at]
-            if self._earlier_flow is not None:
-                flow += self._earlier_flow[at]
-            learner.measure(at, flow, added)
-        return added
 
 
 class Movement:

@@ -1,7 +1,7 @@
 """Quasi-global momentum: an estimate of the swarm's descent direction that needs no traffic.
 
 Lin, Karimireddy, Stich, Jaggi: Quasi-Global Momentum, ICML 2021, arXiv:2102.04761, algorithm 1,
-with three additions:
+with four additions:
 - It learns faster while the model is fresh (`FRESH_RATE`). At the paper's rate of 1 - beta it takes
   1 / (1 - beta)^2 updates to build up, which is a hundred among ten nodes.
 - Momentum is applied and updated only if an exchange happened since the last cycle. Otherwise a
@@ -9,6 +9,7 @@ with three additions:
 - Movement is clipped (`JUMP`). Mixing after an absence makes the weights jump, and momentum along
   jumps lets models diverge where the loss is flat (20 nodes, 30 % asleep, four seeds: consensus
   distance 460 to 3,300 after 40 s; 0.1 to 0.2 with clipping).
+- A value that the user's steps leave alone, as in a frozen layer, gets none (`UNMOVED`).
 
 Arrays are replaced or dropped, never cleared in place: the worker thread may still be reading them.
 """
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 import numpy as np
 
@@ -30,12 +32,17 @@ from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
 
 JUMP = 2.0
-"""Movement is clipped to this multiple of the mean training update's norm."""
+"""Movement is clipped to this multiple of the mean training update's norm, in each chunk."""
 FRESH_WEIGHT = 1.0
 """A model is fresh if it takes part in two full averages for each update."""
-FRESH_RATE = 1 / 3
+FRESH_RATE = 0.55
 """The rate at which m learns in a fresh model, whose movement is the swarm's. A stale one moves
 along its own data, and ends up to a point lower at such a rate."""
+UNMOVED = 1e-3
+"""The user's steps have left a value alone if they moved it by less than this share of what the
+rule would add. It is not 0, since they are known only up to rounding."""
+_RATES_MIN = 1e-20
+"""Dividing by less could overflow."""
 
 
 class QuasiGlobalMomentum:
@@ -46,6 +53,7 @@ class QuasiGlobalMomentum:
     Attributes:
         base: from which it measures movement.
         is_halved: whether a new `drift` has 16 bits.
+        update_norms: the mean l2 norm of the updates in each chunk, by its start.
         freshness: the weight that flows have lately mixed into the model for each update. It is
             small with slow lines, small parts or few peers awake.
     """
@@ -62,7 +70,7 @@ class QuasiGlobalMomentum:
         self.drift = drift if beta else None
         self.base = Base(previous)
         self.is_halved = is_halved
-        self.update_norm = 0.0
+        self.update_norms: dict[int, float] = {}
         self.freshness = 0.0
 
     @property
@@ -73,6 +81,11 @@ class QuasiGlobalMomentum:
     @previous.setter
     def previous(self, weights: Vector | None) -> None:
         self.base = Base(weights)
+
+    @property
+    def update_norm(self) -> float:
+        """The mean l2 norm of a whole update."""
+        return math.hypot(*self.update_norms.values())
 
     def reset(self) -> None:
         """Discard the momentum after the weights were replaced."""
@@ -95,8 +108,33 @@ class QuasiGlobalMomentum:
         """Learn from weights, (d,) float32, to which an update of this norm was added elsewhere."""
         if self.beta or correction is not None:
             rates = learning_rate * steps if mixed else 0.0
-            learning = MomentumUpdate(self, rates, correction, update_norm)
+            learning = MomentumUpdate(self, rates, correction, update_norm=update_norm)
             yield from self.base.add(x.copy(), np.zeros_like(x), learning)
+
+
+class OwnSteps(NamedTuple):
+    """Tells the user's steps in an update from what the rule has added to them.
+
+    Attributes:
+        drift: what the steps have subtracted besides, if anything.
+        pushed: how many times, as the sum of their rates.
+        rates: eta K, at the node's own rate.
+        share: by which the update was scaled.
+    """
+
+    drift: Estimate | None
+    pushed: float
+    rates: float
+    share: float
+
+    def of(self, at: slice, delta: Vector) -> Vector:
+        """Return a chunk of their movement, divided by eta K."""
+        if self.rates < _RATES_MIN:
+            return np.zeros_like(delta)
+        own = delta * np.float32(1 / (self.share * self.rates))
+        if self.drift is not None:
+            own += np.float32(self.pushed / self.rates) * self.drift[at]
+        return own
 
 
 class MomentumUpdate:
@@ -105,7 +143,8 @@ class MomentumUpdate:
     m += rate (-(flow + delta) / (eta K) - m); see `JUMP` and `FRESH_RATE`.
 
     Args:
-        rates: eta K, at the highest level (`schedule.py`); at 0, m stays as it is.
+        rates: eta K, at the highest level (`schedule.py`); at 0, m does not learn.
+        own: bounds both; without it, the correction does not learn.
         update_norm: takes the place of the delta's.
     """
 
@@ -115,54 +154,56 @@ class MomentumUpdate:
         rates: float,
         correction: CorrectionUpdate | None,
         update_norm: float | None = None,
+        own: OwnSteps | None = None,
     ) -> None:
         self._owner = owner
         self._rates = rates if owner.beta else 0.0
         self._correction = correction
         self._update_norm = update_norm
-        self._moved_squared = 0.0
-        self._kept, self._share = 1.0, 0.0
+        self._own = own
         if self._rates and owner.drift is None and owner.base.keeps_flows:
             blank = zeros(owner.base.weights.size, is_halved=owner.is_halved)
             owner.drift = blank if correction is None else correction.term.copy()
 
-    def measure(self, at: slice, flow: Vector, delta: Vector) -> None:
+    def learn(self, at: slice, flow: Vector, delta: Vector) -> None:
         """See `Learning`."""
+        stored, correction = self._owner.drift, self._correction
+        own = None if self._own is None else self._own.of(at, delta)
+        drift = np.zeros_like(delta) if stored is None else stored[at]
+        if stored is not None and correction is not None:
+            drift -= correction.term[at]
         if self._rates:
-            self._moved = flow + delta
-            self._moved_squared += squared(self._moved)
-        if self._correction is not None:
-            self._correction.measure(at, flow)
-
-    def clip(self, delta_norm: float) -> None:
-        """See `Learning`."""
-        owner = self._owner
-        owner.update_norm = smoothed(owner.update_norm, self._update_norm or delta_norm)
-        if self._correction is not None:
-            self._correction.clip(owner.update_norm)
-        if self._rates:
-            rate = max(1 - owner.beta, FRESH_RATE * min(owner.freshness / FRESH_WEIGHT, 1))
-            moved, limit = math.sqrt(self._moved_squared), JUMP * owner.update_norm
-            self._kept = 1 - rate
-            self._share = (limit / moved if moved > limit else 1) * owner.beta * rate / self._rates
-
-    def learn(self, at: slice) -> None:
-        """See `Learning`."""
-        drift, correction = self._owner.drift, self._correction
-        if drift is None:
-            if correction is not None:
-                correction.learn(at)
-            return
-        part = drift[at]
+            self._follow(at, drift, flow + delta, delta)
+        term = None
         if correction is not None:
-            part -= correction.term[at]
-        if self._rates:
-            self._moved *= np.float32(self._share)
-            part *= np.float32(self._kept)
-            part -= self._moved
-        if correction is not None:
-            part += correction.learn(at)
-        drift[at] = part
+            term = correction.term[at] if own is None else correction.learn(at, flow, own)
+            drift += term
+        if own is not None:
+            own *= np.float32(1 / UNMOVED)
+            is_unmoved = np.abs(own, out=own) < np.abs(drift, out=flow)
+            np.copyto(drift, 0, where=is_unmoved)
+            if term is not None:
+                np.copyto(term, 0, where=is_unmoved)
+        if correction is not None and term is not None:
+            correction.term[at] = term
+        if stored is not None:
+            stored[at] = drift
+
+    def _follow(self, at: slice, momentum: Vector, moved: Vector, delta: Vector) -> None:
+        """Update a chunk of beta m in place."""
+        owner, norm = self._owner, math.sqrt(squared(delta))
+        if self._update_norm:
+            norm = self._update_norm * math.sqrt(delta.size / owner.base.weights.size)
+        usual = owner.update_norms[at.start] = smoothed(owner.update_norms.get(at.start, 0.0), norm)
+        length, limit = math.sqrt(squared(moved)), JUMP * usual
+        clip = limit / length if length > limit else 1.0
+        rate = max(
+            1 - owner.beta,
+            FRESH_RATE * min(owner.freshness / FRESH_WEIGHT, 1),
+        )
+        moved *= np.float32(clip * owner.beta * rate / self._rates)
+        momentum *= np.float32(1 - rate)
+        momentum -= moved
 
 
 class Momentum(Stage):

@@ -4,7 +4,7 @@ A cycle has K local steps at the learning rate eta:
 
     1. `drift`    each step also subtracts eta (beta m + c): the momentum and the correction
     2. `scale`    the learner returns its movement, delta; the stages choose factors, and
-                  delta *= share * gain
+                  delta *= share
     3. `add`      x += delta, while exchanges go on adding flows to x; in the same pass (`base.py`),
                   m and c learn from all that has moved x since the previous cycle
 
@@ -18,23 +18,20 @@ an update is dropped if the weights were replaced while it was computed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters import LARGE_VALUES, Layout, Vector
+from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.halves import Estimate, Halves, lent
-from p2pfl.core.parameters.parts import FlowWatcher
 from p2pfl.core.update.base import Base, Delta
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
-from p2pfl.core.update.gain import Gain
 from p2pfl.core.update.moments import SharedMoments
-from p2pfl.core.update.momentum import Momentum, MomentumUpdate, QuasiGlobalMomentum
+from p2pfl.core.update.momentum import Momentum, MomentumUpdate, OwnSteps, QuasiGlobalMomentum
 from p2pfl.core.update.sample_weighting import DataShare
 from p2pfl.core.update.schedule import Schedule, SharedSchedule
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
@@ -50,19 +47,15 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
     drift, term = (Halves.of(one) if is_halved and one is not None else one for one in terms)
     estimate = QuasiGlobalMomentum(config.momentum, drift, saved.previous, is_halved=is_halved)
     correction = DriftCorrection(size, term, is_halved=is_halved)
-    is_large_adam_loop = learner.is_loop and size > LARGE_VALUES and learner.moments is not None
-    has_gain = is_large_adam_loop and config.momentum > 0 and not config.is_momentum_set
-    is_weighted = config.weighting != "equal"
+    weighting = "linear" if config.uses_masses else config.weighting
     is_shared, limit = config.shares_schedule, config.limits.max_peers
     return UpdateRule(
-        # share: a node with few samples applies less of its update
-        data_share=DataShare(config.weighting, lambda: learner.samples) if is_weighted else None,
+        # share: without masses, a node with few samples applies less of its update
+        data_share=DataShare(weighting, lambda: learner.samples) if weighting != "equal" else None,
         # rate: m and c learn as if the learning rate had decayed no further than any peer's
         schedule=Schedule(learner.schedule, saved.rates, is_shared=is_shared, limit=limit),
         # beta and m: steps go on in the direction in which the swarm has moved
         momentum=Momentum(estimate, Delay(config.gossip), config.momentum_among),
-        # gain: a longer update and a smaller beta, where cycles are few
-        gain=Gain() if has_gain else None,
         # c: steps stop doing what mixing keeps undoing
         correction=correction if config.corrects_drift else None,
         # inside the optimizer: Adam's second moments are averaged with those of peers
@@ -83,11 +76,12 @@ class UpdateRule:
     data_share: DataShare | None = None
     schedule: Schedule = field(default_factory=Schedule)
     momentum: Momentum
-    gain: Gain | None = None
     correction: DriftCorrection | None = None
     shared_moments: SharedMoments | None = None
     factors: Factors = field(default_factory=Factors)
     _resets: int = 0
+    _drift: Estimate | None = None
+    _pushed: float | None = None
 
     @property
     def names(self) -> list[str]:
@@ -96,7 +90,6 @@ class UpdateRule:
             "data_share": self.data_share,
             "schedule": self.schedule.is_shared,
             "momentum": self.momentum.is_on,
-            "gain": self.gain,
             "correction": self.correction,
             "shared_moments": self.shared_moments,
         }
@@ -104,7 +97,7 @@ class UpdateRule:
 
     @property
     def _stages(self) -> Iterator[Stage]:
-        stages = self.data_share, self.schedule, self.momentum, self.gain, self.correction
+        stages = self.data_share, self.schedule, self.momentum, self.correction
         return filter(None, stages)
 
     # --- a cycle ---------------------------------------------------------------------------------
@@ -118,33 +111,25 @@ class UpdateRule:
         """Return what the next cycle's steps subtract, (d,) read-only, after so many mixes."""
         drift = self.momentum.begin_cycle(mixes)  # it includes the correction
         if drift is None and self.correction is not None and self.correction.term is not None:
-            return lent(self.correction.term)
+            drift = lent(self.correction.term)
+        self._drift = drift
         return drift
 
-    def on_update(self, steps: int, learning_rate: float) -> None:
-        """Record an update's rate, before `scale`; drop an m and c that were learnt far below."""
+    def on_update(self, steps: int, learning_rate: float, pushed: float | None = None) -> None:
+        """Record an `Update`, before `scale`; drop an m and c learnt far below its rate."""
+        self._pushed = pushed
         if self.schedule.on_update(steps, learning_rate):
             self.momentum.estimate.reset()
             if self.correction is not None:
                 self.correction.reset()
 
-    def scale(
-        self,
-        delta: Delta,
-        layout: Layout,
-        peers: PeerTable,
-        neighbours: tuple[str, ...],
-        mixes: int,
-    ) -> Delta:
+    def scale(self, delta: Delta, swarm: SwarmView) -> Delta:
         """Let the stages choose `factors`, and return the update scaled by them."""
-        swarm = SwarmView(peers, peers.trainers(), neighbours, mixes)
         self.factors = factors = Factors()
         for stage in self._stages:
             stage.adjust(factors, swarm)
         self.momentum.estimate.beta = factors.beta
-        if factors.share == factors.gain == 1:
-            return delta
-        return _Scaled(delta, factors, layout.trained_size)
+        return delta if factors.share == 1 else _Scaled(delta, factors.share)
 
     def add(
         self,
@@ -153,24 +138,25 @@ class UpdateRule:
         rates: float,
         scale: float,
         mixes: int,
-        on_added: Callable[[slice], None] | None = None,
     ) -> Generator[None, None, float]:
         """Add an update to x and learn from the cycle; return the update's l2 norm.
 
         Args:
             rates: eta K.
             scale: by which the update was scaled.
-            on_added: is told each chunk as soon as it has changed.
         """
         estimate, correction, resets = self.momentum.estimate, self.correction, self._resets
         is_mixed = self.momentum.end_cycle(mixes)
         of_correction = None if correction is None else correction.begin_update(rates * scale)
         if not estimate.beta:
             estimate.drift = None
+        own_rates = rates / self.factors.rate if self.factors.rate else 0.0
+        pushed = own_rates if self._pushed is None else self._pushed
+        own, self._drift = OwnSteps(self._drift, pushed, own_rates, scale), None
         learning = None
         if of_correction is not None or (estimate.beta and (mixes or estimate.base.keeps_flows)):
-            learning = MomentumUpdate(estimate, rates if is_mixed else 0.0, of_correction)
-        norm = yield from estimate.base.add(x, delta, learning, on_added)
+            learning = MomentumUpdate(estimate, rates if is_mixed else 0.0, of_correction, own=own)
+        norm = yield from estimate.base.add(x, delta, learning)
         if resets != self._resets:
             estimate.reset()
         return norm
@@ -205,10 +191,11 @@ class UpdateRule:
         """Return the local steps per second; 0 unless the node learns from flows."""
         return 0.0 if self.correction is None else self.correction.pace.steps_per_s(now)
 
-    def watch_flow(self, part: bytes, peers_pace: float, mixed_weight: float) -> FlowWatcher | None:
-        """Note a flow into a part of x; see `DriftCorrection.watch_flow`."""
+    def on_flow(self, peers_pace: float, mixed_weight: float) -> None:
+        """Note a flow; see `DriftCorrection.on_flow` and `Momentum.mixed_weight`."""
         self.momentum.mixed_weight += mixed_weight
-        return None if self.correction is None else self.correction.watch_flow(part, peers_pace)
+        if self.correction is not None:
+            self.correction.on_flow(peers_pace)
 
     # --- checkpoints -----------------------------------------------------------------------------
 
@@ -224,26 +211,19 @@ class UpdateRule:
 
 @dataclass(frozen=True, slots=True)
 class _Scaled:
-    """A `Delta` times its factors. Running statistics get only the share, or would overshoot."""
+    """A share of a `Delta`."""
 
     delta: Delta
-    factors: Factors
-    trained_size: int
+    share: float
 
     def __getitem__(self, at: slice) -> Vector:
-        values, factors = self.delta[at], self.factors
-        scaled = values * np.float32(factors.share * factors.gain)
-        if at.stop > self.trained_size:
-            first = max(self.trained_size - at.start, 0)
-            scaled[first:] = values[first:] * np.float32(factors.share)
-        return scaled
+        return self.delta[at] * np.float32(self.share)
 
 
 class LearnerTraits(Protocol):
     """What the rule needs to know of a `Learner`."""
 
     layout: Layout
-    is_loop: bool
     is_lean: bool
     samples: int
     moments: SharedMoments | None

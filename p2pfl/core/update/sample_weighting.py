@@ -1,8 +1,8 @@
 """Weighting by data: a node with far fewer samples than its peers applies less of its own update.
 
-FedAvg (McMahan et al., arXiv:1602.05629) weights the average itself. Here exchanges stay symmetric,
-so claiming many samples gives a peer no larger step, and slows others by at most `1 / SHARE_MIN`.
-`benchmarks/weighting.py` compares the rules.
+It holds where the user has set it, and beside members that use no masses (`exchange/masses.py`).
+Exchanges then stay symmetric, so claiming many samples gives a peer no larger step, and slows
+others by at most `1 / SHARE_MIN`.
 """
 
 from __future__ import annotations
@@ -48,5 +48,7 @@ class DataShare(Stage):
 
     def adjust(self, factors: Factors, swarm: SwarmView) -> None:
         """Compare with the trainers that tell their count."""
+        if swarm.has_masses:
+            return
         counts = [claim.samples for claim in swarm.trainers.values() if claim.samples]
         factors.share = update_share(self._rule, self._samples(), counts)

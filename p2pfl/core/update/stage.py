@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.membership.vouching import Claim
 from p2pfl.core.parameters.halves import Estimate
 from p2pfl.core.wire.messages import Body, Packet
@@ -16,15 +15,12 @@ class SwarmView(NamedTuple):
     """The swarm as one node knows it when an update is ready.
 
     Attributes:
-        trainers: of `peers`, without this node.
-        neighbours: those with which it exchanges.
-        mixes: how many exchanges have changed its model so far.
+        trainers: the other members that train.
+        has_masses: whether exchanges weight the members (`masses.py`).
     """
 
-    peers: PeerTable
     trainers: Mapping[str, Claim]
-    neighbours: tuple[str, ...]
-    mixes: int
+    has_masses: bool = False
 
 
 @dataclass(slots=True)
@@ -34,13 +30,11 @@ class Factors:
     Attributes:
         share: scales the whole update.
         rate: scales the learning rate by which m and c divide, and not the update.
-        gain: scales its trained values.
         beta: of the momentum.
     """
 
     share: float = 1.0
     rate: float = 1.0
-    gain: float = 1.0
     beta: float = 0.0
 
 

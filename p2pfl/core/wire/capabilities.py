@@ -35,11 +35,20 @@ class Capability(IntFlag):
     """Counts those trainers anew in each run, and says with its weights which run that is."""
     SCALED_CORRECTION = 1 << 15
     """Learns its drift correction more slowly in a larger swarm."""
+    HANDS_OVER = 1 << 20
+    """May hold an exchange for its latest steps; announced if its learner can end a cycle early."""
+    MASSES = 1 << 21
+    """Takes its share of a flow by the ratio of masses; announced as `train.weighting` says."""
+    MASS_BY_ROWS = 1 << 22
+    """Asks that masses be the rows, and not their root."""
 
 
 _OF_SOME = (
     Capability.TRAINERS
     | Capability.TRAINERS_OF_RUN
+    | Capability.HANDS_OVER
+    | Capability.MASSES
+    | Capability.MASS_BY_ROWS
     | Capability.NO_DATA
     | Capability.ROBUST
     | Capability.SEALS

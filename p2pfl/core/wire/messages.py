@@ -419,13 +419,19 @@ class RoundSynced:
 
 @frozen
 class Flow:
-    """Reply: the responder added `payload` to its weights, and the initiator must subtract it."""
+    """Reply: the responder added `payload` to its weights, and the initiator must subtract it.
+
+    Attributes:
+        mass_ratio: the responder's mass over the initiator's; the heavier one takes so much less
+            of the flow. It travels as an extension (`masses.py`).
+    """
 
     seq: Count
     age: Age
     weight: Real
     staleness: Real
     payload: Encoded
+    mass_ratio: float = 1.0
 
 
 @frozen

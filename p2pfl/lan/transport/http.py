@@ -72,7 +72,7 @@ from p2pfl.lan.transport.listener import (
     plain_host,
 )
 from p2pfl.lan.transport.outgoing import Outgoing, connection_error
-from p2pfl.ports import Relay, Service, Traffic
+from p2pfl.ports import Relay, Service, Traffic, held
 from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
@@ -431,6 +431,9 @@ class _Handlers:
                 packet = head.with_payload(buffer)
                 if head.payload_bytes <= SMALL_BYTES or self._service.needs_whole_payload:
                     await incoming.all()
+                if (waiting := held(self._service, packet)) is not None:
+                    deadline.extend(0)
+                    await waiting
                 reply = self._service.handle(packet)
                 if isinstance(reply, Relay):
                     relayed = await self._forward(reply, packet.sender)

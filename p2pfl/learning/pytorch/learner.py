@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 import statistics
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -27,6 +28,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from p2pfl.core.cycle.cues import Cues
 from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.errors import LearnerError, TaskError
@@ -114,6 +116,8 @@ class TorchLearner(Learner):
         self._device.check_precision()
         self.layout = self._weights.layout
         self.is_lean = self.layout.size > PART_VALUES and type(self) is TorchLearner
+        if type(self) is TorchLearner and mechanism is None and self._weights.is_exact:
+            self.cues = Cues(self.layout.size, time.thread_time)
         self.has_private = self._weights.has_private
         self.summary = f"{self._weights.summary}{self._describe_modes()}; on {self._device}"
         self._forward = Forward(task, module)
@@ -215,6 +219,7 @@ class TorchLearner(Learner):
         shared = set(map(id, self._weights.parameters()))
         rates = []
         losses = []
+        pushed = 0.0
         try:
             with (
                 seeded(int(self._rng.integers(1 << 63)), self._device.device),
@@ -226,7 +231,10 @@ class TorchLearner(Learner):
                     losses.append(optimizer.step(backward))
                     if descend is not None:
                         # it may be far too long for a rate above those at which it was learnt
-                        descend(min(rates[-1], self._peak_rate or rates[0]))
+                        descend(push := min(rates[-1], self._peak_rate or rates[0]))
+                        pushed += push
+                    if done < steps and not self._heed_cues():
+                        break
             self._peak_rate = max(self._peak_rate, *rates)
             optimizer.zero_grad()
             if self.is_lean:  # the delta, and then a copy to evaluate, take the gradients' place
@@ -247,7 +255,17 @@ class TorchLearner(Learner):
             self.moments.merge()
             self.moments.publish()
         self._capture(private)
-        return update
+        return replace(update, pushed=pushed)
+
+    def _heed_cues(self) -> bool:
+        """Take in the flows that have arrived; False if the cycle is to end instead."""
+        cues = self.cues
+        if cues is None or cues.follow is None:
+            return True
+        if not cues.is_called and (has_changed := cues.take_flows()):
+            with cues.work:
+                self._weights.move(cues.follow, has_changed)
+        return not cues.is_called
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """Measure `weights`, (d,) float32, on the test data; `metrics.py` lists the figures."""

@@ -229,10 +229,11 @@ class ModuleWeights:
 
         return descend
 
-    def move(self, change: Callable[[slice], Vector]) -> None:
-        """Add to the shared parameters what `change` returns for each slice of their values."""
+    def move(self, change: Callable[[slice], Vector], where: Callable[[slice], bool]) -> None:
+        """Add to the shared parameters what `change` returns for some slices of their values."""
         for at, slab in self._slabs():
-            slab.add_(torch.from_numpy(change(at)).view(slab.shape).to(slab.device))
+            if where(at):
+                slab.add_(torch.from_numpy(change(at)).view(slab.shape).to(slab.device))
 
     def _slabs(self) -> Iterator[tuple[slice, Tensor]]:
         """The shared parameters with their places; on the CPU, in views of about a chunk."""

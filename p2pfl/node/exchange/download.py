@@ -58,7 +58,7 @@ class Download:
         self._state, self._rpc, self._sources = state, rpc, sources
         self._peers = peers
         self._weights: Vector | None = None
-        self._next = 0
+        self._next = self._steps_before = 0
 
     @property
     def share(self) -> float | None:
@@ -75,7 +75,7 @@ class Download:
         """Go on with a model of about this age, until it is whole or nobody answers."""
         state, configured, size = self._state, self._rpc.config.gossip.codec, self._state.x.size
         weights = self._weights = np.empty_like(state.x) if self._weights is None else self._weights
-        values, failures = FIRST_VALUES, 0
+        values, failures, self._steps_before = FIRST_VALUES, 0, state.own_steps
         is_fast = not state.times.is_slow and state.times.of(peer).claimed_bandwidth == math.inf
         is_slow, least_age = False, max(age - (steps_of(age) + 1) // 2, state.age)
         tries = _FAILURES_MAX if state.is_downloading else _SMALL_TRIES
@@ -115,5 +115,10 @@ class Download:
             values = max(values, FIRST_VALUES // 4)
 
     def _is_wanted(self, age: int) -> bool:
-        """A node that goes on mixing meanwhile may catch up by an exchange."""
-        return self._state.is_downloading or self._state.should_catch_up(age)
+        """A node that goes on mixing meanwhile may catch up by an exchange.
+
+        Its own steps since do not count, or a slow node would fetch and drop model after model.
+        """
+        state = self._state
+        own_age = state.age - (state.own_steps - self._steps_before)
+        return state.is_downloading or state.catching_up.is_due(own_age, age)

@@ -1,20 +1,19 @@
-"""The initiator's side of an exchange: peer selection, the request, and resolving timeouts.
+"""The initiator's side of an exchange: the request, and resolving timeouts.
 
-    pick a neighbour -> snapshot -> request ~~> its reply is mixed while it arrives
+    pick a partner -> snapshot -> request ~~> the peer hands over -> its reply is mixed on arrival
 
 Every exchange that is opened is settled by its reply, closed because the request was never sent, or
-resolved later by `QueryOutcome`. Reply times and refusals feed back into peer selection.
+resolved later by `QueryOutcome`. Reply times and refusals feed back into `partners.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Set
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from functools import partial
 
 import numpy as np
 
@@ -25,8 +24,10 @@ from p2pfl.core.codecs import (
     Snapshot,
     round_trip_nbytes,
 )
+from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.masses import unpack_ratio
 from p2pfl.core.exchange.mixing import Mixing, MixResult
 from p2pfl.core.exchange.reply_cache import OpenExchange
 from p2pfl.core.links.links import Choice
@@ -34,9 +35,9 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import chunks
 from p2pfl.core.parameters.parts import PART_VALUES, size_of, span, unit_of
-from p2pfl.core.topology import Rule
 from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.core.update.correction import unpack_pace
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import (
     Body,
     Busy,
@@ -53,27 +54,23 @@ from p2pfl.core.wire.messages import (
     SignedDigest,
     payload_of,
 )
+from p2pfl.node.exchange.calls import WAIT_MAX_S, pack_wait, unpack_wait
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.neighbourhood import pack_degree
+from p2pfl.node.exchange.partners import SLOW, Partners
 from p2pfl.node.exchange.slow_line import SlowLine
 from p2pfl.node.peers.one_way import METERED_SILENCE_S
 from p2pfl.node.peers.rpc import Rpc, RpcResult
 from p2pfl.node.peers.trust import Trust
-from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.work import Spawn, drive
 from p2pfl.ports import Clock, Signer
-
-log = logging.getLogger(__name__)
+from p2pfl.support.frozen import replaced
 
 _BACKOFF_MAX_S = 60.0
 _UNREACHABLE_BACKOFF_S, _NEVER_REPLIED_BACKOFF_S = 1.0, 60.0
 _TOO_FAR_BACKOFF_S = 1.0
 _MISSES_PER_CYCLE = 64
-_SLOW, _PICKS = 4.0, 8
-"""A peer more than `_SLOW` times slower than the median is picked proportionally less often, and
-its exchanges release their slot and weight. Otherwise a few deliberately slow peers could hold all
-slots, as they try in the scenario `adversary-slow-drip`."""
 _BLOCKED, _BLOCKED_BACKOFF_S = (Reason.SUSPENDED, Reason.DENIED, Reason.PROOF), 30.0
 _SLOW_MIN_S = 0.2
 _PART_TRIES, _RETRY_S = 4, 0.05
@@ -92,11 +89,12 @@ class Attempt(Enum):
 
 @dataclass(kw_only=True)
 class Initiator:
-    """Starts and resolves exchanges with the neighbours that the topology `rule` selects."""
+    """Starts and resolves exchanges."""
 
     me: str
     config: NodeConfig
-    rule: Rule
+    partners: Partners
+    pace: Pace
     state: GossipState
     members: Membership
     trust: Trust
@@ -104,164 +102,67 @@ class Initiator:
     peers: PeerTable
     rpc: Rpc
     swaps: MomentSwaps
-    recorder: Recorder
     clock: Clock
     rng: np.random.Generator
     spawn: Spawn
     _cursor: int = 0
-    _backoff_until: dict[str, float] = field(default_factory=dict)
     _resolving: set[int] = field(default_factory=set)
-    _shared_names: set[str] = field(default_factory=set)
-    _neighbours_version: int = -1
-    _neighbours: tuple[str, ...] = ()
-    _free_version: int = -1
-    _free: tuple[str, ...] = ()
     _line: SlowLine = field(init=False)
 
     def __post_init__(self) -> None:
         self._line = SlowLine(self.rpc)
 
-    @property
-    def can_mix_midway(self) -> bool:
-        """See `GossipState.can_mix_midway`; `random-1` leaves no second exchange."""
-        return self.rule.draws != 1 and self.state.can_mix_midway and bool(self.neighbours())
+    def neighbours(self) -> tuple[str, ...]:
+        """See `Partners`."""
+        return self.partners.neighbours()
 
-    async def after_cycle(self, *, is_half: bool = False) -> None:
-        """Run a cycle's exchanges sequentially, which leaves mixing weight for incoming
-        requests.
+    def pick(self, without: Set[str] = frozenset()) -> str | None:
+        """See `Partners`."""
+        return self.partners.pick(self._line.probed | without)
+
+    # --- the exchanges of a cycle ---------------------------------------------------------------
+
+    async def after_cycle(self, callers: Set[str] = frozenset()) -> None:
+        """Run a cycle's exchanges one after another, which leaves mixing weight for peers' own.
 
         A busy peer uses up one attempt. Unreachable peers have a separate, larger allowance, so
-        fake members cannot stop the mixing. `random-S` limits the exchanges to S. Each cycle has
-        its own task, so a slow peer does not delay the next cycle's exchanges.
+        fake members cannot stop the mixing. Each cycle has its own task, so a slow peer does not
+        delay the next cycle's exchanges.
 
         Args:
-            is_half: only half a cycle is over, and one exchange follows.
+            callers: the peers whose own exchanges carry the cycle's update.
         """
         if not (self.rpc.learner.has_data or self.state.age):
             return  # it has no model yet
-        wanted = 1 if is_half else self.state.link_policy.exchanges_per_cycle()
-        if (draws := self.rule.draws) is not None:
-            wanted = min(wanted, draws)
+        gossip = self.config.gossip
+        is_auto = gossip.is_auto("exchanges_per_cycle")
+        wanted = min(gossip.exchanges_per_cycle, self.partners.rule.draws or math.inf)
         tries, misses = 2 * wanted, _MISSES_PER_CYCLE
-        while wanted and tries and misses and (peer := await self._next_partner()):
+        equal = set(callers if is_auto else ())
+        while wanted and tries and misses and (peer := await self._next_partner(equal)):
             outcome = await self.exchange(peer)
             misses -= outcome is Attempt.UNREACHABLE
             tries -= outcome is not Attempt.UNREACHABLE
             wanted -= outcome is Attempt.MIXED
+            if outcome and is_auto:
+                if not self.pace.affords_another():
+                    return
+                if self.state.link_policy.equalises(peer):
+                    equal.add(peer)
 
-    async def _next_partner(self) -> str | None:
+    async def _next_partner(self, without: Set[str]) -> str | None:
         """Return a peer with which an exchange can begin now, if there is one."""
         state = self.state
         if self._is_held_back():
             return None
         if not state.link_policy.takes_turns:
-            return self.pick() if state.can_initiate() else None
-        peer = await self._line.next_partner(self.pick)
-        is_still_fit = peer in self._unsuspected() and not self._is_held_back()
+            return self.pick(without) if state.can_initiate() else None
+        peer = await self._line.next_partner(partial(self.pick, without))
+        is_still_fit = peer in self.partners.unsuspected() and not self._is_held_back()
         return peer if is_still_fit and state.can_initiate() else None
 
     def _is_held_back(self) -> bool:
         return self.throttle.defers_exchange() or bool(self.trust.revocation_wait_s)
-
-    async def _insist(self, peer: str, codec: str, part: bytes, tries: int) -> Attempt:
-        """Exchange a part; try again while either end is busy with other exchanges."""
-        outcome = Attempt.NOTHING
-        for attempt in range(tries):
-            if attempt:
-                await asyncio.sleep(_RETRY_S * self.rng.random())
-                is_put_off = self._backoff_until.get(peer, 0) > self.clock() + 10 * _RETRY_S
-                if is_put_off or peer not in self._unsuspected():
-                    break
-            if self.state.can_initiate():
-                outcome = await self._exchange_part(peer, codec, part)
-            if outcome is not Attempt.NOTHING:
-                break
-        return outcome
-
-    # --- peer selection --------------------------------------------------------------------------
-
-    def neighbours(self) -> tuple[str, ...]:
-        """Return the neighbours among verified members; suspects stay, to avoid rewiring."""
-        if self._neighbours_version != self.members.version:
-            self._neighbours_version = self.members.version
-            verified = self.members.verified()
-            if self.rule.links:
-                self._neighbours = self._by_edge_list(verified)
-            else:
-                self._neighbours = self.rule.neighbours(self.me, verified)
-        return self._neighbours
-
-    def is_linked(self, peer: str) -> bool:
-        """Whether the topology lets this node take a peer's model to catch up."""
-        return self.config.repair_topology or not self.rule.links or peer in self.neighbours()
-
-    def _by_edge_list(self, members: Sequence[str]) -> tuple[str, ...]:
-        names = self.members.names() | {self.me: self.config.name}
-        self._warn_of_shared_names(names)
-        listed = self.rule.listed_neighbours(self.me, members, names)
-        if not self.config.repair_topology:
-            return listed
-        repaired = self.rule.neighbours(self.me, members, names)
-        if new := set(repaired).difference(listed, self._neighbours):
-            log.warning(
-                "topology: linked to %s beyond the list, since a member is absent or unlisted; "
-                "repair_topology = false keeps to the list",
-                ", ".join(sorted(repr(names[peer]) for peer in new)),
-            )
-        return repaired
-
-    def _warn_of_shared_names(self, names: dict[str, str]) -> None:
-        """Warn once for each name in the topology that several nodes use."""
-        places, called = {end for link in self.rule.links for end in link}, Counter(names.values())
-        for name in sorted(places - self._shared_names):
-            if called[name] > 1:
-                self._shared_names.add(name)
-                detail = f"{called[name]} nodes are called '{name}' and share its links"
-                self.recorder.fault("name", detail)
-
-    def pick(self) -> str | None:
-        """Pick a random neighbour that is not suspected, backed off or busy, if there is one."""
-        now, rng = self.clock(), self.rng
-        for peer in [peer for peer, until in self._backoff_until.items() if until <= now]:
-            del self._backoff_until[peer]
-        free = self._unsuspected()
-        avoided = self._backoff_until.keys() | self.state.open_exchanges.busy_peers()
-        avoided |= self._line.probed
-        if self.throttle.plan is None:
-            avoided |= self.peers.metered.keys() - self.peers.reachability.hosts.keys()
-        avoided |= self.peers.reachability.cannot_be_called()
-        if avoided:
-            free = tuple([peer for peer in free if peer not in avoided])
-        if self.trust.reputation:
-            free = tuple([peer for peer in free if self._is_trusted(peer, now)])
-        for _ in range(_PICKS if free else 0):
-            peer = free[int(rng.integers(len(free)))]
-            slowness = self.state.times.slowness(peer)
-            if slowness <= _SLOW or float(rng.random()) < _SLOW / slowness:
-                return peer
-        return None
-
-    def sample_neighbours(self, count: int) -> list[str]:
-        """Return up to `count` random unsuspected neighbours, including busy ones."""
-        peers = [peer for peer in self._unsuspected() if not self.trust.is_banned(peer)]
-        peers = [peer for peer in peers if peer not in self.peers.reachability.outbound_only]
-        return [peers[at] for at in self.rng.permutation(len(peers))[:count]]
-
-    def _is_trusted(self, peer: str, now: float) -> bool:
-        """Accept a peer with a probability that halves per fault point; never if suspended."""
-        reputation = self.trust.reputation
-        if reputation.is_suspended(peer, now):
-            return False
-        points = reputation.points(peer, now)
-        return points == 0 or float(self.rng.random()) < 0.5**points
-
-    def _unsuspected(self) -> tuple[str, ...]:
-        """Return the neighbours that are not suspected, cached per membership version."""
-        if self._free_version != self.members.version:
-            self._free_version = self.members.version
-            suspects = set(self.members.verified()).difference(self.members.alive())
-            self._free = tuple([peer for peer in self.neighbours() if peer not in suspects])
-        return self.rpc.mixing(self._free)
 
     # --- one exchange ---------------------------------------------------------------------------
 
@@ -270,6 +171,7 @@ class Initiator:
         state = self.state
         policy = state.link_policy
         choice = policy.commit(peer, state.cycle_s, self._plan_bytes_per_s())
+        self.pace.line_s = policy.shortest_cycle_s(peer, self._plan_bytes_per_s())
         own_steps = state.own_steps
         if not policy.needs_whole(peer) and (
             sample := policy.repeats.sample(choice, own_steps, self.rng)
@@ -309,20 +211,33 @@ class Initiator:
                 return outcome
             best = outcome
 
+    async def _insist(self, peer: str, codec: str, part: bytes, tries: int) -> Attempt:
+        """Exchange a part; try again while either end is busy with other exchanges."""
+        outcome = Attempt.NOTHING
+        for attempt in range(tries):
+            if attempt:
+                await asyncio.sleep(_RETRY_S * self.rng.random())
+                is_put_off = self.partners.backoff_until.get(peer, 0) > self.clock() + 10 * _RETRY_S
+                if is_put_off or peer not in self.partners.unsuspected():
+                    break
+            if self.state.can_initiate():
+                outcome = await self._exchange_part(peer, codec, part)
+            if outcome is not Attempt.NOTHING:
+                break
+        return outcome
+
     def _plan_bytes_per_s(self) -> float | None:
         plan = self.throttle.plan
         return None if plan is None else plan.rate_bytes_per_s
 
     async def _exchange_part(self, peer: str, codec: str, part: bytes) -> Attempt:
-        repeats = self.state.link_policy.repeats
-        if self.state.averaged.covers(peer, part) and not repeats.has_told(self.state.own_steps):
-            return Attempt.MIXED  # the peer tells its own news itself
         size = size_of(self.state.x.size, part) if part else self.state.x.size
         if self.throttle.plan and not self.throttle.can_afford(round_trip_nbytes(codec, size)):
             return Attempt.NOTHING
         exchange = self.state.open(peer, self.clock())
         try:
-            return await self._send(exchange, codec, part)
+            with self.pace.work:
+                return await self._send(exchange, codec, part)
         except BaseException:
             self._on_interrupted(exchange)
             raise
@@ -332,7 +247,7 @@ class Initiator:
     def _on_interrupted(self, exchange: OpenExchange) -> None:
         """After an exception, query the outcome later and back off in case the peer caused it."""
         now = self.clock()
-        self._backoff_until[exchange.peer] = now + _BLOCKED_BACKOFF_S
+        self.partners.backoff_until[exchange.peer] = now + _BLOCKED_BACKOFF_S
         if self.state.open_exchanges.is_open(exchange):
             self.state.unanswered(exchange, now)
 
@@ -354,15 +269,13 @@ class Initiator:
             def begin(packet: Packet) -> Mixing | None:
                 if not isinstance(packet.body, Flow) or state.filter.needs_whole or codec == NEAR:
                     return None  # settled once the whole reply is there
-                mixed, mixing = state.settle(exchange, packet.body, unpack_pace(packet.extensions))
+                mixed, mixing = self._begin_settling(exchange, packet.body, packet)
                 settled.append(mixed)
                 return mixing
 
             nbytes = exchange.nbytes
             throttle.reserve(nbytes)
-            timeout_s = self.rpc.timeout_s(peer, request) + throttle.transfer_s(nbytes)
-            degree = pack_degree(len(self.neighbours()))
-            result = await self.rpc.call(peer, request, timeout_s, room, begin, degree)
+            result = await self._call(peer, request, room, begin)
             reply = result.body
             is_refused = isinstance(reply, Busy | Refused)
             self._measure_link(peer, request, result)
@@ -371,18 +284,7 @@ class Initiator:
                 throttle.refund(nbytes, jitter)
             if reply is None:
                 return self._on_no_reply(exchange, request, result, has_begun=bool(settled))
-            if isinstance(reply, Busy):
-                is_saving = peer in self.peers.metered and peer in self.peers.reachability.hosts
-                longest_s = METERED_SILENCE_S if is_saving else _BACKOFF_MAX_S
-                self._backoff_until[peer] = self.clock() + min(reply.retry_after_s, longest_s)
-            elif isinstance(reply, Refused) and reply.reason in _BLOCKED:
-                self._backoff_until[peer] = self.clock() + _BLOCKED_BACKOFF_S
-            elif isinstance(reply, Refused) and reply.reason is Reason.PARTIAL:
-                state.link_policy.on_part_refused(peer)
-            elif isinstance(reply, Refused) and reply.reason is Reason.DISTANCE:
-                self._on_too_far(peer)
-            elif not is_refused and self._was_only_behind(peer):
-                state.link_policy.on_whole_accepted(peer)
+            self._heed(peer, reply)
             if settled:
                 self._record(exchange, settled[0], request, result)
             else:
@@ -391,10 +293,44 @@ class Initiator:
                 self.swaps.after_exchange(peer, request.payload)
             return Attempt.NOTHING if is_refused or isinstance(reply, Cancelled) else Attempt.MIXED
 
+    async def _call(
+        self,
+        peer: str,
+        request: Exchange,
+        room: Callable[[int], Bytes],
+        begin: Callable[[Packet], Mixing | None],
+    ) -> RpcResult:
+        """Send a request, which may wait at the peer until the next one is due (`calls.py`)."""
+        hands_over = self.peers.supports(peer, Capability.HANDS_OVER)
+        wait_s = min(self.state.cycle_s, WAIT_MAX_S) if hands_over else 0.0
+        transfer_s = self.throttle.transfer_s(request.payload.data.nbytes)
+        timeout_s = self.rpc.timeout_s(peer, request) + transfer_s + wait_s
+        extensions = pack_degree(len(self.neighbours())) | pack_wait(wait_s)
+        result = await self.rpc.call(peer, request, timeout_s, room, begin, extensions)
+        waited_s = min(unpack_wait(result.packet), wait_s) if result.packet else wait_s
+        if waited_s < result.seconds:
+            result.seconds -= waited_s
+        return result
+
+    def _heed(self, peer: str, reply: Body) -> None:
+        """Learn from a reply when to call this peer again, and with what."""
+        if isinstance(reply, Busy):
+            is_saving = peer in self.peers.metered and peer in self.peers.reachability.hosts
+            longest_s = METERED_SILENCE_S if is_saving else _BACKOFF_MAX_S
+            self.partners.backoff_until[peer] = self.clock() + min(reply.retry_after_s, longest_s)
+        elif isinstance(reply, Refused) and reply.reason in _BLOCKED:
+            self.partners.backoff_until[peer] = self.clock() + _BLOCKED_BACKOFF_S
+        elif isinstance(reply, Refused) and reply.reason is Reason.PARTIAL:
+            self.state.link_policy.on_part_refused(peer)
+        elif isinstance(reply, Refused) and reply.reason is Reason.DISTANCE:
+            self._on_too_far(peer)
+        elif not isinstance(reply, Refused) and self._was_only_behind(peer):
+            self.state.link_policy.on_whole_accepted(peer)
+
     def _on_too_far(self, peer: str) -> None:
         """With too few peers to prove our model wrong, insisting would get this node suspended."""
         if len(self.members.verified()) <= self.config.robust.rescue_after:
-            self._backoff_until[peer] = self.clock() + _TOO_FAR_BACKOFF_S
+            self.partners.backoff_until[peer] = self.clock() + _TOO_FAR_BACKOFF_S
 
     def _was_only_behind(self, peer: str) -> bool:
         """Whether a peer asks for whole models only to catch up; see `uploads.py`."""
@@ -420,7 +356,7 @@ class Initiator:
             state.open_exchanges.close(exchange)
             answered_once = times.whole.mean_s > 0 or times.small.mean_s > 0
             backoff_s = _UNREACHABLE_BACKOFF_S if answered_once else _NEVER_REPLIED_BACKOFF_S
-            self._backoff_until[peer] = self.clock() + backoff_s
+            self.partners.backoff_until[peer] = self.clock() + backoff_s
             return Attempt.UNREACHABLE
         times.whole.on_timeout()
         state.unanswered(exchange, self.clock())
@@ -441,7 +377,7 @@ class Initiator:
         """Release the slots and weights of exchanges that take much longer than the median."""
         opened = self.state.open_exchanges
         if opened.in_flight and (median_s := self.state.times.median_s()) > 0:
-            since = self.clock() - max(_SLOW * median_s, _SLOW_MIN_S)
+            since = self.clock() - max(SLOW * median_s, _SLOW_MIN_S)
             for exchange in [one for one in opened.in_flight if one.started < since]:
                 opened.detach(exchange)
                 self._line.on_freed()
@@ -481,10 +417,18 @@ class Initiator:
             return
         if isinstance(reply, CatchUp) and self.trust.is_blocked(exchange.peer):
             reply = Cancelled(exchange.seq)
-        peers_pace = unpack_pace(result.packet.extensions) if result.packet else 0.0
-        mixed, mixing = self.state.settle(exchange, reply, peers_pace)
+        assert result.packet is not None
+        mixed, mixing = self._begin_settling(exchange, reply, result.packet)
         await drive(mixing)
         self._record(exchange, mixed, request, result)
+
+    def _begin_settling(
+        self, exchange: OpenExchange, reply: Reply, packet: Packet
+    ) -> tuple[MixResult, Mixing | None]:
+        if isinstance(reply, Flow):
+            ratio = unpack_ratio(packet.extensions) if self.partners.masses.capabilities else 1.0
+            reply = replaced(reply, mass_ratio=ratio)
+        return self.state.settle(exchange, reply, unpack_pace(packet.extensions))
 
     def _record(
         self, exchange: OpenExchange, mixed: MixResult, request: Body, result: RpcResult

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.messages import Packet
@@ -31,6 +32,7 @@ class Neighbourhood:
 
     learner: Learner
     peers: PeerTable
+    masses: MassTable
     neighbours: Callable[[], tuple[str, ...]]
     tells_samples: bool
     limit: int
@@ -51,7 +53,20 @@ class Neighbourhood:
         return own, self._degrees.get(peer) or own
 
     def share_of_others(self, peer: str, nodes: int) -> float:
-        """Return 1 - 1 / N; but a member without data leans nowhere, and so holds a mean itself."""
+        """Return the neighbours' share of the mass; a member without data holds a mean itself."""
         if not (self.learner.has_data and self.peers.has_data(peer)):
             return 1.0
-        return 1 - 1 / nodes
+        masses = self.masses.now
+        return 1 - masses.own / (masses.own + (nodes - 1) * masses.usual)
+
+    def mass_ratio(self, peer: str) -> float:
+        """Return this node's mass over a peer's."""
+        return self.masses.ratio(peer)
+
+    def importance(self, peer: str) -> float:
+        """Return a peer's mass over how often it is met, beside a usual peer's.
+
+        Partners are drawn by mass, so two members meet in proportion to the sum of theirs.
+        """
+        masses = self.masses.now
+        return (1 + masses.own / masses.usual) / (1 + masses.own / masses.of(peer))

@@ -1,6 +1,7 @@
 """The handler of incoming requests, including the responder's side of an exchange.
 
     admit   checks the header: swarm, layout, recipient, incarnation, capacity
+    hold    lets an exchange wait for the learner's latest steps (`calls.py`)
     handle  dispatches on the request type; a model is mixed while it arrives (`mixing.py`)
 
 Nothing here awaits, so an exchange is atomic. A refusal leaves the model unchanged, states its
@@ -9,6 +10,7 @@ reason and is counted against the sender.
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,6 +19,7 @@ from typing import Any, Protocol, TypeAlias, get_args
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes, codec_of
+from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.mixing import Mixing, MixResult
 from p2pfl.core.limits import RateLimiter
@@ -43,6 +46,7 @@ from p2pfl.core.wire.messages import (
     mismatch,
     payload_of,
 )
+from p2pfl.node.exchange.calls import Calls, pack_wait
 from p2pfl.node.exchange.fault_models import FaultModelWatch
 from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.uploads import Uploads
@@ -100,6 +104,8 @@ class Responder:
     one_way: OneWayLinks
     uploads: Uploads
     neighbourhood: Neighbourhood
+    pace: Pace
+    calls: Calls
     peers: PeerTable
     rpc: Rpc
     handlers: Handlers
@@ -258,7 +264,9 @@ class Responder:
             or (arriving > 0 and arriving + nbytes > _ARRIVING_SHARE * cache.limit)
         ):
             pause_s = _BUSY_RETRY_S
-        elif (held_s := self.throttle.busy_s(nbytes, callers)) > 0:
+        elif (
+            held_s := self.pace.busy_s(self.clock()) or self.throttle.busy_s(nbytes, callers)
+        ) > 0:
             pause_s = held_s
         else:
             return None
@@ -283,6 +291,10 @@ class Responder:
                 del self._arriving[sender]
 
     # --- the reply -------------------------------------------------------------------------------
+
+    def hold(self, packet: Packet) -> asyncio.Future[None] | None:
+        """See `ports.held`."""
+        return self.calls.hold(packet) if isinstance(packet.body, Exchange) else None
 
     def handle(self, packet: Packet) -> HandlerResult:
         """Handle an admitted request; a large payload may still be arriving."""
@@ -352,8 +364,9 @@ class Responder:
             case _:
                 self.trust.record_fault(sender, Reason.MALFORMED)
                 reply = Refused(Reason.MALFORMED, f"{type(body).__name__} is not a request")
+        waited = pack_wait(self.calls.waited_s(sender)) if isinstance(body, Exchange) else None
         try:
-            return Response(self.rpc.packet(reply, sender, request=packet), mixing)
+            return Response(self.rpc.packet(reply, sender, waited, request=packet), mixing)
         except BaseException:
             if mixing is not None:
                 mixing.abort()  # nobody will drive it
@@ -374,12 +387,15 @@ class Responder:
             return not self.trust.is_banned(peer)
 
         def on_done(error: Exception | None) -> None:
+            self.pace.work.stop()
             self._record_bug("the exchange of", peer, error)
             seconds = self.clock() - began
             self.rpc.exchanged(
                 peer, "responder", mixed, received=request, sent=reply, seconds=seconds
             )
 
+        self.pace.on_answer(payload.size / self.layout.size)
+        self.pace.work.start()
         mixing.check_chunk, mixing.on_done = check_chunk, on_done
 
     def _record_bug(self, doing: str, peer: str, error: Exception | None) -> None:

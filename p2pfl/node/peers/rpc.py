@@ -17,6 +17,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes, largest_nbytes
 from p2pfl.core.events import REJECTED, Outcome
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.masses import pack_ratio
 from p2pfl.core.exchange.mixing import Mixing, MixResult
 from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff
 from p2pfl.core.links.cpu_load import claimed_load
@@ -267,7 +268,9 @@ class Rpc:
                 found |= given
             for rider in self.riders:
                 found |= rider.extensions_for(to)
-        # also after an unanswered request, since weights must never arrive without their trainers
+        # also after an unanswered request, since weights must never arrive without these
+        if isinstance(body, Flow):
+            found |= pack_ratio(body.mass_ratio)
         if self.weights_rider is not None and self.peers.supports(to, Capability.TRAINERS):
             found |= self.weights_rider.extensions(to, body)
         return found

@@ -1,0 +1,162 @@
+"""The pace of a node: one budget decides how long it trains, and how often it exchanges.
+
+A cycle's *cost* is the CPU time of all that is no step: handing the update over, adding it, and the
+exchanges, whoever began them. A node trains for so long that this is `SHARE` of the cycle. A peer's
+call may end a cycle from its middle on, so no node spends more than twice that share.
+
+Keys of `[train]` and `[gossip]` that the user has set take precedence.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections import deque
+from collections.abc import Callable
+from statistics import median_low
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.cycle.cues import Cues, LoopPlan
+from p2pfl.core.cycle.stopwatch import Stopwatch
+from p2pfl.core.limits import StepController
+
+SHARE = 0.2
+_CALLABLE_FROM = 0.5
+"""Of two cycles that overlap, one then always ends in the second half of the other."""
+_AFTER_CALL = 1.25
+"""A node that was called plans a longer cycle, or both would call next time, at twice the cost."""
+_IDLE_SHARE = 0.002
+"""For hand-overs that no exchange carries off: they serve only the checkpoints."""
+_IDLE_MIN_S, _IDLE_MAX_S = 2.0, 300.0
+_FREE_ANSWERS = 2.0
+"""So many models a cycle are mixed whatever they cost; the next cycle is longer for it."""
+_KEPT = 3
+"""The median of so many measurements counts, so that one stall or fresh memory decides nothing."""
+
+
+class Pace:
+    """The plan for the present cycle, and the measurements for the next.
+
+    Args:
+        cues: of the learner, if it has some.
+        is_loop: whether that is a loop of the user's, which cannot be made to wait.
+        cpu_clock: seconds for which the node's thread has computed.
+
+    Attributes:
+        work: runs while the node adds an update or exchanges.
+        step_s: the mean of the latest cycle.
+        line_s: the shortest cycle whose update the line carries.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        cues: Cues | None = None,
+        *,
+        is_loop: bool = False,
+        cpu_clock: Callable[[], float] = lambda: 0.0,
+    ) -> None:
+        self.work = Stopwatch(cpu_clock)
+        self.step_s = self.line_s = 0.0
+        self._train = train = config.train
+        self._cues = cues
+        self._is_loop = is_loop
+        is_auto = train.is_auto("cycle_target_s")
+        self._usual_s = train.cycle_min_s if is_loop and is_auto else train.cycle_target_s
+        self._steps_max = sys.maxsize if is_loop and train.is_auto("steps_max") else train.steps_max
+        self._controller = StepController(train)
+        self._costs = deque([0.0], _KEPT)
+        self._spent_before = self._answered = 0.0
+        self._processor_share = 1.0
+        self._began = self._exchanged_at = -math.inf
+        self._planned_s = 0.0
+
+    # --- a cycle ----------------------------------------------------------------------------------
+
+    def begin_cycle(self, now: float, *, was_called: bool = False) -> int:
+        """Plan a cycle, and return K; for a loop that is only a limit."""
+        train, cost_s = self._train, median_low(self._costs)
+        training_s, by_line_s, alone_s = self._usual_s, 0.0, self._usual_s
+        if train.is_auto("cycle_target_s"):
+            training_s = max(training_s, cost_s / SHARE - cost_s)
+            idle_s = min(cost_s / _IDLE_SHARE, _IDLE_MAX_S)
+            by_line_s, alone_s = (
+                min(self.line_s, idle_s),
+                max(idle_s, _IDLE_MIN_S),
+            )
+        steps_s = min(max(training_s, self.step_s), self._steps_max * self.step_s)
+        self._began, self._planned_s = now, max(steps_s + cost_s, train.cycle_min_s)
+        training_s = max(training_s, by_line_s) * (_AFTER_CALL if was_called else 1)
+        if not self._is_loop:
+            self._controller.target_s = training_s
+            return self._controller.steps
+        if self._cues is not None:
+            self._cues.plan = LoopPlan(train.cycle_min_s, training_s, alone_s)
+        return self._steps_max
+
+    def end_cycle(self, steps: int, seconds: float, queued_s: float = 0.0) -> None:
+        """Record the steps, once their update is added.
+
+        Args:
+            queued_s: the part of their `seconds` in which others had the processor. It is no
+                training: shorter cycles would only add to the load.
+        """
+        trained_s = max(seconds - queued_s, 0.0)
+        self._controller.record_cycle(steps, trained_s)
+        self.step_s = seconds / steps
+        self._processor_share = trained_s / seconds if seconds else 1.0
+        self._costs.append(self._spent_s)
+        self._spent_before += self._costs[-1]
+        self._answered = 0.0
+
+    def pause_s(self, seconds: float) -> float:
+        """Return the wait after a cycle of this length, for `train.cycle_min_s`."""
+        return 0.0 if self._is_loop else self._controller.pause(seconds)
+
+    @property
+    def _spent_s(self) -> float:
+        """The cost of the present cycle so far."""
+        of_learner = self._cues.work.seconds if self._cues else 0.0
+        return self.work.seconds + of_learner - self._spent_before
+
+    # --- the node's own exchanges -----------------------------------------------------------------
+
+    def take_turn(self, now: float, *, was_called: bool) -> bool:
+        """Whether exchanges follow the cycle that has just ended.
+
+        A call stands in for them, but not for good: two nodes that are always called by others
+        would never meet.
+        """
+        if was_called and now < self._exchanged_at + self._planned_s:
+            return False
+        self._exchanged_at = now
+        return True
+
+    def affords_another(self) -> bool:
+        """Whether a further exchange fits into a cycle that the budget need not lengthen."""
+        shortest_s = max(self._usual_s, self._train.cycle_min_s, self.step_s)
+        # its peers do likewise, so the node will also answer one more
+        cost_s = median_low(self._costs) + 2 * self._spent_s
+        return cost_s <= SHARE * self._processor_share * shortest_s
+
+    # --- those of peers ---------------------------------------------------------------------------
+
+    def is_callable(self, now: float) -> bool:
+        """Whether the cycle has steps that are worth a hand-over."""
+        return now - self._began >= _CALLABLE_FROM * self._planned_s
+
+    def hand_over_s(self, now: float) -> float:
+        """Return the longest that the learner should need to end its step."""
+        left_s = self._began + self._planned_s - now
+        return left_s if 0 < left_s < self.step_s else self.step_s
+
+    def on_answer(self, share: float) -> None:
+        """Record an exchange that a peer has begun, of this share of the model."""
+        self._answered += share
+
+    def busy_s(self, now: float) -> float:
+        """Return for how long the budget has no room for a peer's exchange; else 0."""
+        if self._answered < _FREE_ANSWERS:
+            return 0.0
+        earned_s = _CALLABLE_FROM * self._spent_s / SHARE
+        return max(earned_s - max(now - self._began, self._planned_s), 0.0)

@@ -1,0 +1,134 @@
+"""With whom a node exchanges: its neighbours by the topology, and a random one that is free."""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Sequence, Set
+from dataclasses import dataclass, field
+from itertools import accumulate
+
+import numpy as np
+
+from p2pfl.core.exchange.masses import MassTable
+from p2pfl.core.topology import Rule
+from p2pfl.node.peers.rpc import Rpc
+
+log = logging.getLogger(__name__)
+
+SLOW, _PICKS = 4.0, 8
+"""A peer more than `SLOW` times slower than the median is picked proportionally less often, and
+its exchanges release their slot and weight. Otherwise a few deliberately slow peers could hold all
+slots, as they try in the scenario `adversary-slow-drip`."""
+
+
+@dataclass(kw_only=True)
+class Partners:
+    """Chooses among the neighbours that the topology `rule` selects.
+
+    Attributes:
+        backoff_until: the peers that have refused or failed, and when they may be picked again.
+    """
+
+    rule: Rule
+    masses: MassTable
+    rpc: Rpc
+    rng: np.random.Generator
+    backoff_until: dict[str, float] = field(default_factory=dict)
+    _shared_names: set[str] = field(default_factory=set)
+    _neighbours_version: int = -1
+    _neighbours: tuple[str, ...] = ()
+    _free_version: int = -1
+    _free: tuple[str, ...] = ()
+
+    def neighbours(self) -> tuple[str, ...]:
+        """Return the neighbours among verified members; suspects stay, to avoid rewiring."""
+        if self._neighbours_version != self.rpc.members.version:
+            self._neighbours_version = self.rpc.members.version
+            verified = self.rpc.members.verified()
+            if self.rule.links:
+                self._neighbours = self._by_edge_list(verified)
+            else:
+                self._neighbours = self.rule.neighbours(self.rpc.me, verified)
+        return self._neighbours
+
+    def is_linked(self, peer: str) -> bool:
+        """Whether the topology lets this node take a peer's model to catch up."""
+        return self.rpc.config.repair_topology or not self.rule.links or peer in self.neighbours()
+
+    def _by_edge_list(self, members: Sequence[str]) -> tuple[str, ...]:
+        names = self.rpc.members.names() | {self.rpc.me: self.rpc.config.name}
+        self._warn_of_shared_names(names)
+        listed = self.rule.listed_neighbours(self.rpc.me, members, names)
+        if not self.rpc.config.repair_topology:
+            return listed
+        repaired = self.rule.neighbours(self.rpc.me, members, names)
+        if new := set(repaired).difference(listed, self._neighbours):
+            log.warning(
+                "topology: linked to %s beyond the list, since a member is absent or unlisted; "
+                "repair_topology = false keeps to the list",
+                ", ".join(sorted(repr(names[peer]) for peer in new)),
+            )
+        return repaired
+
+    def _warn_of_shared_names(self, names: dict[str, str]) -> None:
+        """Warn once for each name in the topology that several nodes use."""
+        places, called = {end for link in self.rule.links for end in link}, Counter(names.values())
+        for name in sorted(places - self._shared_names):
+            if called[name] > 1:
+                self._shared_names.add(name)
+                detail = f"{called[name]} nodes are called '{name}' and share its links"
+                self.rpc.recorder.fault("name", detail)
+
+    def pick(self, without: Set[str] = frozenset()) -> str | None:
+        """Pick a random neighbour that is not suspected, backed off or busy, if there is one."""
+        now, rng = self.rpc.clock(), self.rng
+        for peer in [peer for peer, until in self.backoff_until.items() if until <= now]:
+            del self.backoff_until[peer]
+        free = self.unsuspected()
+        avoided = self.backoff_until.keys() | self.rpc.state.open_exchanges.busy_peers()
+        avoided |= without
+        if self.rpc.throttle.plan is None:
+            avoided |= self.rpc.peers.metered.keys() - self.rpc.peers.reachability.hosts.keys()
+        avoided |= self.rpc.peers.reachability.cannot_be_called()
+        if avoided:
+            free = tuple([peer for peer in free if peer not in avoided])
+        if self.rpc.trust.reputation:
+            free = tuple([peer for peer in free if self._is_trusted(peer, now)])
+        for _ in range(_PICKS if free else 0):
+            peer = self._draw(free)
+            slowness = self.rpc.state.times.slowness(peer)
+            if slowness <= SLOW or float(rng.random()) < SLOW / slowness:
+                return peer
+        return None
+
+    def _draw(self, peers: tuple[str, ...]) -> str:
+        """Draw by mass: a light partner moves a model little, and says little of the mean."""
+        masses = self.masses.now
+        if not masses.of_peers:
+            return peers[int(self.rng.integers(len(peers)))]
+        sums = list(accumulate(map(masses.of, peers)))
+        return peers[bisect_left(sums, self.rng.random() * sums[-1])]
+
+    def sample_neighbours(self, count: int) -> list[str]:
+        """Return up to `count` random unsuspected neighbours, including busy ones."""
+        peers = [peer for peer in self.unsuspected() if not self.rpc.trust.is_banned(peer)]
+        peers = [peer for peer in peers if peer not in self.rpc.peers.reachability.outbound_only]
+        return [peers[at] for at in self.rng.permutation(len(peers))[:count]]
+
+    def _is_trusted(self, peer: str, now: float) -> bool:
+        """Accept a peer with a probability that halves per fault point; never if suspended."""
+        reputation = self.rpc.trust.reputation
+        if reputation.is_suspended(peer, now):
+            return False
+        points = reputation.points(peer, now)
+        return points == 0 or float(self.rng.random()) < 0.5**points
+
+    def unsuspected(self) -> tuple[str, ...]:
+        """Return the neighbours that are not suspected, cached per membership version."""
+        if self._free_version != self.rpc.members.version:
+            self._free_version = self.rpc.members.version
+            suspects = set(self.rpc.members.verified()).difference(self.rpc.members.alive())
+            self._free = tuple([peer for peer in self.neighbours() if peer not in suspects])
+        return self.rpc.mixing(self._free)

@@ -1,0 +1,160 @@
+"""What a learner does between two cycles: it evaluates, and reads its data again.
+
+Each takes at most `GUEST_SHARE` of the time, and a failure is a fault that does not stop training.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import dataclass, field
+
+from p2pfl.config import NodeConfig
+from p2pfl.core import events
+from p2pfl.core.durations import CostPause
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.parameters import Vector, read_only
+from p2pfl.core.results.provenance import LATEST, MEAN
+from p2pfl.core.update.rest import Rest
+from p2pfl.errors import ConfigError, LearnerError, TaskError
+from p2pfl.node.hooks import Keeping
+from p2pfl.node.recorder import Recorder
+from p2pfl.node.training.progress import Progress
+from p2pfl.node.work import copy_of, frozen_copy
+from p2pfl.ports import Clock, Evaluation, Executor, Learner, Scratch
+from p2pfl.support.pages import page_out
+
+log = logging.getLogger(__name__)
+
+_LATE_S = 30.0
+_BRIEF_S = 0.5
+"""A first evaluation that is expected to be shorter follows the first cycle."""
+_OWN_EVERY = 5
+"""Nothing is decided by the own model's score, so only one evaluation in so many includes it."""
+GUEST_SHARE = 0.1
+
+
+class Periodic:
+    """Spaces out a job by at least `every_s`, and so that it takes `GUEST_SHARE` of the time."""
+
+    def __init__(self, every_s: float, due: float) -> None:
+        self.due, self._every_s = due, every_s
+        self._pause = CostPause(1 / GUEST_SHARE - 1)
+
+    def record(self, began: float, now: float) -> None:
+        """Record a run."""
+        self.due = now + max(self._every_s, self._pause.record(now - began))
+
+
+@dataclass(kw_only=True)
+class BetweenCycles:
+    """Schedules both jobs, from its creation on.
+
+    Attributes:
+        keeper: is shown every evaluation.
+    """
+
+    config: NodeConfig
+    learner: Learner
+    state: GossipState
+    progress: Progress
+    rest: Rest
+    keeper: Keeping | None
+    executor: Executor
+    recorder: Recorder
+    clock: Clock
+    scratch: Scratch
+    _has_announced: bool = False
+    _evaluations: int = 0
+    _faults: dict[str, str] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._began = self.clock()
+        reload_s = self.learner.reload_every_s or math.inf
+        self._scoring = Periodic(self.config.train.evaluate_every_s, math.inf)
+        self._reloads = Periodic(reload_s, self._began + reload_s)
+
+    async def evaluate_if_due(self, step_s: float, *, is_last: bool) -> None:
+        """The first evaluation is due once a learner with steps of this length can afford it."""
+        if self.learner.evaluation_steps is None:
+            return
+        expected_s, now = self.learner.evaluation_steps * step_s, self.clock()
+        is_first = self._scoring.due == math.inf
+        is_affordable = expected_s <= max(_BRIEF_S, GUEST_SHARE * (now - self._began))
+        if is_last or now >= self._scoring.due or (is_first and is_affordable):
+            await self._evaluate(is_last=is_last)
+            self._scoring.record(now, self.clock())
+        elif is_first and now - self._began > _LATE_S:
+            self._announce_evaluation(expected_s, now - self._began)
+
+    def _announce_evaluation(self, expected_s: float, waited_s: float) -> None:
+        """Say once why there is no accuracy yet."""
+        if not self._has_announced:
+            self._has_announced = True
+            log.warning(
+                "the first evaluation comes in about %.0f s: it may take %.0f s, and gets a tenth "
+                "of the time; a smaller test set is evaluated sooner",
+                expected_s / GUEST_SHARE - waited_s,
+                expected_s,
+            )
+
+    async def _evaluate(self, *, is_last: bool) -> None:
+        """Score the model that users get, and now and then the node's own."""
+        state, keeper, age = self.state, self.keeper, self.state.age
+        present = keeper.present() if keeper else state.swarm_model()
+        name = LATEST if present is state.x else MEAN
+        weights = await frozen_copy(present, self.scratch)  # it may be kept as the best
+        if (found := await self._measure(weights)) is None:
+            return
+        of_kept = None
+        if keeper is not None:
+            keeper.on_evaluation(name, found, age, weights.view)
+            of_kept = await keeper.score_kept(self._measure)
+        self.progress.record_evaluation(*(of_kept or (found, age, name)))
+        if name == MEAN:
+            is_due = is_last or self._evaluations % _OWN_EVERY == 0
+            self._evaluations += 1
+            del weights
+            found = await self._measure(await copy_of(state.x)) if is_due else None
+        if found is not None:
+            self.progress.record_own(found)
+            if keeper is not None:
+                keeper.on_evaluation(LATEST, found, age)
+
+    async def _measure(self, weights: Vector) -> Evaluation | None:
+        try:
+            found = await self.executor(self.learner.evaluate, read_only(weights))
+        except (LearnerError, TaskError) as error:
+            self._fault_once("evaluation", str(error))
+            return None
+        page_out(weights)
+        self._fault_once("evaluation", found.fault)
+        return found
+
+    async def reload_if_due(self) -> None:
+        """Have the learner read its data again."""
+        if (began := self.clock()) < self._reloads.due:
+            return
+        try:
+            change = await self.executor(self.learner.reload)
+        except ConfigError as error:
+            self._fault_once("data", f"{error}; the previous data stay")
+            return
+        finally:
+            self._reloads.record(began, self.clock())
+        self._fault_once("data", "")
+        if change:
+            self.progress.data_change = change
+            self.rest.wake(self.clock())
+            if self.learner.budget is None:
+                # Members can read this, and the change may name a file or count a single row.
+                self.recorder.notice("data", "the data were read again")
+
+    def _fault_once(self, kind: events.FaultKind, detail: str) -> None:
+        """Record a fault unless it repeats the previous outcome; an empty detail is a success."""
+        if detail and detail != self._faults.get(kind):
+            if self.learner.budget is None:
+                self.recorder.fault(kind, f"{detail}; training goes on")
+            else:  # the text may quote records, and faults are on the page
+                log.warning("%s: %s; training goes on", kind, detail)
+        self._faults[kind] = detail
