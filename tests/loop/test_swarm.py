@@ -171,7 +171,7 @@ def test_every_change_of_arrays_reaches_the_swarm_exactly_once(loops):
     start = {"layers": [np.zeros(3)], "count": np.array(7)}
     swarms = [one := loops.join("a", start, **plain), loops.join("b", **plain)]
     trees, added = [swarm.mix(start) for swarm in swarms], 0
-    for _ in polling(lambda: one.status()["exchanges"]["responder"].get("flow", 0) > 10):
+    for _ in polling(lambda: one._state.mixes > 20):
         trees[0], added = trees[0] | {"layers": [trees[0]["layers"][0] + 1]}, added + 1
         trees = [swarm.mix(tree) for swarm, tree in zip(swarms, trees, strict=True)]
     for _ in polling(

@@ -16,6 +16,7 @@ from p2pfl.core.links.cpu_load import IDLE, LoadMeter
 from p2pfl.core.links.links import Basis, Choice, PeerTimes
 from p2pfl.core.links.repeats import Repeats
 from p2pfl.core.parameters import LARGE_VALUES
+from p2pfl.core.parameters.parts import units_in
 
 LARGE_BYTES = 1 << 15
 
@@ -158,7 +159,9 @@ class LinkPolicy:
     def equalises(self, peer: str) -> bool:
         """Whether an exchange like the latest with `peer` leaves nothing for a second one."""
         choice = self._times.of(peer).choice
-        is_whole = choice is not None and choice.share == 1 and choice.codec != NEAR
+        if choice is None or choice.codec == NEAR:
+            return False
+        is_whole = choice.share == 1 or units_in(self._size) == 1
         return is_whole and self._config.mixing_weight == 0.5 and not self._is_robust
 
     def on_partial_exchange(self, choice: Choice) -> Choice:

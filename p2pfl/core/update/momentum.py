@@ -35,9 +35,12 @@ JUMP = 2.0
 """Movement is clipped to this multiple of the mean training update's norm, in each chunk."""
 FRESH_WEIGHT = 1.0
 """A model is fresh if it takes part in two full averages for each update."""
-FRESH_RATE = 0.55
+FRESH_RATE = 0.5
 """The rate at which m learns in a fresh model, whose movement is the swarm's. A stale one moves
 along its own data, and ends up to a point lower at such a rate."""
+MEMORY_STEPS = 18
+"""m spans at least beta times so many steps, however short the cycles. Below ten, the span of an
+optimizer's own momentum, the two resonate: eight nodes with cycles of one step then diverge."""
 UNMOVED = 1e-3
 """The user's steps have left a value alone if they moved it by less than this share of what the
 rule would add. It is not 0, since they are known only up to rounding."""
@@ -56,6 +59,7 @@ class QuasiGlobalMomentum:
         update_norms: the mean l2 norm of the updates in each chunk, by its start.
         freshness: the weight that flows have lately mixed into the model for each update. It is
             small with slow lines, small parts or few peers awake.
+        steps: K of the latest cycle.
     """
 
     def __init__(
@@ -72,6 +76,7 @@ class QuasiGlobalMomentum:
         self.is_halved = is_halved
         self.update_norms: dict[int, float] = {}
         self.freshness = 0.0
+        self.steps = math.inf
 
     @property
     def previous(self) -> Vector | None:
@@ -81,6 +86,12 @@ class QuasiGlobalMomentum:
     @previous.setter
     def previous(self, weights: Vector | None) -> None:
         self.base = Base(weights)
+
+    @property
+    def rate(self) -> float:
+        """The share of m that one cycle replaces."""
+        rate = max(1 - self.beta, FRESH_RATE * min(self.freshness / FRESH_WEIGHT, 1))
+        return min(rate, self.steps / (MEMORY_STEPS * self.beta)) if self.beta else rate
 
     @property
     def update_norm(self) -> float:
@@ -197,10 +208,7 @@ class MomentumUpdate:
         usual = owner.update_norms[at.start] = smoothed(owner.update_norms.get(at.start, 0.0), norm)
         length, limit = math.sqrt(squared(moved)), JUMP * usual
         clip = limit / length if length > limit else 1.0
-        rate = max(
-            1 - owner.beta,
-            FRESH_RATE * min(owner.freshness / FRESH_WEIGHT, 1),
-        )
+        rate = owner.rate
         moved *= np.float32(clip * owner.beta * rate / self._rates)
         momentum *= np.float32(1 - rate)
         momentum -= moved
@@ -254,7 +262,8 @@ class Momentum(Stage):
         factors.beta = self.delay.damped(self._beta_among(1 + len(swarm.trainers)))
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
-        """Measure the delay."""
+        """Measure the delay and the cycle."""
+        self.estimate.steps = steps
         self.delay.measure(round_trip_s, cycle_s)
 
     def saved(self) -> dict[str, Estimate | None]:

@@ -35,11 +35,11 @@ class Capability(IntFlag):
     """Counts those trainers anew in each run, and says with its weights which run that is."""
     SCALED_CORRECTION = 1 << 15
     """Learns its drift correction more slowly in a larger swarm."""
-    HANDS_OVER = 1 << 20
+    HANDS_OVER = 1 << 1
     """May hold an exchange for its latest steps; announced if its learner can end a cycle early."""
-    MASSES = 1 << 21
+    MASSES = 1 << 2
     """Takes its share of a flow by the ratio of masses; announced as `train.weighting` says."""
-    MASS_BY_ROWS = 1 << 22
+    MASS_BY_ROWS = 1 << 7
     """Asks that masses be the rows, and not their root."""
 
 

@@ -147,7 +147,8 @@ class Initiator:
             if outcome and is_auto:
                 if not self.pace.affords_another():
                     return
-                if self.state.link_policy.equalises(peer):
+                # a host that stands for other members may have their news by now
+                if self.state.link_policy.equalises(peer) and not self.peers.reachability.indirect:
                     equal.add(peer)
 
     async def _next_partner(self, without: Set[str]) -> str | None:
