@@ -52,7 +52,9 @@ class NoRecorder:
     on_down = on_resume = record
 
 
-def train(frames: Sequence[pd.DataFrame], seed: int, minutes: float | None = None) -> Predictor:
+def train(
+    frames: Sequence[pd.DataFrame], seed: int, minutes: float | None = None, weighting: str = "auto"
+) -> Predictor:
     """Run one simulated node per table until they end, and return their sealed result."""
     sites = [Site(frame, TableConfig(label="y")) for frame in frames]
     spec = fit_spec(site.summary for site in sites)
@@ -60,7 +62,9 @@ def train(frames: Sequence[pd.DataFrame], seed: int, minutes: float | None = Non
     world = World(
         seed=seed,
         names=[f"site-{place}" for place in range(len(sites))],
-        config=NodeConfig(stop={"members": len(sites), "minutes": minutes}),
+        config=NodeConfig(
+            stop={"members": len(sites), "minutes": minutes}, train={"weighting": weighting}
+        ),
         learner=lambda place, _: learners[place],
         step_s=[STEP_S] * len(sites),
         jitter=0.3,
