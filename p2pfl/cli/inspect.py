@@ -274,6 +274,9 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
             f"training   {status['state']}: {accuracy}{loss}, cycle {status['cycles']} "
             f"({status['cycle_steps']} steps, {status['cycle_s']:.2f} s)"
         )
+    if status.get("weighting") and status["members"]:
+        own = _share(status)
+        yield f"weighting  {status['weighting']['text']}{own and f'; this node has {own}'}"
     yield (
         f"exchanges  initiated {_counts(initiated)}; answered {_counts(answered)}; "
         f"staleness {status['staleness_cycles']:.2f} cycles"
@@ -292,9 +295,10 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         yield f"energy     {status['energy_j']:,.0f} J by this whole machine"
     if status["members"]:
         yield ""
-        yield from table_lines(
-            [_member(member, status["neighbours"]) for member in status["members"]]
-        )
+        rows = [_member(member, status["neighbours"]) for member in status["members"]]
+        if any(shares := [_share(member) for member in status["members"]]):
+            rows = [row | {"share": share} for row, share in zip(rows, shares, strict=True)]
+        yield from table_lines(rows)
         yield from _training_lines(status)
     others = list(status["incompatible"].items())
     yield from (f"left out   {address}: {why}" for address, why in others[-_MAX_INCOMPATIBLE:])
@@ -337,6 +341,11 @@ def _member(member: Mapping[str, Any], neighbours: Sequence[str]) -> dict[str, s
         "heard": f"{member['heard_ago_s']:.1f} s ago",
         "neighbour": "yes" if member["node"] in neighbours else "",
     }
+
+
+def _share(member: Mapping[str, Any]) -> str:
+    share = member.get("intended_share")
+    return "" if share is None else f"{100 * share:.3g} %"
 
 
 def _counts(counts: Mapping[str, int]) -> str:

@@ -79,6 +79,7 @@ FIELDS = (
     Field("loss", "loss", "mean training loss of its latest cycle", "number"),
     Field("learning_rate", "rate", "learning rate of its latest cycle", "number"),
     Field("update_norm", "update", "how far a cycle moves its weights, l2", "number"),
+    Field("intended_share", "share", "how much its data are meant to count", "ratio", ""),
     Field("test", "test", "other figures on its own test data", "text"),
     Field("epsilon_spent", "epsilon", "privacy loss so far", "number", "privacy_epsilon_spent"),
     Field("budget_left", "budget", "share of its private steps that is left", "ratio"),
@@ -109,6 +110,7 @@ OPTIONAL = frozenset(
         "own_accuracy",
         "learning_rate",
         "update_norm",
+        "intended_share",
         "test",
         "epsilon_spent",
         "budget_left",
@@ -271,7 +273,7 @@ def view(
             "histogram": _histogram(figures.get("histogram"), "share"),
         },
         "staleness": _histogram(status["staleness_histogram"], "counts"),
-        **{key: status.get(key) for key in ("label", "classes", "privacy")},
+        **{key: status.get(key) for key in ("label", "classes", "privacy", "weighting")},
         "progress": progress_of(status),
         "warnings": list(status.get("warnings") or ()),
         "throttled": list(status.get("throttled") or ()),
@@ -289,6 +291,7 @@ def _nodes(
     """
     me = {key: status[key] for key in ("node", "name", "incarnation", "own_steps")}
     me |= {"addresses": [status["address"]], "heard_ago_s": 0.0}
+    me["intended_share"] = status.get("intended_share")
     own = {**status, "throttled": "; ".join(status.get("throttled") or ()), "told_ago_s": 0.0}
     known = {status["node"], *(member["node"] for member in status["members"])}
     equivocators = [node for node, why in status["suspended"].items() if Reason.EQUIVOCATION in why]
@@ -320,6 +323,7 @@ def _node(
         "name": member["name"] or values["name"] or None,
         "is_self": node == status["node"],
         "state": state,
+        "intended_share": number(member.get("intended_share")),
         "link": member.get("link", ""),
         "reach": member.get("reach", ""),
         "incarnation": member["incarnation"],

@@ -18,6 +18,7 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import BYTES, Bytes, Encoded
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.shares import Rule
 from p2pfl.core.generations import steps_of
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, is_finite
@@ -439,7 +440,13 @@ class Member:
 
     def _answers(self) -> Answers:
         signer = self.trust.signer
-        return Answers(me=self.me, config=self.config, learner=self.learner, signer=signer)
+        return Answers(
+            me=self.me,
+            config=self.config,
+            learner=self.learner,
+            signer=signer,
+            weighting=Rule.LOCKSTEP,
+        )
 
     async def _seal(self) -> None:
         rounds, ending = self._rounds, self._ending()

@@ -110,6 +110,9 @@ def lockstep_config(config: DeviceConfig, share: Share, result: str | None) -> D
         "does not work with privacy; leave it out to gossip": config.privacy.is_on,
         "trusts all, and has no robust mode; leave it out to gossip": config.fault_model != "crash",
         "cannot keep to a data plan; leave it out to gossip": config.throttle.data_plan,
+        'counts all members equally; leave out train.weighting = "rows", or members= to gossip': (
+            config.train.weighting == "rows"
+        ),
         "ends after steps=; leave out minutes, cycles and target_accuracy": (
             stop.minutes or stop.cycles or stop.target_accuracy
         ),
@@ -120,6 +123,8 @@ def lockstep_config(config: DeviceConfig, share: Share, result: str | None) -> D
     for text, holds in obstacles.items():
         if holds:
             raise ConfigError(f"join: members= {text}")
+    if config.train.weighting != "equal" and not config.train.is_auto("weighting"):
+        log.warning("train.weighting does nothing in lockstep, where all members count equally")
     return config.model_copy(update={"stop": stop.model_copy(update={"members": share.members})})
 
 

@@ -100,7 +100,8 @@ def join(
             `train={"share_moments": False}`.
         shared: (name) -> whether that parameter is sent; by default all trained ones do.
         classes, preprocessing: names and a description that must be equal on all nodes.
-        samples: size of the training data, for weighting by data; 0 applies updates in full.
+        samples: the rows of the training data, which peers are told. In gossip a member counts by
+            their root, or as `train.weighting` says; with 0 it counts as an average member.
         data, loss: with `privacy={"epsilon": 3}` only: the records and their loss, as in a task
             file; see `Swarm.private_backward`.
         key, join, options: as for `start_node`, without those that concern a task file.

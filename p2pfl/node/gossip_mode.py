@@ -14,6 +14,7 @@ from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.hooks import Run, Service
 from p2pfl.node.training.trainer import Trainer
+from p2pfl.node.weighting import WeightingRider
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, Executor
 
@@ -51,6 +52,7 @@ class GossipMode:
         self.update_rule = node.state.rule.names
         self.capabilities = Capability.HANDS_OVER.value if node.learner.cues else 0
         self.capabilities |= node.masses.capabilities
+        node.rpc.riders.append(WeightingRider(node))
         self.handlers: Handlers = {}
         loops: dict[str, Routine] = {"checkpoints": node.checkpointer.run}
         if node.keeper is not None:

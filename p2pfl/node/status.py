@@ -17,7 +17,7 @@ from p2pfl.core.links.links import Basis
 from p2pfl.core.privacy.privacy import round_up
 from p2pfl.core.replication.status import StatusEntry
 from p2pfl.core.wire import Value
-from p2pfl.node import member_status
+from p2pfl.node import member_status, weighting
 from p2pfl.node.components import Components
 from p2pfl.ports import Evaluation
 from p2pfl.support.text import LINE_MAX
@@ -131,6 +131,8 @@ def describe(node: Components) -> dict[str, Any]:
     measured, shared = node.progress.evaluation, node.status
     of_score = node.keeper.public_warnings() if node.keeper else {}
     result = node.result()
+    weighted, shares = weighting.describe(node)
+    idle_stage = "data_share" if node.masses.are_in_force else None
     return {
         **read_fields(node),
         "node": node.id,
@@ -149,8 +151,10 @@ def describe(node: Components) -> dict[str, Any]:
         "test_loss": measured.loss if measured and math.isfinite(measured.loss) else None,
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
         "result": {"model": result.name, "reason": result.reason, "age": steps_of(result.age)},
-        "update_rule": node.mode.update_rule,
+        "update_rule": [stage for stage in node.mode.update_rule if stage != idle_stage],
         "update_share": state.rule.factors.share,
+        "weighting": weighted,
+        "intended_share": shares.get(node.id),
         "privacy": _privacy(node) or None,
         "progress": node.mode.describe(),
         "generation": generation_of(state.age),
@@ -158,7 +162,12 @@ def describe(node: Components) -> dict[str, Any]:
         "codec": node.config.gossip.codec,
         "neighbours": list(node.initiator.neighbours()),
         "members": [
-            {**member, "link": _link(node, member["node"])} for member in member_status.rows(node)
+            {
+                **member,
+                "link": _link(node, member["node"]),
+                "intended_share": shares.get(member["node"]),
+            }
+            for member in member_status.rows(node)
         ],
         "incompatible": {
             address: other.text for address, other in node.incompatible.others.items()
@@ -182,6 +191,7 @@ def describe(node: Components) -> dict[str, Any]:
             *node.rpc.settings.warnings(node.peers.present()),
             *(shared.warnings if shared else ()),
             *node.progress.warnings,
+            *weighting.warnings(node),
             *of_score.values(),
         ],
         "score_fell": int(FALL in of_score),

@@ -17,6 +17,7 @@ from p2pfl.lan.storage.provenance_text import SEAL, time_text
 from p2pfl.report.descent import Descent, descent_of
 from p2pfl.report.estimates import Estimate
 from p2pfl.report.pooling import Overall, pool
+from p2pfl.report.shares import Weighting, weighting_of
 from p2pfl.report.sites import Missing, Site, all_together, read_sites
 from p2pfl.report.study import author_words, digest_of
 from p2pfl.report.verification import Verification, verify, verify_digest
@@ -111,6 +112,7 @@ class Report:
     overall: Overall
     training: Training | None = None
     descent: Descent = field(default_factory=Descent)
+    weighting: Weighting | None = None
 
     def as_json(self) -> dict[str, Any]:
         """Plain values only."""
@@ -149,6 +151,7 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         sites=tuple(sites),
         missing=tuple(missing),
         overall=overall,
+        weighting=None if verification.status == "failed" else weighting_of(sites, missing),
         descent=descent_of(seal, spec.classes if spec and verification.status != "failed" else ()),
     )
 

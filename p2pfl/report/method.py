@@ -1,4 +1,4 @@
-"""What the report says of the kind of model, and of how far its test records were kept apart."""
+"""What the report says of how the model was trained, and how far test records were kept apart."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
 from p2pfl.report.content import Report
-from p2pfl.report.markup import paragraph, section
-from p2pfl.report.notation import names
+from p2pfl.report.markup import Content, note, paragraph, section, table
+from p2pfl.report.notation import names, percent
 from p2pfl.report.sites import Site
 from p2pfl.tables.model.history import UNSURE_SHARE_MAX
 
@@ -46,6 +46,23 @@ def kind_of_model(report: Report) -> Element | None:
         training += " It answers with the class that it finds most likely."
     reads = f"It reads {names(subject.columns, _NAMES_MAX)}."
     return section("What kind of model is it?", paragraph(f"{kind} {reads}"), paragraph(training))
+
+
+def shares(report: Report) -> Element | None:
+    """Return the section on the sites' shares; None for a single site."""
+    if (weighting := report.weighting) is None:
+        return None
+    rows: list[list[Content]] = [[name, percent(one)] for name, one in weighting.shares.items()]
+    remark = (
+        "These are the shares that were intended when the sites signed. A site that was much "
+        "slower than the others, or often away, may have counted less."
+    )
+    return section(
+        "How much did each site count?",
+        paragraph(weighting.text),
+        table(["Site", "Intended share"], rows) if rows else None,
+        note(remark) if rows else None,
+    )
 
 
 def doubtful_sites(report: Report) -> list[str]:

@@ -77,6 +77,7 @@ def _parts(report: Report) -> Iterator[Content]:
         yield from _first_screen(report, wording.summary(report))
         yield from results.sections(report)
         yield participants(report)
+        yield method.shares(report)
         yield method.kind_of_model(report)
         yield _warnings(report)
         yield section(_NOT_SHOWN, bullets(wording.limits(report)))

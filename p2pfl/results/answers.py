@@ -17,11 +17,13 @@ import numpy as np
 
 import p2pfl
 from p2pfl.config import NodeConfig
+from p2pfl.core.exchange.shares import Rule
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.seal import (
     ENTRIES_MAX,
     FIGURES_BYTES_MAX,
     RECORD_FACTS,
+    WEIGHTING,
     Candidate,
     Fact,
     Measure,
@@ -59,6 +61,7 @@ class Answers:
     config: NodeConfig
     learner: Learner
     signer: Signer | None
+    weighting: Rule = Rule.UNKNOWN
     _factor: float = field(default=1.0, init=False)
 
     @property
@@ -183,6 +186,8 @@ class Answers:
             facts["epsilon"] = f"{privacy.epsilon:g}"
             facts["delta"] = f"{privacy.delta:g}"
             facts["test"] = privacy.test
+        else:
+            facts[WEIGHTING] = self.weighting.value
         return tuple(Fact(name, value) for name, value in facts.items() if value)
 
 

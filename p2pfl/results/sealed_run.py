@@ -60,6 +60,7 @@ class SealedRun:
             state=node.state,
             learner=node.learner,
             peers=node.peers,
+            weighting=lambda: node.masses.rule,
             documents=node.documents.store,
             copies=copies,
             results=keeper.results,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.config import NodeConfig, StopConfig
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.shares import Rule
 from p2pfl.core.generations import generation_of
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite, squared
@@ -98,6 +99,7 @@ class Sealer:
     credit: Credit
     differs: Callable[[str], bool]
     callers: Callable[[], Collection[str]]
+    weighting: Callable[[], Rule]
     resumed_run: int
     has_crashed: bool
     sealing: Sealing = field(init=False)
@@ -454,6 +456,7 @@ class Sealer:
             return
         candidate, own = proposal.candidate, self.sealing.ledger.own
         facts = self._proposer.facts_for(candidate)
+        self._answers.weighting = self.weighting()  # here, since `answer` runs in another thread
         if candidate.layout != own.layout and own.result is not None:
             self.sealing.on_answer(
                 candidate, self._answers.answer_again(candidate, own.result, facts)

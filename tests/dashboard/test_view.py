@@ -37,7 +37,7 @@ def test_the_view_has_every_key_of_its_format() -> None:
         *("parameters", "uptime_s", "started", "incarnation", "nodes", "unlisted", "incompatible"),
         *("links", "overall", "staleness", "merges", "timeline", "curves", "rates", "throttled"),
         *("privacy", "warnings", "fields", "fault_model", "topology", "has_tables"),
-        *("label", "classes", "progress", "roster"),
+        *("label", "classes", "progress", "roster", "weighting"),
         *("run", "trust", "holding", "others"),  # of p2pfl 0.1
     }
     assert (found["format"], found["at"], found["uptime_s"]) == (1, 1e9 + 100, 98765.432)

@@ -17,12 +17,11 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from p2pfl.config import NodeConfig
+from p2pfl.core.exchange.shares import POWERS, Rule, configured_rule
+from p2pfl.core.exchange.stated_rules import StatedRules
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.capabilities import Capability
 
-ROOT = 0.5
-"""By rows, a class that only small sites have is lost; with equal masses, a large site ends below
-what it learns alone (`benchmarks/weighting.py`)."""
 _EXTENSION = "mass"
 _FORMAT = struct.Struct("<d")
 
@@ -68,11 +67,13 @@ class MassTable:
 
     Attributes:
         capabilities: the bits by which it tells peers its `train.weighting`; 0 without masses.
+        rules: what each member asks for.
     """
 
     def __init__(self, config: NodeConfig, peers: PeerTable, samples: Callable[[], int]) -> None:
-        self._is_by_rows = config.weighting == "rows"
-        asked = Capability.MASS_BY_ROWS.value if self._is_by_rows else 0
+        self.rules = StatedRules(configured_rule(config), peers, config.limits.max_peers)
+        self._rule = self.rules.own
+        asked = Capability.MASS_BY_ROWS.value if self._rule is Rule.ROWS else 0
         self.capabilities = Capability.MASSES.value | asked if config.uses_masses else 0
         self._peers = peers
         self._samples = samples
@@ -92,8 +93,13 @@ class MassTable:
 
     @property
     def are_in_force(self) -> bool:
-        """Whether this node and all members that it hears use masses."""
+        """Whether this node and all other members use masses."""
         return bool(self.capabilities) and not self.now.dissenters
+
+    @property
+    def rule(self) -> Rule:
+        """The rule in force at this node."""
+        return Rule.LINEAR if self.now.dissenters else self._rule
 
     def ratio(self, peer: str) -> float:
         """Return the `Flow.mass_ratio` with which to answer a peer."""
@@ -103,14 +109,14 @@ class MassTable:
         )
 
     def _weigh(self, rows: Mapping[str, int]) -> Masses:
-        peers, members = self._peers, self._peers.alive_first_hand()
-        if dissenters := [one for one in members if not peers.supports(one, Capability.MASSES)]:
+        asked = self.rules.of_members()
+        self._rule = Rule.ROWS if Rule.ROWS in asked.values() else self.rules.own
+        if dissenters := [member for member, rule in asked.items() if rule not in POWERS]:
             return Masses(dissenters=tuple(dissenters))
         counts = [count for count in (self._rows, *rows.values()) if count]
         if len(set(counts)) < 2:
             return Masses()
-        is_asked = any(peers.supports(one, Capability.MASS_BY_ROWS) for one in members)
-        power = 1.0 if self._is_by_rows or is_asked else ROOT
+        power = POWERS[self._rule]
         mean = sum(count**power for count in counts) / len(counts)
         of_peers = {peer: count**power or mean for peer, count in rows.items()}
         return Masses(

@@ -62,6 +62,9 @@ LACKING = "lacking"
 """The fact that names sites without a part in the model, where the counts may not show them."""
 EARLIER = "earlier"
 """The fact that names the sites of earlier runs; see `ancestry.py`."""
+WEIGHTING = "weighting"
+"""The fact that gives the `shares.Rule` in force at a site. A private site has no room for it, and
+always counts equally."""
 RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SIGNED_AT, SINCE, EARLIER)
 """The facts that describe the run, and not a site's settings. With the nine settings of a private
 site in a study they reach `ENTRIES_MAX`, above which a receipt is refused."""

@@ -31,6 +31,11 @@ def update_share(rule: str, own: int, others: Collection[int]) -> float:
         others: the counts that its peers claim.
     """
     ratio = own * (1 + len(others)) / (own + sum(others)) if own else 1.0
+    return share_of_ratio(rule, ratio)
+
+
+def share_of_ratio(rule: str, ratio: float) -> float:
+    """`update_share` of a node with `ratio` times the mean number of samples."""
     return min(max(RULES[rule](ratio), SHARE_MIN), 1.0)
 
 

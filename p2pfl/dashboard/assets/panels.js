@@ -58,6 +58,7 @@ export class Panels {
       view.is_keyed ? "members only (swarm key)" : "open to everybody on this network",
       `fault model: ${view.fault_model}`,
       `topology: ${view.topology}`,
+      view.weighting?.text,
       !view.roster && `${write.count(view.parameters)} parameters`,
       `up ${write.seconds(view.uptime_s)}`,
       `incarnation ${view.incarnation}`,
