@@ -74,7 +74,7 @@ def test_terms_are_dropped_if_the_rate_rises_far_above_its_peak(rate, is_kept):
 async def test_the_status_names_the_stages_in_force(swarm):
     node = swarm.start("a1", Quadratic(np.ones(4, np.float32)))
     await asyncio.sleep(1)
-    assert describe(node)["update_rule"] == ["data_share", "schedule", "momentum", "correction"]
+    assert describe(node)["update_rule"] == ["schedule", "momentum", "correction"]
 
 
 @virtual
