@@ -237,6 +237,8 @@ class Lifetime:
     async def _shut_down(self, reason: str) -> None:
         node = self.node
         node.responder.is_leaving = True
+        if node.calls.end_cycle():  # no steps will come
+            await asyncio.sleep(0)  # so that these exchanges begin before the last checkpoint
         with suppress(TimeoutError):
             async with asyncio.timeout(_SETTLING_S), asyncio.TaskGroup() as group:
                 for exchange in list(node.state.open_exchanges):
