@@ -276,14 +276,3 @@ def test_checkpoints_take_a_twentieth_of_a_slow_disk_and_follow_a_short_interval
     assert len(begun) * 20 <= 0.051 * DAY_S
     begun, _ = a_day(5_000, checkpoint_every_s=0.5)
     assert begun[100] < 53
-
-
-@pytest.mark.parametrize(
-    ("updates_s", "options", "expected"),
-    [([0.001], {}, 2), ([0.5, 0.02], {}, 10), ([0.02], {"cycle_target_s": 0.1}, 2)],
-)
-def test_costly_cycles_get_more_steps_unless_their_time_is_set(updates_s, options, expected):
-    found = pace((1, 0.05), **options)
-    for update_s in updates_s:
-        found.record_update(update_s)
-    assert found.steps == expected

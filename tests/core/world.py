@@ -171,13 +171,17 @@ class World:
     Attributes:
         resolving: whether members query the outcome of unanswered exchanges.
         added, taken: exchanges that took effect at the responder, and at the initiator.
-        trained: sum of all deltas, (d,) float64.
+        masses: of the members, at most 1; by default, all are 1.
+        part: returns the part of the next request.
+        trained: weighted sum of all deltas, (d,) float64.
         rounding: bound on all errors of float32 additions so far, (d,) float64.
     """
 
     members: list[Member]
     codec: str = "float32"
     resolving: bool = True
+    masses: tuple[float, ...] = ()
+    part: Callable[[], bytes] = bytes
     now: float = 0.0
     delay_s: Callable[[], float] = lambda: 0.0
     messages: list[Message] = field(default_factory=list)
@@ -187,6 +191,7 @@ class World:
     outcomes: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
+        self.masses = self.masses or (1.0,) * len(self.members)
         self.start = self.total()
         self.trained = np.zeros_like(self.start)
         self.rounding = np.zeros_like(self.start)
@@ -205,8 +210,8 @@ class World:
         return cls([Member(f"{i:08x}", state) for i, state in enumerate(states)], **options)
 
     def total(self) -> np.ndarray:
-        """Sum of all models, (d,) float64."""
-        return np.sum([m.state.x for m in self.members], axis=0, dtype=np.float64)
+        """Sum of mass x model, (d,) float64."""
+        return np.array(self.masses) @ np.array([m.state.x for m in self.members], np.float64)
 
     def drift(self) -> np.ndarray:
         """How far the sum is from what training made of it, (d,) float64."""
@@ -219,7 +224,9 @@ class World:
         initiator = self.members[i]
         if not initiator.state.can_initiate():
             return False
-        pending, request = initiate(initiator.state, self.members[j].name, self.now, self.codec)
+        pending, request = initiate(
+            initiator.state, self.members[j].name, self.now, self.codec, self.part()
+        )
         self._send_request(initiator, j, pending, request)
         return True
 
@@ -227,7 +234,7 @@ class World:
         """Member i finishes a cycle."""
         state = self.members[i].state
         self._begin(state.apply(delta, 1, 0.1, state.lineage), lambda: None)
-        self.trained += delta
+        self.trained += self.masses[i] * delta.astype(np.float64)
         self._rounded(state.x + delta)
 
     def time_out(self, i: int, timeout_s: float = TIMEOUT_S) -> None:
@@ -335,6 +342,8 @@ class World:
         body: Exchange | QueryOutcome,
     ) -> None:
         state, sender = self.members[j].state, (initiator.name, initiator.incarnation)
+        ratio = self.masses[j] / self.masses[self._index(initiator)]
+        state.surroundings.mass_ratio = lambda peer: ratio
 
         def send_reply(reply: Reply) -> None:
             arrives = partial(self._on_reply, initiator, pending, copied(reply))
@@ -368,7 +377,7 @@ class World:
         self._rounded(state.x)
 
         def ended() -> None:
-            if pending.settled == state.x.size:
+            if pending.settled == reply.payload.size:
                 self.subtracted.add((initiator.name, initiator.incarnation, pending.seq))
             elif self.resolving:
                 state.unanswered(pending, self.now)

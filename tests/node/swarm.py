@@ -47,8 +47,8 @@ NAMES = ["a1", "b2", "c3", "d4", "e5", "f6"]
 FAST = {"cycle_min_s": 0.1}
 """Training as fast as real nodes do it, for tests that count or time cycles."""
 SLOW = {"cycle_min_s": 0.5}
-WHOLE_CYCLES = {"exchanges_per_cycle": 2}
-"""Halves cost a sixth more to simulate, so only tests that say how to train take them."""
+TWO_EXCHANGES = {"exchanges_per_cycle": 2}
+"""Only tests that say how to train leave the number to the pace."""
 
 
 def targets(n: int, d: int = 10) -> np.ndarray:
@@ -207,7 +207,7 @@ class Swarm:
             address = self.nodes[name].transport.address
         memory = self.memories.setdefault(name, Memory(awaits_bugs=awaits_bugs))
         if "train" not in config:
-            config["gossip"] = WHOLE_CYCLES | config.get("gossip", {})
+            config["gossip"] = TWO_EXCHANGES | config.get("gossip", {})
         train = SLOW | config.pop("train", {})
         settings = NodeConfig.model_validate({"name": name, "train": train, **config})
 

@@ -4,7 +4,6 @@ import asyncio
 
 import numpy as np
 import pytest
-from tests.node.test_gain import Steady
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import LARGE_VALUES
@@ -15,10 +14,12 @@ from p2pfl.ports import Checkpoint
 from tests.node.swarm import Quadratic, virtual
 
 FRESH = Checkpoint(np.zeros(1, np.float32), None, None, 0, 0, 0)
-ALL = ["data_share", "schedule", "momentum", "gain", "correction", "shared_moments"]
+ALL = ["data_share", "schedule", "momentum", "correction", "shared_moments"]
 
 
-class Scheduled(Steady):
+class Scheduled(Quadratic):
+    is_loop = True
+    moments = object()
     schedule = SharedSchedule(1.0)
 
 
@@ -26,15 +27,16 @@ class Scheduled(Steady):
     ("config", "names"),
     [
         ({}, ALL),
-        ({"train": {"momentum": 0.9}}, [name for name in ALL if name != "gain"]),
+        ({"train": {"momentum": 0.9}}, ALL),
         ({"train": {"momentum": 0}}, []),
         ({"train": {"momentum": 0, "drift_correction": True}}, ["correction"]),
         ({"fault_model": "byzantine"}, []),
         ({"privacy": {"epsilon": 3}}, []),
     ],
 )
-def test_the_configuration_chooses_the_stages_of_a_large_loop(config, names):
-    learner = Scheduled(np.zeros(LARGE_VALUES + 1, np.float32))
+@pytest.mark.parametrize("size", [4, LARGE_VALUES + 1])
+def test_the_configuration_chooses_the_stages_whatever_the_size(config, names, size):
+    learner = Scheduled(np.zeros(size, np.float32))
     assert choose_rule(NodeConfig(**config), learner, FRESH).names == names
 
 

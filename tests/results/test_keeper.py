@@ -124,7 +124,7 @@ async def test_a_last_update_that_a_leaving_peer_did_not_mix_is_not_the_result(s
     await asyncio.sleep(4)
     staying, leaving = swarm.nodes["a1"], swarm.nodes["b2"]
     leaving.trainer._wait_s = lambda: 60.0
-    leaving.trainer.after_cycle = lambda: None
+    leaving.trainer.after_cycle = lambda callers: None
     await asyncio.sleep(0.2)
     leaving.responder.is_leaving = True  # as while it writes its last checkpoint
     await asyncio.sleep(0.1)
@@ -295,7 +295,7 @@ async def test_loops_with_long_cycles_both_end_with_all_classes(swarm, tmp_path,
     nodes.append(start(swarm, tmp_path, "b2", loop_of(range(5, 10)), train=train))
     await asyncio.sleep(32.3 - (0 if ending else lag_s))
     nodes[ending].trainer._wait_s = lambda: 1000.0
-    nodes[ending].trainer.after_cycle = lambda: None
+    nodes[ending].trainer.after_cycle = lambda callers: None
     await asyncio.sleep(0.7 + (8 - lag_s if ending else lag_s))  # for the peer's next update
     await swarm.stop(NAMES[ending])
     await asyncio.sleep(16)

@@ -16,6 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.parameters import CHUNK
+from p2pfl.core.parameters.parts import BLOCK, bitmap_of
 from p2pfl.core.wire.messages import Busy, Cancelled, Flow, QueryOutcome, Reason, Refused
 from tests.core.world import (
     World,
@@ -30,6 +31,7 @@ from tests.core.world import (
 
 LARGE = CHUNK + 257
 INDEX = st.integers(0, 63)
+MASSES = (0.3, 1.0, 0.07)
 
 
 def start(n: int, size: int = 5, seed: int = 0) -> np.ndarray:
@@ -46,10 +48,18 @@ def assert_exactly_once(world: World) -> None:
 class Adversary(RuleBasedStateMachine):
     """Faults in any order; after draining, every exchange must have applied exactly once."""
 
-    @initialize(n=st.integers(2, 3), codec=st.sampled_from(list(CODECS)), many=st.booleans())
-    def begin(self, n: int, codec: str, many: bool) -> None:
+    @initialize(
+        n=st.integers(2, 3),
+        codec=st.sampled_from(list(CODECS)),
+        many=st.booleans(),
+        weighted=st.booleans(),
+    )
+    def begin(self, n: int, codec: str, many: bool, weighted: bool) -> None:
         options = {"mixing_weight": 0.1, "max_in_flight": 8} if many else {}
-        self.world = World.of(start(n, 5), codec=codec, config=GossipConfig(**options))
+        masses = MASSES[:n] if weighted else ()
+        self.world = World.of(
+            start(n, 5), codec=codec, masses=masses, config=GossipConfig(**options)
+        )
 
     @rule(i=INDEX, j=INDEX)
     def request(self, i: int, j: int) -> None:
@@ -111,10 +121,16 @@ def random_faults(
     moves: int = 300,
     size: int = 5,
     codec: str = "float32",
+    masses: tuple[float, ...] = (),
 ) -> World:
     """Apply seeded random faults, then drain."""
     rng = np.random.default_rng(seed)
-    world = World.of(start(n, size, seed), resolving=resolving, codec=codec)
+    world = World.of(start(n, size, seed), resolving=resolving, codec=codec, masses=masses)
+    return disturb(world, rng, moves)
+
+
+def disturb(world: World, rng: np.random.Generator, moves: int) -> World:
+    n, size = len(world.members), world.start.size
     delta = rng.normal(size=size).astype(np.float32)
     for _ in range(moves):
         i, messages, jobs = int(rng.integers(n)), len(world.messages), len(world.jobs)
@@ -151,9 +167,25 @@ def test_under_random_faults_every_exchange_applies_at_both_ends_or_neither(seed
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("seed", range(3))
-def test_exchanges_apply_exactly_once_when_flows_abort_between_chunks(seed, codec):
-    world = random_faults(seed, n=2, moves=150, size=LARGE, codec=codec)
+@pytest.mark.parametrize("masses", [(), MASSES[:2]])
+def test_exchanges_apply_exactly_once_when_flows_abort_between_chunks(seed, codec, masses):
+    world = random_faults(seed, n=2, moves=150, size=LARGE, codec=codec, masses=masses)
     assert len(world.added) > 2
+    assert_exactly_once(world)
+
+
+@pytest.mark.parametrize("codec", [*CODECS, "near"])
+@pytest.mark.parametrize("seed", range(3))
+def test_the_weighted_sum_is_kept_through_faults_parts_and_restarts(seed, codec):
+    rng, size = np.random.default_rng(seed), 3 * BLOCK + 7
+    world = World.of(start(3, size, seed), codec=codec, masses=MASSES)
+    parts = [b"", *(bitmap_of(size, np.array(units)) for units in ([1, 2], [0, 3]))]
+    world.part = lambda: parts[rng.integers(3)]
+    for i in range(3):
+        for member in world.members:
+            member.state.ranges.of_blocks[:] = 16  # or `near` would carry nothing at first
+        disturb(world, rng, 200).restart(i)
+    assert len(world.added) > 10
     assert_exactly_once(world)
 
 

@@ -64,6 +64,40 @@ def test_the_estimate_counts_the_node_and_its_own_neighbours():
 @pytest.mark.parametrize(("codec", "carried"), [("float32", 1), ("near", near.CARRIED)])
 def test_the_rule_hears_which_share_of_the_model_was_mixed(codec, carried):
     (i, j), heard = pair(), []
-    j.rule.watch_flow = lambda part, pace, mixed_weight: heard.append(mixed_weight)
+    j.rule.on_flow = lambda pace, mixed_weight: heard.append(mixed_weight)
     exchange(i, j, codec, 0.2, span(SIZE, 0, SIZE // 4)[0])
     assert heard == pytest.approx([0.2 * carried / 4])
+
+
+@pytest.mark.parametrize("ratio", [0.25, 3.0])
+def test_a_first_flow_shows_both_ends_their_weighted_mean(ratio):
+    (i, j), share = pair(), ratio / (1 + ratio)
+    j.surroundings.mass_ratio = lambda peer: ratio
+    i.surroundings.share_of_others = lambda peer, nodes: share
+    j.surroundings.share_of_others = lambda peer, nodes: 1 - share
+    exchange(i, j, "float32", 0.5)
+    assert [way(one.swarm_model()) for one in (i, j)] == pytest.approx([share] * 2, abs=1e-3)
+
+
+def test_own_steps_during_a_slow_exchange_are_not_taken_for_the_peers():
+    i, j = pair()
+    i.times.of("j").lag_cycles = 1.0
+    opened, request = initiate(i, "j", 0.0)
+    i.x -= 3 * GAP
+    settle(i, opened, respond(j, request)[0])
+    assert way(i.swarm_model()) == pytest.approx(0.5, abs=1e-3)
+
+
+def test_values_too_distant_for_the_codec_are_not_taken_for_agreement():
+    (i, j), half = pair(), SIZE // 2
+    exchange(i, j, "float32", 0.5)
+    i.ranges.of_blocks[:] = 0.01
+    apart = np.repeat(np.float32([1, 300]), half) * GAP
+    i.x += apart + 1
+    j.x += 1 - apart
+    before = [one.mean.weights.copy() for one in (i, j)]
+    exchange(i, j, "near", 0.5)
+    for one, old in zip((i, j), before, strict=True):
+        moved = one.mean.weights - old
+        assert moved[:half].min() > 0.1
+        assert not moved[half:].any()

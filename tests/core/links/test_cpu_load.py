@@ -110,15 +110,6 @@ def test_a_claim_that_is_no_load_counts_as_none(value):
     assert claimed_load({"load": b"short"}) == Load()
 
 
-def test_a_busy_node_starts_one_exchange_a_cycle_unless_their_number_is_set():
-    assert Link(1000).policy.exchanges_per_cycle() == 2
-    assert Link(1000, BUSY).policy.exchanges_per_cycle() == 1
-    config = GossipConfig(exchanges_per_cycle=2)
-    policy = LinkPolicy(1000, PeerTimes(8), config, LimitsConfig(), is_robust=False)
-    policy.meter.load = BUSY
-    assert policy.exchanges_per_cycle() == 2
-
-
 def test_a_busy_processor_does_not_keep_jamming_a_slow_line():
     link = Link(10_000, BUSY, BUSY)
     codecs = [choice.codec for choice in link.exchanges(200, 50e3)]

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from p2pfl.core.parameters import CHUNK
-from p2pfl.core.parameters.parts import Part, bitmap_of
 from p2pfl.core.update.base import Movement
 from p2pfl.core.update.correction import DriftCorrection
 from tests.core.world import gossip_state, normal, run_all
@@ -16,31 +15,28 @@ def learning(size, *, is_halved):
     state = gossip_state(normal(size), beta=0.8)
     state.momentum.is_halved = is_halved
     state.rule.correction = DriftCorrection(size, is_halved=is_halved)
-    state.correction.count(1.0)
     run_all(state.rule.base.restart(state.x))
     return state
 
 
 def cycle(state, delta):
+    state.correction.on_flow(1.0)
     state.mixes += 1
     run_all(state.apply(delta, 5, 0.1, state.lineage))
 
 
-@pytest.mark.parametrize("units", [[3, 4, 5], [0, 7]])
-def test_sixteen_bits_and_a_base_that_follows_the_flows_learn_what_plain_vectors_do(units):
+def test_sixteen_bits_and_a_base_that_follows_the_flows_learn_what_plain_vectors_do():
     size = CHUNK + 700
     plain, lean = (learning(size, is_halved=is_halved) for is_halved in (False, True))
-    part = bitmap_of(size, np.array(units))
-    ignored = slice(0, 256 * len(units))
     for seed in range(8):
         delta, early, late = (0.01 * normal(size, 3 * seed + n) for n in range(3))
+        delta += np.copysign(0.001, delta)  # so that rounding decides no value to be `UNMOVED`
+        early -= delta
         for state in (plain, lean):
             state.x += early
             if state is lean:
                 run_all(state.rule.base.restart(state.x))
             state.x += late
-            Part(state.x, part)[ignored] += 5 * late[ignored]
-            state.correction.exclude(part, ignored, 5 * late[ignored])
         cycle(plain, delta)
         base = lean.rule.base.weights
         tensors = np.split(base + delta, [1, 1, 500, CHUNK - 1, CHUNK + 9])
@@ -68,7 +64,7 @@ def test_a_cycle_allocates_chunks_and_no_model():
 
 @pytest.mark.parametrize("chunks_done", range(4))
 def test_weights_that_are_replaced_during_the_pass_count_as_no_flow(chunks_done):
-    state = learning(2 * CHUNK, is_halved=True)
+    state = learning(5 * CHUNK, is_halved=True)
     delta = np.ones(state.x.size, np.float32)
     cycle(state, delta)
     state.mixes += 1

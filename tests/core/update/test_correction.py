@@ -1,7 +1,6 @@
 """Drift correction against its formula, and what it must not learn from."""
 
 import math
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,12 +10,12 @@ from p2pfl.core.parameters.parts import BLOCK
 from p2pfl.core.update import correction
 from p2pfl.core.update.correction import DriftCorrection, Pace, pack_pace, unpack_pace
 from p2pfl.core.update.stage import Factors, SwarmView
-from p2pfl.core.wire.capabilities import ALL, Capability
 from tests.core.world import gossip_state, make_request, normal, run_all
 
 ETA = 0.1
 STEPS = 5
 SIZE = 2 * BLOCK + 7
+FLOW = 0.1 * normal(SIZE, 1)
 
 
 def correcting(size=SIZE, beta=0.0):
@@ -31,12 +30,16 @@ def correcting(size=SIZE, beta=0.0):
     return state
 
 
-def train(state):
-    run_all(state.apply(normal(state.x.size, 5), STEPS, ETA, state.lineage))
+def train(state, own=None):
+    """A cycle whose steps go against `FLOW`, unless they move the weights by `own`."""
+    delta = -10 * FLOW if own is None else own
+    if (drift := state.drift()) is not None:
+        delta = delta - ETA * STEPS * drift[:]
+    run_all(state.apply(delta, STEPS, ETA, state.lineage))
 
 
-def expected(flow):
-    return -correction.GAIN * flow / (ETA * STEPS)
+def expected(flow, rate=1.0):
+    return -rate * correction.GAIN * flow / (ETA * STEPS) * (1 - rate * correction.LEAK)
 
 
 def receive(state, flow, *, peers_pace, seq=0):
@@ -50,86 +53,132 @@ def test_steps_turn_towards_where_mixing_moved_the_weights(beta):
     state = correcting(beta=beta)
     plain = gossip_state(state.x, beta=beta)
     plain.momentum.previous = state.x.copy()
-    flow = 0.1 * normal(SIZE, 1)
+    flow = FLOW
     for one in (state, plain):
         receive(one, flow, peers_pace=STEPS)
         train(one)
+        one.mixes += 1
     momentum = plain.drift() if beta else 0
     np.testing.assert_allclose(state.correction.term, expected(flow), atol=1e-6)
     np.testing.assert_allclose(state.drift(), expected(flow) + momentum, atol=1e-6)
     np.testing.assert_allclose(state.drift(), expected(flow), atol=1e-6, err_msg="no new mix")
 
 
-def test_corrections_cancel_although_the_ends_mix_a_block_unequally_often():
-    """Each end has had flows in one block in every cycle, and in the other in every third."""
-    first = np.repeat(np.float32([0.01, 0.0]), BLOCK)
-    second = first[::-1]
-    learnt = []
-    for sign, often, rarely in ((1, first, second), (-1, second, first)):
-        state = correcting(2 * BLOCK)
-        for cycle in range(1, 31):
-            state.x += often if cycle % 3 else often + rarely
-            train(state)
-        state.correction.term[:] = 0
-        state.x += sign * first
-        train(state)
-        learnt.append(state.correction.term[:BLOCK])
-    assert np.all(learnt[0] < 0)
-    np.testing.assert_allclose(learnt[0], -learnt[1], rtol=0.05)
+def test_the_corrections_of_two_ends_that_pull_apart_cancel():
+    ends = {1: correcting(), -1: correcting()}
+    for seq in range(5):
+        for sign, state in ends.items():
+            receive(state, sign * FLOW, peers_pace=STEPS, seq=seq)
+            train(state, -sign * (10 + sign) * FLOW)
+    assert np.linalg.norm(ends[1].correction.term) > 4 * np.linalg.norm(expected(FLOW))
+    np.testing.assert_allclose(ends[1].correction.term, -ends[-1].correction.term, atol=1e-5)
 
 
-def test_a_flow_with_a_peer_that_does_not_correct_is_left_out():
+def test_a_cycle_with_a_peer_that_does_not_correct_teaches_nothing():
     state = correcting()
-    flow = 0.1 * normal(SIZE, 1)
-    receive(state, normal(SIZE, 2), peers_pace=0)
-    receive(state, flow, peers_pace=STEPS, seq=1)
+    receive(state, FLOW, peers_pace=0)
+    receive(state, FLOW, peers_pace=STEPS, seq=1)
     train(state)
-    np.testing.assert_allclose(state.correction.term, expected(flow), atol=1e-5)
+    assert not state.correction.term.any()
+    receive(state, FLOW, peers_pace=STEPS, seq=2)
+    train(state)
+    np.testing.assert_allclose(state.correction.term, expected(FLOW), atol=1e-5)
 
 
-def test_a_flow_that_lands_between_the_passes_of_an_update_is_counted_once():
+def test_a_flow_that_lands_between_the_chunks_of_an_update_is_counted_once():
     state = correcting(2 * CHUNK)
     flowed = np.zeros(2 * CHUNK, np.float32)
-    for _ in state.apply(normal(2 * CHUNK, 5), STEPS, ETA, state.lineage):
+    own = flowed - 1
+    state.correction.on_flow(STEPS)
+    for _ in state.apply(own, STEPS, ETA, state.lineage):
         state.x += np.float32(0.01)
         flowed += np.float32(0.01)
-    train(state)
+    assert flowed.all()
+    state.correction.on_flow(STEPS)
+    train(state, own)
     np.testing.assert_allclose(state.correction.term, expected(flowed), rtol=2 * correction.LEAK)
 
 
-def test_a_jump_counts_as_twice_an_update():
+def test_a_jump_makes_it_take_back_the_steps_and_no_more():
     state = correcting()
-    state.x += 1000
-    train(state)
-    limit = correction.JUMP * np.linalg.norm(normal(SIZE, 5))
-    assert np.linalg.norm(state.correction.term) == pytest.approx(-expected(limit), rel=1e-4)
+    state.x += 1e4 * FLOW
+    state.correction.on_flow(STEPS)
+    train(state, -FLOW)
+    np.testing.assert_allclose(ETA * STEPS * state.correction.term, -FLOW, atol=1e-5)
 
 
-def test_blocks_that_no_longer_mix_forget_their_correction():
+def under_random_flows(seed, beta, is_halved, trained):
+    """Yield the state and u after each cycle; steps and flows have very unequal sizes."""
+    rng = np.random.default_rng(seed)
+    state = correcting(beta=beta)
+    state.momentum.is_halved = is_halved
+    state.rule.correction = DriftCorrection(SIZE, is_halved=is_halved)
+    for cycle in range(30):
+        own, flow = (rng.normal(size=(2, SIZE)) + np.array([[1], [-1]])) * 10 ** rng.uniform(
+            -1, 1, (2, 1)
+        )
+        own = (own * trained(cycle) * rng.choice([1, 1, 1, -1])).astype(np.float32)
+        if not cycle or rng.random() < 0.8:
+            state.x += flow * rng.choice([1, 1, 100])
+            state.mixes += 1
+            state.correction.on_flow(STEPS)
+        train(state, own)
+        yield state, own / (ETA * STEPS)
+
+
+def block_norms(values):
+    return np.sqrt(np.add.reduceat(values.astype(float) ** 2, range(0, SIZE, BLOCK)))
+
+
+@pytest.mark.parametrize("is_halved", [False, True])
+@pytest.mark.parametrize("beta", [0.0, 0.9])
+@pytest.mark.parametrize("seed", range(5))
+def test_the_correction_lengthens_the_steps_in_no_block(seed, beta, is_halved):
+    left = [
+        block_norms(u - state.correction.term[:]) / block_norms(u)
+        for state, u in under_random_flows(seed, beta, is_halved, lambda _: 1)
+    ]
+    assert np.max(left) <= 1 + 1e-6
+    assert np.min(left) < 0.9, "it does correct"
+
+
+@pytest.mark.parametrize("is_halved", [False, True])
+@pytest.mark.parametrize("beta", [0.0, 0.9])
+@pytest.mark.parametrize("frozen_from", [0, 10])
+def test_values_that_the_users_steps_leave_alone_get_no_drift(frozen_from, beta, is_halved):
+    is_frozen = np.arange(SIZE) % 3 == 0
+    cycles = under_random_flows(0, beta, is_halved, lambda n: ~is_frozen | (n < frozen_from))
+    drifts = np.array(
+        [(state.momentum.drift if beta else state.correction.term)[:].copy() for state, _ in cycles]
+    )
+    assert not drifts[frozen_from:, is_frozen].any()
+    assert drifts[frozen_from:, ~is_frozen].any()
+
+
+def test_without_flows_a_correction_leaks_away():
     state = correcting()
-    state.correction.term[:] = 1
+    state.correction.term[:] = -FLOW
     for _ in range(60):
-        state.x[:BLOCK] += np.float32(1e-4)
         train(state)
-    assert state.correction.term[:BLOCK].min() > 0.3
-    assert not state.correction.term[BLOCK:].any()
+    np.testing.assert_allclose(state.drift(), -FLOW * (1 - correction.LEAK) ** 60, rtol=1e-4)
 
 
-def test_a_correction_fades_after_a_restart_alone_without_the_previous_weights():
+def test_a_correction_leaks_after_a_restart_alone_without_the_previous_weights():
     state = gossip_state(normal(SIZE))
     state.rule.correction = DriftCorrection(SIZE, np.ones(SIZE, np.float32))
     for _ in range(60):
-        train(state)
-    assert not state.drift().any()
+        train(state, np.ones(SIZE, np.float32))
+    assert state.drift() == pytest.approx((1 - correction.LEAK) ** 59, rel=1e-4)
 
 
-def test_a_node_offers_its_pace_only_while_it_trains_steadily():
+def test_a_node_offers_its_pace_only_while_it_trains():
     pace = Pace()
+    assert pace.steps_per_s(0) == 0
     offered = []
     for now in (1, 2, 3, 4, 50, 51, 52):
         pace.on_cycle(10, 1.0, now)
         offered.append(pace.steps_per_s(now))
-    assert offered == [0, 0, 10, 10, 0, 0, 10]
+    assert offered == [10] * 7
     assert pace.steps_per_s(60) == 0
     pace.on_peer(1e30)
     assert pace.relative == pytest.approx(correction.PACE_MIN)
@@ -142,30 +191,10 @@ def test_an_absurd_pace_is_no_offer(claim):
     assert unpack_pace({"pace": b"x"}) == 0
 
 
-def gain_among(state, nodes, seq=0):
-    """The share of the full gain with which one flow is learnt."""
-    state.correction.term[:] = 0
-    state.correction.adjust(Factors(), SwarmView(None, dict.fromkeys(range(nodes - 1)), (), 0))
-    flow = 0.1 * normal(SIZE, 1)
-    receive(state, flow, peers_pace=STEPS, seq=seq)
-    train(state)
-    return np.linalg.norm(state.correction.term) / np.linalg.norm(expected(flow))
-
-
 @pytest.mark.parametrize(("nodes", "share"), [(2, 1), (3, 1), (6, 0.5), (10, 0.3), (100, 0.3)])
 def test_a_larger_swarm_learns_its_corrections_more_slowly(nodes, share):
-    assert gain_among(correcting(), nodes) == pytest.approx(share, rel=1e-3)
-
-
-@pytest.mark.parametrize(
-    ("capabilities", "pace", "share"),
-    [(ALL, STEPS, 0.5), (Capability.EXTENSIONS, 0, 0.5), (Capability.EXTENSIONS, STEPS, 1)],
-)
-def test_the_gain_matches_that_of_an_older_peer_until_it_is_gone(capabilities, pace, share):
     state = correcting()
-    packet = SimpleNamespace(capabilities=capabilities, extensions=pack_pace(pace))
-    state.correction.on_packet(packet, now=0)
-    assert gain_among(state, 6) == pytest.approx(share, rel=1e-3)
-    for _ in range(100):
-        state.correction.adjust(Factors(), SwarmView(None, {}, (), 0))
-    assert gain_among(state, 6, seq=1) == pytest.approx(0.5, rel=1e-3)
+    state.correction.adjust(Factors(), SwarmView(dict.fromkeys(range(nodes - 1))))
+    receive(state, FLOW, peers_pace=STEPS)
+    train(state)
+    np.testing.assert_allclose(state.correction.term, expected(FLOW, share), atol=1e-6)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.core.update.momentum import QuasiGlobalMomentum
+from p2pfl.core.update.momentum import FRESH_RATE, MEMORY_STEPS, UNMOVED, QuasiGlobalMomentum
 from tests.core.world import gossip_state, make_request, run_all
 
 ETA = 0.05
@@ -38,14 +38,18 @@ class Reference:
         for k in range(len(z)):
             self.x[k] += z[k] - s[k]
         own = sum((a - c) ** 2 for a, c in zip(z, s, strict=True)) ** 0.5
-        self.update_norm = own if self.update_norm == 0 else 0.8 * self.update_norm + 0.2 * own
+        by_user = [(z[k] - s[k]) / (ETA * steps) + b * self.m[k] for k in range(len(z))]
         if b and self.x_previous is not None:
+            self.update_norm = own if self.update_norm == 0 else 0.8 * self.update_norm + 0.2 * own
             pairs = zip(self.x_previous, self.x, strict=True)
             far = sum((a - c) ** 2 for a, c in pairs) ** 0.5
             shortened = min(1.0, 2 * self.update_norm / far) if far else 1.0
             for k in range(len(z)):
                 moved = shortened * (self.x_previous[k] - self.x[k]) / (ETA * steps)
                 self.m[k] = self.beta * self.m[k] + (1 - self.beta) * moved
+        for k in range(len(z)):
+            if abs(by_user[k]) < UNMOVED * abs(self.beta * self.m[k]):
+                self.m[k] = 0.0
         self.x_previous = list(self.x)
         self.exchanges_since_last_cycle = 0
 
@@ -158,7 +162,7 @@ def test_a_jump_enters_momentum_clipped_to_twice_the_update_norm() -> None:
 
 @pytest.mark.parametrize(
     ("beta", "freshness", "rate"),
-    [(0.9, 0.1, 0.1), (0.9, 0.6, 0.2), (0.9, 4, 1 / 3), (0.5, 4, 0.5)],
+    [(0.9, 0.1, 0.1), (0.9, 0.6, 0.6 * FRESH_RATE), (0.9, 4, FRESH_RATE), (0.2, 4, 0.8)],
 )
 def test_momentum_learns_faster_in_a_fresh_model(beta, freshness, rate):
     x = np.zeros(3, np.float32)
@@ -177,3 +181,11 @@ def test_freshness_is_the_weight_mixed_in_for_each_update(flows):
             run_all(state.on_request("aa", 1, request, newest_steps=0, now=0)[-1])
         run_all(state.apply(np.ones(4, np.float32), 1, ETA, state.lineage))
     assert state.momentum.freshness == pytest.approx(0.5 * flows, abs=0.01)
+
+
+@pytest.mark.parametrize("steps", [1, 2])
+def test_momentum_spans_as_many_steps_however_short_the_cycles(steps):
+    state = gossip_state(np.zeros(4), beta=0.8)
+    state.momentum.freshness, state.cycle_steps = 4, steps
+    state.on_cycle(1.0, ETA, now=0)
+    assert steps / state.momentum.rate == pytest.approx(0.8 * MEMORY_STEPS)

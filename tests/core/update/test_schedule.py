@@ -18,7 +18,7 @@ def divisor(schedule, rate, trainers=("peer",)):
     """Take an update at this rate."""
     factors = Factors()
     schedule.on_update(5, rate)
-    schedule.adjust(factors, SwarmView(None, dict.fromkeys(trainers), trainers, 0))
+    schedule.adjust(factors, SwarmView(dict.fromkeys(trainers)))
     return factors.rate * rate
 
 

@@ -1,17 +1,18 @@
-"""A loop with a large model takes in what was mixed, between two hand-overs."""
+"""A loop takes in what was mixed, between two hand-overs."""
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
+from p2pfl.core.cycle.cues import LoopPlan
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.loop.learner import LoopLearner, Timing
 from tests.core.world import gossip_state
 
 
-@pytest.mark.parametrize(("dtype", "taken_in"), [(torch.float32, 8), (torch.bfloat16, 0)])
-def test_a_peers_update_reaches_the_loop_and_is_not_handed_back(dtype, taken_in):
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_peers_update_reaches_the_loop_and_is_not_handed_back(dtype):
     model = nn.Sequential(nn.Linear(1100, 1000), nn.BatchNorm1d(2)).to(dtype)
     weight = nn.init.zeros_(model[0].weight).detach()
     now = 0.0
@@ -33,11 +34,13 @@ def test_a_peers_update_reaches_the_loop_and_is_not_handed_back(dtype, taken_in)
         pass
     state.x += 8
     state.mixes += 1
-    step()
-    step()
-    assert (weight == 3 + taken_in).all()
-
+    learner.cues.on_flow(b"")
+    learner.cues.plan = LoopPlan(least_s=1000)
     learner._requests.put(None)
+    step()
+    step()
+    assert (weight == 3 + 8).all()
+
     learner.flush(state, 0)
     delta = learner.step(state.x, 1, None).delta
     assert (delta[: weight.numel()] == 2).all()

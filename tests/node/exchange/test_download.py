@@ -21,15 +21,16 @@ class Downloading(GossipState):
     is_downloading = True
 
 
-def download(*ages, own_age=0, blocked=""):
+def download(*ages, own_age=0, blocked="", kind=Downloading, meanwhile=lambda state: None):
     """Pull from "a" and "b", whose answers have these ages in turn, and the last one from then on.
 
     All values of an answer equal its age. Returns the state, and each (peer, codec, size) asked.
     """
-    state, asked = gossip_state(np.zeros(SIZE), age=own_age, kind=Downloading), []
+    state, asked = gossip_state(np.zeros(SIZE), age=own_age, kind=kind), []
 
     async def call(peer, request, timeout_s):
         age, size = ages[min(len(asked), len(ages) - 1)], size_of(SIZE, request.part)
+        meanwhile(state)
         asked.append((peer, request.codec, size))
         payload = encode("float32", np.full(size, age, np.float32), np.random.default_rng(0))
         return SimpleNamespace(body=Model(age, payload if age else None), failure=None, seconds=0)
@@ -65,3 +66,13 @@ def test_only_six_failures_in_a_row_end_a_download_and_change_nothing():
 
 def test_nothing_is_taken_from_a_peer_that_was_blocked_meanwhile():
     assert set(download(900, AGE, blocked="a")[0].x) == {AGE}
+
+
+@pytest.mark.parametrize("by_own_steps", [True, False])
+def test_only_an_exchange_and_no_own_step_makes_a_download_needless(by_own_steps):
+    def gain_age(state):
+        state.age = AGE - 100
+        state.own_steps = state.age if by_own_steps else 0
+
+    state, _ = download(AGE, kind=GossipState, meanwhile=gain_age)
+    assert set(state.x) == {AGE if by_own_steps else 0}

@@ -47,11 +47,22 @@ async def test_both_ends_record_an_exchange_and_the_next_packet_frees_its_reply(
     assert len(b2.state.reply_cache) == 1
 
 
-@pytest.mark.parametrize(("is_half", "mixes"), [(False, 2), (True, 1)])
+@pytest.mark.parametrize(
+    ("count", "setting", "is_called", "mixes"),
+    [
+        (2, 2, False, 2),
+        (2, 2, True, 2),
+        (3, "auto", False, 2),
+        (2, "auto", False, 1),
+        (2, "auto", True, 0),
+    ],
+)
 @virtual
-async def test_a_cycle_is_followed_by_its_number_of_exchanges(swarm, is_half, mixes):
-    a1, _ = await quiet_nodes(swarm, gossip={"exchanges_per_cycle": 2})
-    await a1.initiator.after_cycle(is_half=is_half)
+async def test_a_cycle_is_followed_by_its_number_of_exchanges(
+    swarm, count, setting, is_called, mixes
+):
+    a1, b2, *_ = await quiet_nodes(swarm, count, gossip={"exchanges_per_cycle": setting})
+    await a1.initiator.after_cycle({b2.id} if is_called else set())
     assert a1.state.mixes == mixes
 
 

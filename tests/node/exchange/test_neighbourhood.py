@@ -4,10 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from p2pfl.core.exchange.masses import Masses
 from p2pfl.node.exchange.neighbourhood import Neighbourhood, pack_degree
 
 
-def neighbourhood(own=30, theirs=70, neighbours="abc", tells_samples=True):
+def neighbourhood(own=30, theirs=70, neighbours="abc", tells_samples=True, masses=None):
     return Neighbourhood(
         learner=SimpleNamespace(samples=own, has_data=own > 0),
         peers=SimpleNamespace(
@@ -15,6 +16,7 @@ def neighbourhood(own=30, theirs=70, neighbours="abc", tells_samples=True):
         ),
         neighbours=lambda: tuple(neighbours),
         tells_samples=tells_samples,
+        masses=SimpleNamespace(now=masses or Masses()),
         limit=2,
     )
 
@@ -36,3 +38,11 @@ def test_a_peer_has_the_degree_that_it_told_lately_and_else_ours():
 @pytest.mark.parametrize(("own", "theirs", "share"), [(1, 1, 0.75), (0, 1, 1), (1, 0, 1)])
 def test_a_peer_stands_for_all_others_and_beside_a_host_for_the_whole_mean(own, theirs, share):
     assert neighbourhood(own, theirs).share_of_others("a", 4) == share
+
+
+def test_neighbours_count_in_the_mean_by_their_mass():
+    around = neighbourhood(masses=Masses(4, {"a": 1, "b": 2, "c": 3}, usual=2))
+    assert around.share_of_others("a", 4) == pytest.approx(0.6)
+    meetings = {"a": 4 + 1, "b": 4 + 2, "c": 4 + 3}
+    counted = [often * around.importance(peer) / meetings["b"] for peer, often in meetings.items()]
+    assert counted == pytest.approx([0.5, 1, 1.5])

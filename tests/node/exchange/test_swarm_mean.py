@@ -85,7 +85,7 @@ async def test_values_that_flows_seldom_cover_do_not_stay_untrained(swarm, codec
 async def test_in_robust_mode_a_lie_about_the_weight_does_not_move_it(swarm):
     models = 1 + targets(2, 100) / 100
     node, liar = swarm.start_all_averaging(models, fault_model="byzantine")
-    liar.trainer.after_cycle = lambda: None
+    liar.trainer.after_cycle = lambda callers: None
     handle = liar.responder.handle
 
     def understate(packet):

@@ -1,4 +1,4 @@
-"""The length of a cycle, and its two halves."""
+"""The length of a cycle, and what follows it."""
 
 import asyncio
 from dataclasses import dataclass, field, replace
@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.core.events import Cycle, Exchanged
 from p2pfl.errors import LearnerError
-from tests.node.swarm import FAST, Quadratic, Swarm, targets, virtual
+from tests.node.swarm import FAST, Quadratic, targets, virtual
 
 
 @dataclass
@@ -36,50 +36,28 @@ def initiated(swarm):
 
 
 @virtual(latency_s=0.001)
-async def test_an_exchange_follows_each_half_and_a_cycle_stays_a_cycle(swarm):
+async def test_an_exchange_follows_each_cycle(swarm):
     node, learner = start_two(swarm, stop={"cycles": 30})
     await asyncio.sleep(5)
     assert swarm.ended["a1"] == "30 cycles are done"
-    assert learner.asked[-40:] == [10] * 40
+    assert learner.asked == [1] + [20] * 29
     assert node.state.own_steps == 1 + 29 * 20
     assert node.state.cycle_steps == 20
     assert node.state.cycle_s == pytest.approx(0.1, abs=0.005)
     assert [cycle.steps for cycle in swarm.memories["a1"].of(Cycle)] == [1] + [20] * 29
     gaps = np.diff([exchange.at for exchange in initiated(swarm)[-20:-2]])
-    assert gaps == pytest.approx(0.05, abs=0.01)
-
-
-@pytest.mark.parametrize(
-    ("latency_s", "options", "steps"),
-    [
-        (0.001, {"gossip": {"exchanges_per_cycle": 2}}, 20),
-        (0.001, {"topology": "random-1"}, 20),
-        (0.001, {"train": FAST | {"steps_max": 10}}, 10),
-        (0.04, {}, 20),
-        (0.001, {"fault_model": "byzantine"}, 20),
-    ],
-    ids=["exchanges are set", "one exchange", "few steps", "long round trips", "robust"],
-)
-def test_a_cycle_stays_whole_where_halves_would_not_pay(latency_s, options, steps):
-    swarm = Swarm(latency_s=latency_s)
-
-    async def script():
-        _, learner = start_two(swarm, **options)
-        await asyncio.sleep(2)
-        assert learner.asked[-5:] == [steps] * 5
-
-    swarm.play(script)
+    assert gaps == pytest.approx(0.1, abs=0.01)
 
 
 @virtual(latency_s=0.001)
-async def test_a_failed_second_half_keeps_the_first_and_counts_no_cycle(swarm):
+async def test_a_failed_cycle_counts_neither_itself_nor_its_steps(swarm):
     node, learner = start_two(swarm)
     await asyncio.sleep(1.02)
-    assert node.state.own_steps % 20 == 11
     cycles = node.trainer.cycles
     steps = node.state.own_steps
     learner.fails_at = len(learner.asked) + 1
     await asyncio.sleep(0.1)
+    assert len(learner.asked) == learner.fails_at
     assert (node.trainer.cycles, node.state.own_steps) == (cycles, steps)
     await asyncio.sleep(1)
     assert node.trainer.cycles > cycles
