@@ -60,7 +60,8 @@ class Pace:
         self.step_s = self.line_s = 0.0
         self._train = train = config.train
         self._cues = cues
-        self._is_loop = is_loop
+        # without cues, nothing but its count of steps would end a cycle
+        self._is_loop = is_loop = is_loop and cues is not None
         is_auto = train.is_auto("cycle_target_s")
         self._usual_s = train.cycle_min_s if is_loop and is_auto else train.cycle_target_s
         self._steps_max = sys.maxsize if is_loop and train.is_auto("steps_max") else train.steps_max

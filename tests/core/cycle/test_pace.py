@@ -89,3 +89,8 @@ def test_a_node_that_many_call_spends_at_most_twice_the_share(answer_s):
         assert taken < 100 * answer_s / SHARE / STEP_S, "cycles grow without end"
     since, spent_s = marks[9]
     assert 0 < (pace.work.seconds - spent_s) / (now - since) <= 2 * SHARE * 1.05
+
+
+def test_a_loop_without_cues_is_paced_by_steps_and_pauses():
+    pace = Pace(NodeConfig(), is_loop=True)
+    assert (pace.begin_cycle(0), pace.pause_s(0)) == (1, 0.1)
