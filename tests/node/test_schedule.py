@@ -23,6 +23,12 @@ class Decayed(Quadratic):
         return super().step(weights, steps, drift)
 
 
+def plain_lean():
+    """Each site counts by the share of the way to its goal that a cycle of 20 steps covers."""
+    anna, ben = (1 - (1 - rate) ** 20 for rate in (0.008, 0.002))
+    return (anna - ben) / (anna + ben)
+
+
 def lean(divisor):
     """Where levels of 0.8 and 0.2 settle, once the correction leaks as much as it learns."""
     high, low = (level / (1 + GAIN / LEAK * level / divisor) for level in (0.8, 0.2))
@@ -32,7 +38,7 @@ def lean(divisor):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("train", "expected"),
-    [({}, lean(0.8)), ({"share_schedule": False}, lean(1)), ({"momentum": 0}, 0.6)],
+    [({}, lean(0.8)), ({"share_schedule": False}, lean(1)), ({"momentum": 0}, plain_lean())],
 )
 @virtual
 async def test_the_correction_makes_up_for_most_of_a_lower_level(swarm, train, expected):

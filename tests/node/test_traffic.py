@@ -197,7 +197,8 @@ async def test_a_robust_node_gets_whole_models_from_one_that_prefers_near(swarm)
 @pytest.mark.slow
 def test_private_nodes_learn_as_much_through_near_as_through_float32():
     def accuracies(codec):
-        node = {"privacy": {"epsilon": 8, "steps": 100, "hours": 0}, "gossip": {"codec": codec}}
+        gossip = {"codec": codec, "exchanges_per_cycle": 2}  # so both meet the same partners
+        node = {"privacy": {"epsilon": 8, "steps": 100, "hours": 0}, "gossip": gossip}
         keys = {"partition": "dirichlet:0.5", "node": node, "duration": {"seconds": 12}}
         return [Swarm("digits-linear", 3, seed, **keys).trace.final_accuracy for seed in range(3)]
 

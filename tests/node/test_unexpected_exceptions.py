@@ -181,7 +181,7 @@ async def test_a_recurring_bug_in_requests_is_survived(swarm: Swarm) -> None:
 async def test_a_peer_that_triggered_a_bug_is_avoided_and_the_others_are_asked(
     swarm: Swarm,
 ) -> None:
-    pair = Pair(swarm)
+    pair = Pair(swarm, gossip={"exchanges_per_cycle": 2})
     swarm.start("c3", Quadratic(pair.models[0], 0.0))
     await asyncio.sleep(3)
     bad = swarm.nodes["b2"].id

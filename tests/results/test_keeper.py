@@ -430,7 +430,7 @@ async def test_the_shared_model_has_all_parts_of_a_members_last_update(swarm, tm
     assert node.keeper.shared.model.weights.mean() < 1.5
     for _ in range(20):
         await asyncio.sleep(0.6)
-        node.trainer.after_half()
+        node.trainer.after_cycle(frozenset())
     assert node.keeper.shared.model.weights.mean() > 1.7
 
 

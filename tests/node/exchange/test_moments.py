@@ -136,8 +136,8 @@ async def test_a_node_of_release_0_2_gets_nothing_new_and_biases_nobody(swarm):
     to_old = [packet for packet in nodes[0].transport.sent if packet.recipient == old.id]
     assert to_old
     assert not any(p.extensions or isinstance(p.body, SwapMoments) for p in to_old)
-    first, second = (node.state.correction.term for node in nodes)
-    assert np.linalg.norm(first + second) < 0.2 * np.linalg.norm(first)
+    shares = np.linalg.lstsq(points.T, swarm.vectors().mean(axis=0), rcond=None)[0]
+    assert shares == pytest.approx(1 / 3, abs=0.02)
 
 
 @pytest.mark.slow
