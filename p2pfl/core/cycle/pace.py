@@ -81,10 +81,7 @@ class Pace:
         if train.is_auto("cycle_target_s"):
             training_s = max(training_s, cost_s / SHARE - cost_s)
             idle_s = min(cost_s / _IDLE_SHARE, _IDLE_MAX_S)
-            by_line_s, alone_s = (
-                min(self.line_s, idle_s),
-                max(idle_s, _IDLE_MIN_S),
-            )
+            by_line_s, alone_s = min(self.line_s, idle_s), max(idle_s, _IDLE_MIN_S)
         steps_s = min(max(training_s, self.step_s), self._steps_max * self.step_s)
         self._began, self._planned_s = now, max(steps_s + cost_s, train.cycle_min_s)
         training_s = max(training_s, by_line_s) * (_AFTER_CALL if was_called else 1)
@@ -106,8 +103,10 @@ class Pace:
         self._controller.record_cycle(steps, trained_s)
         self.step_s = seconds / steps
         self._processor_share = trained_s / seconds if seconds else 1.0
-        self._costs.append(self._spent_s)
-        self._spent_before += self._costs[-1]
+        spent_s = self._spent_s
+        # further answers must not lengthen the cycle, or it would have room for ever more of them
+        self._costs.append(spent_s * min((1 + _FREE_ANSWERS) / (1 + self._answered), 1))
+        self._spent_before += spent_s
         self._answered = 0.0
 
     def pause_s(self, seconds: float) -> float:
@@ -159,5 +158,6 @@ class Pace:
         """Return for how long the budget has no room for a peer's exchange; else 0."""
         if self._answered < _FREE_ANSWERS:
             return 0.0
-        earned_s = _CALLABLE_FROM * self._spent_s / SHARE
-        return max(earned_s - max(now - self._began, self._planned_s), 0.0)
+        with_next_s = self._spent_s * (1 + 1 / self._answered)
+        cycle_s = max(now - self._began, _CALLABLE_FROM * self._planned_s)
+        return max(_CALLABLE_FROM * with_next_s / SHARE - cycle_s, 0.0)

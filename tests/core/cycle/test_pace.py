@@ -67,10 +67,7 @@ def test_a_node_that_is_always_called_still_takes_turns_of_its_own():
     assert pace.take_turn(0.19, was_called=False)
 
 
-RUNS_AWAY = pytest.mark.xfail(strict=True, reason="answers lengthen the cycle, which admits more")
-
-
-@pytest.mark.parametrize("answer_s", [0.005, pytest.param(0.05, marks=RUNS_AWAY)])
+@pytest.mark.parametrize("answer_s", [0.005, 0.05, 0.5])
 def test_a_node_that_many_call_spends_at_most_twice_the_share(answer_s):
     """A peer asks after every step, and ends the cycle if it may."""
     pace, _ = paced([0.0], is_loop=True)
