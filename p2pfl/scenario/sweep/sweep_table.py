@@ -31,7 +31,15 @@ from p2pfl.scenario.output import wording
 from p2pfl.scenario.output.tables import json_number
 from p2pfl.scenario.spec import Bound
 from p2pfl.scenario.spec.measures import METRIC
-from p2pfl.scenario.sweep.sweep import Axis, Cell, Sweep, is_before_0_6, is_before_0_7, version_of
+from p2pfl.scenario.sweep.sweep import (
+    Axis,
+    Cell,
+    Sweep,
+    is_before_0_6,
+    is_before_0_7,
+    is_before_0_8,
+    version_of,
+)
 from p2pfl.scenario.sweep.workers import Summary
 from p2pfl.support.units import count_text
 
@@ -169,6 +177,10 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
             said.append(
                 "runs of 0.6 score the mean even where nodes have left, and have no curves or loss "
                 "of baselines; a new --out computes them anew"
+            )
+        elif any(map(is_before_0_8, summaries)):
+            said.append(
+                "runs of 0.7 have an earlier cycle and weighting; a new --out computes them anew"
             )
         hashes = tuple(summary.get("event_hash", "") for summary in summaries)
         if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
