@@ -369,9 +369,12 @@ def _weights(config: DeviceConfig) -> Iterator[str]:
 
 def _presence(config: DeviceConfig) -> str:
     text = "This site's name, address and settings, and when and how fast it trains"
-    return (
-        f"{text}, which shows roughly how many rows it has." if config.privacy.is_on else f"{text}."
-    )
+    if config.privacy.is_on:
+        return f"{text}, which shows roughly how many rows it has."
+    if not config.shares_stats:
+        return f"{text}."
+    rate = "its learning rate and " if config.train.share_schedule else ""
+    return f"{text}, with {rate}the size of its updates."
 
 
 def _end(study: Study, config: DeviceConfig) -> Iterator[str]:

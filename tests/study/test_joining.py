@@ -608,5 +608,5 @@ async def test_what_a_partly_spent_budget_pays_for_is_known_before_the_approval(
 @pytest.mark.parametrize("epsilon", [None, 3])
 def test_the_screen_names_adams_moments_and_the_level_if_they_are_sent(tmp_path, epsilon):
     site = checked(tmp_path, invitation_to(**task_keys(TASK, epsilon=epsilon)))
-    for sent in ("second moments", "learning rate"):
+    for sent in ("second moments", "learning rate", "learning rate and the size of its updates"):
         assert (sent in said(site, "Leaves")) == (epsilon is None)
