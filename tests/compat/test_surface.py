@@ -18,7 +18,7 @@ TRANSLATED = ("option node --page", *(f"call p2pfl.learning.{name}" for name in 
 """No signature shows that these work; `test_old_programs.py` uses them."""
 
 
-@pytest.mark.parametrize("release", ["0.2", "0.3", "0.4", "0.5", "0.6", "0.7"])
+@pytest.mark.parametrize("release", ["0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8"])
 def test_everything_that_a_release_documented_works_without_a_notice(release, notices):
     lines = (HERE / release / "surface.txt").read_text().splitlines()
     assert [found for line in lines if (found := problem(line))] == []
