@@ -30,6 +30,7 @@ from p2pfl.core.update.base import Base
 from p2pfl.core.update.correction import CorrectionUpdate
 from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
+from p2pfl.core.wire.messages import Exchange, Packet
 
 JUMP = 2.0
 """Movement is clipped to this multiple of the mean training update's norm, in each chunk."""
@@ -59,7 +60,7 @@ class QuasiGlobalMomentum:
         update_norms: the mean l2 norm of the updates in each chunk, by its start.
         freshness: the weight that flows have lately mixed into the model for each update. It is
             small with slow lines, small parts or few peers awake.
-        steps: K of the latest cycle.
+        steps: K of the cycles that move the model: the own, or the peers' if those are longer.
     """
 
     def __init__(
@@ -235,7 +236,7 @@ class Momentum(Stage):
         self.delay = delay
         self.is_on = estimate.beta > 0
         self._beta_among = beta_among
-        self.mixed_weight = 0.0
+        self.mixed_weight = self._peers_steps = 0.0
         self.ignore_mixes(0)
 
     def ignore_mixes(self, mixes: int) -> None:
@@ -263,8 +264,14 @@ class Momentum(Stage):
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """Measure the delay and the cycle."""
-        self.estimate.steps = steps
+        self.estimate.steps = max(steps, self._peers_steps)
         self.delay.measure(round_trip_s, cycle_s)
+
+    def on_packet(self, packet: Packet, now: float) -> None:
+        """Note the K of a peer."""
+        if isinstance(packet.body, Exchange):
+            steps = min(packet.body.cycle_steps, MEMORY_STEPS)
+            self._peers_steps = smoothed(self._peers_steps, steps)
 
     def saved(self) -> dict[str, Estimate | None]:
         """The estimate, and the weights from which it measures movement."""
