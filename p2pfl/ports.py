@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,13 +24,15 @@ from p2pfl.core.events import Event
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.settings import Settings
-from p2pfl.core.privacy.budget import Budget
 from p2pfl.core.results.listing import Listed, Listing
 from p2pfl.core.results.provenance import LATEST, UNKNOWN, Provenance
 from p2pfl.core.update.base import Movement
 from p2pfl.core.update.moments import SharedMoments
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.core.wire.messages import Packet, Revocation
+
+if TYPE_CHECKING:
+    from p2pfl.core.privacy.budget import Budget
 
 T = TypeVar("T")
 

@@ -32,6 +32,8 @@ print(json.dumps(list(sys.modules)))
 """
 UNUSED = (
     "cryptography.x509",
+    "p2pfl.core.links.data_plan",
+    "p2pfl.core.privacy",
     "p2pfl.lan.storage.budget_file",
     "p2pfl.lockstep",
     "p2pfl.media",

@@ -17,7 +17,6 @@ import numpy as np
 from p2pfl.build.data_report import DataReport
 from p2pfl.build.lasting import Lasting
 from p2pfl.build.memory_check import estimate_memory
-from p2pfl.build.next_run import save_mark
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.build.role import Job, Role
@@ -222,6 +221,8 @@ def _remember_data(node: Node, role: Role, path: Path, first_steps: int) -> None
     """Store which data a node has trained on, if its run has a model that it might end with."""
     run = node.sealer.result_run if node.sealer else None
     if run is not None and node.state.own_steps > first_steps:
+        from p2pfl.build.next_run import save_mark
+
         save_mark(path, run, role.data_mark(node.learner))
 
 

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.core.parameters import Layout
 from p2pfl.core.replication.documents import Document
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile
@@ -19,6 +18,7 @@ from p2pfl.lan.storage.identity import StateDir
 from p2pfl.lan.storage.protection import Protected
 
 if TYPE_CHECKING:
+    from p2pfl.core.links.data_plan import DataPlan
     from p2pfl.lan.credentials.certificates import Credentials
     from p2pfl.lan.storage.tensorboard import Scalars
 

@@ -29,11 +29,11 @@ from p2pfl.lan.storage.documents_file import load_documents
 from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
+from p2pfl.learning.task.built_in_tasks import BUILT_IN
 from p2pfl.node import check_config
 from p2pfl.node.config_checks import overruled, unused_by
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Learner
-from p2pfl.tables.reading.paths import has_table_ending, is_folder
 
 if TYPE_CHECKING:
     from p2pfl.build.roster_study import StudyTerms
@@ -209,7 +209,7 @@ def _role(
         if make_learner is not None:
             raise ConfigError("a training loop has data; start a member without data by itself")
         return _without_data(config, invitation)
-    if make_learner is None and (has_table_ending(config.task) or is_folder(config.task)):
+    if make_learner is None and _may_be_table(config.task):
         from p2pfl.build.table_roles import TableRole
 
         return TableRole(config, seed, _likely_state_path(config))
@@ -219,6 +219,14 @@ def _role(
     if make_learner is not None:
         return Role(config, make_learner)
     return _from_task(config, seed, allow_code=allow_code)
+
+
+def _may_be_table(task: str) -> bool:
+    if task in BUILT_IN:
+        return False
+    from p2pfl.tables.reading.paths import has_table_ending, is_folder
+
+    return has_table_ending(task) or is_folder(task)
 
 
 def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:

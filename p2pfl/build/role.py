@@ -11,7 +11,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from p2pfl.build.next_run import DataMark
 from p2pfl.config import DeviceConfig
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.lan.credentials.invitation import Access
@@ -21,6 +20,7 @@ from p2pfl.node.model_change import Follower
 from p2pfl.ports import Learner
 
 if TYPE_CHECKING:
+    from p2pfl.build.next_run import DataMark
     from p2pfl.lan.storage.budget_file import BudgetFile
     from p2pfl.learning.private.private import Mechanism
     from p2pfl.sums.service import Sums
@@ -96,6 +96,8 @@ class Role:
 
     def data_mark(self, learner: Learner) -> DataMark:
         """Return what tells the present data from those of another run."""
+        from p2pfl.build.next_run import DataMark  # needed only when a run has ended
+
         return DataMark(learner.samples, learner.data_digest)
 
     def headline(self, status: Mapping[str, Any]) -> str:

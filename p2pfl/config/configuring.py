@@ -14,7 +14,6 @@ from pydantic import BaseModel, ValidationError
 
 from p2pfl.compat.keys import current_key, rename_keys
 from p2pfl.errors import ConfigError
-from p2pfl.support.toml import parse_toml
 
 Configured = TypeVar("Configured", bound=BaseModel)
 
@@ -36,6 +35,8 @@ def parse_override(text: str) -> tuple[str, Any]:
 
 def parse_value(text: str) -> Any:
     """Parse a TOML value; text that is not one is returned as a string."""
+    from p2pfl.support.toml import parse_toml  # scripts give values, and need no parser
+
     try:
         return parse_toml(f"value = {text}")["value"]
     except ConfigError:

@@ -20,7 +20,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from p2pfl.compat.outputs import with_old_fields
 from p2pfl.core.durations import CostPause
 from p2pfl.core.events import (
     ACCEPTED,
@@ -301,6 +300,8 @@ class DashboardState:
 
     def _build_view(self) -> tuple[bytes, dict[int, tuple[bytes, int]]]:
         """Return the view's JSON without curves, and an empty cache of responses by `since`."""
+        from p2pfl.compat.outputs import with_old_fields  # most nodes are never watched
+
         status, now = self.status(), self._wall()
         self._update(status)
         for peer in [peer for peer, at in self._exchanged_at.items() if now - at > LINK_S]:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from p2pfl.core.privacy.budget import Hashes
 from p2pfl.learning.data.data import Data, Schema
 from p2pfl.learning.task_type import Task
 from p2pfl.ports import Learner
+
+if TYPE_CHECKING:
+    from p2pfl.core.privacy.budget import Hashes
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,14 +7,16 @@ import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.wire.fields import brief_repr
 from p2pfl.errors import TaskError
-from p2pfl.learning.data.scaling import Scaling
 from p2pfl.learning.seeding import Generators, Untouched
 from p2pfl.learning.validation import Arrays, Metrics
 from p2pfl.ports import Learner
+
+if TYPE_CHECKING:
+    from p2pfl.learning.data.scaling import Scaling
 
 REQUIRED = ("model", "train_data", "test_data")
 _FUNCTIONS = ("loss", "step", "scheduler", "shared", "metrics", "learner")

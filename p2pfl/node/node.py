@@ -13,7 +13,6 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.limits import LOSS_S, CheckpointPace
-from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.replication.documents import Document
@@ -69,6 +68,7 @@ from p2pfl.ports import (
 )
 
 if TYPE_CHECKING:
+    from p2pfl.core.links.data_plan import DataPlan
     from p2pfl.node.mode import Mode
 
 

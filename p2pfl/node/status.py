@@ -14,7 +14,6 @@ import p2pfl
 from p2pfl.core.events import CHANCE, FALL, STALENESS_EDGES, Evaluated
 from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.core.links.links import Basis
-from p2pfl.core.privacy.privacy import round_up
 from p2pfl.core.replication.status import StatusEntry
 from p2pfl.core.wire import Value
 from p2pfl.node import member_status, weighting
@@ -69,6 +68,8 @@ def format_metrics(found: Evaluated | Evaluation | None) -> str:
 def _privacy(node: Components) -> dict[str, Any]:
     if (spending := node.mode.spending) is None:
         return {}
+    from p2pfl.core.privacy.privacy import round_up
+
     budget = spending.budget
     figures = {key: getattr(budget, key) for key in ("spent", "steps_left", "share_left", "sigma")}
     text = (

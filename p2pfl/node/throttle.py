@@ -19,13 +19,16 @@ import asyncio
 import logging
 import math
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from p2pfl.config import ThrottleConfig
 from p2pfl.core.limits import TokenBucket
-from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, DeviceState, Traffic
 from p2pfl.support.units import DAY_MIN, DAYS, WEEK_MIN, Hours, parse_hours
+
+if TYPE_CHECKING:
+    from p2pfl.core.links.data_plan import DataPlan
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +77,11 @@ class Throttle:
         clock: Clock,
         plan: DataPlan | None = None,
     ) -> None:
-        self.plan = plan or (DataPlan(config.data_plan, clock) if config.data_plan else None)
+        if plan is None and config.data_plan:
+            from p2pfl.core.links.data_plan import DataPlan
+
+            plan = DataPlan(config.data_plan, clock)
+        self.plan = plan
         self._plan_charged = 0
         self._contacted_at: dict[str, float] = {}
         self.energy_j: float | None = None

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
-from p2pfl.support.decoding import decode_text
 
 FILE_BYTES = 2**26
 """Of a configuration, scenario, topology or table that is read."""
@@ -87,6 +86,8 @@ def read_user_text(path: Path, what: str, limit: int = FILE_BYTES) -> str:
     Raises:
         ConfigError: it cannot be read, or is not text.
     """
+    from p2pfl.support.decoding import decode_text  # most nodes read no such file
+
     data = read_user_file(path, what, limit)
     try:
         return decode_text(data)

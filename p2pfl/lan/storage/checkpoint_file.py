@@ -38,7 +38,6 @@ from pydantic_core import from_json
 from p2pfl import __version__
 from p2pfl.core.parameters import Entry, Layout, chunks, is_finite
 from p2pfl.core.results.provenance import UNKNOWN
-from p2pfl.core.wire import layout_diff
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
 from p2pfl.ports import OPTIMIZER, Checkpoint, Scratch, State, StoredModel
@@ -112,6 +111,8 @@ class CheckpointFile(StoredModel):
             for key, text in self.about.items()
             if key not in _NO_FACTS
         }
+        from p2pfl.core.wire import layout_diff
+
         theirs = layout_diff.describe(Layout(self.layout.entries, facts))
         raise StateError(
             f"the checkpoints in {self.path.parent} do not fit this node "

@@ -12,7 +12,6 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from p2pfl.core.privacy.privacy import round_up
 from p2pfl.lan.storage.checkpoint_file import HEADER_BYTES_MAX, METADATA
 from p2pfl.support.files import open_nonblocking
 
@@ -25,6 +24,8 @@ _PRIVATE = re.compile(r"epsilon (\d+(?:\.\d+)?), delta (\d+(?:\.\d+)?(?:e-\d+)?)
 
 def private(epsilon: float, delta: float) -> str:
     """The mark of weights with this guarantee."""
+    from p2pfl.core.privacy.privacy import round_up  # only private nodes load the accountant
+
     return f"epsilon {round_up(epsilon):g}, delta {delta:g}"
 
 

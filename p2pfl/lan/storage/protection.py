@@ -29,7 +29,6 @@ from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation
 from p2pfl.lan.storage import journal, privacy_mark
 from p2pfl.lan.storage.checkpoint_file import FROZEN
 from p2pfl.lan.storage.identity import JOURNAL, QUESTIONS
-from p2pfl.support import shell
 from p2pfl.support.atomic_write import atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
 
@@ -478,6 +477,8 @@ def _sentence(path: Path, losses: list[Loss]) -> str:
 
 
 def _refusal(path: Path, losses: list[Loss]) -> ProtectionError:
+    from p2pfl.support import shell
+
     options = tuple(word for loss in losses for word in loss.options)
     remedies = list(dict.fromkeys(loss.remedy for loss in losses if loss.remedy))
     keep = [f"add {shell.join(options)}"] if options else []

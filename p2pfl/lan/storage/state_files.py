@@ -14,14 +14,16 @@ import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
 from p2pfl.support.system import make_file
+
+if TYPE_CHECKING:
+    from p2pfl.core.links.data_plan import DataPlan
 
 log = logging.getLogger(__name__)
 
@@ -93,6 +95,8 @@ def load_plan(directory: Path, text: str) -> DataPlan:
     Raises:
         StateError: it cannot be read.
     """
+    from p2pfl.core.links.data_plan import DataPlan  # most nodes have none
+
     previous_used = previous_ends = 0
     try:
         account = json.loads(read_bounded(directory / PLAN))

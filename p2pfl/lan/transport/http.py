@@ -32,7 +32,6 @@ import numpy as np
 from aiohttp import hdrs, web
 from yarl import URL
 
-from p2pfl.compat.outputs import with_old_fields
 from p2pfl.config import LimitsConfig
 from p2pfl.core.codecs import TERNARY, Bytes
 from p2pfl.core.exchange.mixing import Mixing
@@ -316,6 +315,12 @@ class _Response(aiohttp.ClientResponse):
         return await super().start(connection)
 
 
+def _status_json(service: Service) -> bytes:
+    from p2pfl.compat.outputs import with_old_fields  # most nodes are never asked
+
+    return json_text(with_old_fields(service.status())).encode()
+
+
 class _Handlers:
     """The HTTP request handlers of the protocol."""
 
@@ -325,7 +330,7 @@ class _Handlers:
         self._listener = listener
         self._pulls: dict[web.RequestHandler, tuple[str, str]] = {}
         self._other_versions: set[str] = set()
-        self._status = Cached(lambda: json_text(with_old_fields(service.status())).encode())
+        self._status = Cached(lambda: _status_json(service))
 
     async def status(self, request: web.Request) -> web.StreamResponse:
         """Handle `GET /v1/status`."""

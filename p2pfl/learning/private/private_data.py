@@ -7,19 +7,21 @@ import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from numbers import Integral
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from p2pfl.core.privacy.budget import Hashes, Rows
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.data import Data, Schema, count, is_pair, subset
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, Arrays, describe, on_host
 from p2pfl.support.text import nfc
+
+if TYPE_CHECKING:
+    from p2pfl.core.privacy.budget import Hashes, Rows
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,6 @@ from p2pfl.core.parameters import Layout
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import swarm_seed
 from p2pfl.learning.data.data import Data, as_arrays, count, digest_of, subset
-from p2pfl.learning.data.scaling import Scaling
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
 from p2pfl.learning.partition import OWNERS, Shard
@@ -35,7 +34,6 @@ from p2pfl.learning.task.loading import (
     setting_value,
 )
 from p2pfl.learning.task_type import Task
-from p2pfl.learning.torch_threads import set_torch_threads
 from p2pfl.learning.user_code import UserLearner, user_errors
 from p2pfl.learning.validation import describe
 from p2pfl.ports import Learner, Reloadable
@@ -198,6 +196,8 @@ def prepare(
     if task.swarm_scaling and task.scaling_in_use is None:
         if task.is_private:
             raise TaskError(f"{task.name}: swarm_scaling would reveal records; scale by constants")
+        from p2pfl.learning.data.scaling import Scaling
+
         scaling = Scaling.of(train, task.name)
         task = replace(task, scaling_in_use=scaling)
         train = scaling.apply(train, task.name)
@@ -217,6 +217,8 @@ def prepare(
     if task.learner is None and not is_module(model):
         _check_without_torch(task, model)
     if is_module(model) and threads is not None:
+        from p2pfl.learning.torch_threads import set_torch_threads
+
         set_torch_threads(threads)
     with user_errors("preprocessing()", task.path):
         preprocessing = setting_value(task.preprocessing)

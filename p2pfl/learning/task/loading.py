@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfl.core.privacy.budget import Hashes
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.data import (
     Data,
@@ -33,6 +32,7 @@ from p2pfl.learning.validation import Arrays, checked_data
 from p2pfl.ports import Learner, Wrapper
 
 if TYPE_CHECKING:
+    from p2pfl.core.privacy.budget import Hashes
     from p2pfl.learning.private.private import Mechanism
 
 log = logging.getLogger(__name__)

@@ -16,12 +16,11 @@ from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.parameters import Layout
-from p2pfl.core.wire import VERSION, layout_diff
+from p2pfl.core.wire import VERSION
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.core.wire.messages import Packet, Reason, Refused, mismatch
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, PeerAnnouncement
-from p2pfl.support import shell
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
@@ -99,6 +98,8 @@ class Incompatible:
     @cached_property
     def description(self) -> bytes:
         """This node's model, described for peers that have another."""
+        from p2pfl.core.wire import layout_diff  # most nodes never meet another model
+
         return layout_diff.describe(self.layout)
 
     def warnings(self) -> list[str]:
@@ -134,6 +135,8 @@ class Incompatible:
             # A member without data had no model, and is probably restarting to take ours.
             del self.others[address]
             return
+        from p2pfl.core.wire import layout_diff
+
         text = printable(layout_diff.difference(self.layout, description)) or other.text
         fix = printable(layout_diff.fix(self.layout, description)) or FIXES[other.reason]
         self.others[address] = replace(other, text=text, digests=other.text, name=name, fix=fix)
@@ -276,6 +279,8 @@ def _likeness(name: str, other: str) -> float:
 def _explain(
     reason: Reason, others: Mapping[str, IncompatiblePeer], swarm: str, *, is_keyed: bool
 ) -> str:
+    from p2pfl.support import shell
+
     doctor = f"p2pfl doctor --swarm {shell.quote(swarm)}"
     if is_keyed:
         doctor += " --key-file FILE"
