@@ -402,7 +402,7 @@ class Node:
         self.state.surroundings = self._neighbourhood = Neighbourhood(
             learner=self.learner,
             peers=self.peers,
-            neighbours=self.initiator.neighbours,
+            neighbours=partners.neighbours,
             masses=self.masses,
             tells_samples=self.config.tells_samples,
             limit=self.config.limits.max_peers,

@@ -200,7 +200,8 @@ class GossipState(Replica):
         exchange.carried = _carried(snapshot.encoded)
         if snapshot.encoded.codec == NEAR:
             exchange.ranges = near.asked_ranges(snapshot.encoded.data).copy()
-        if self.robust is None and self.times.of(exchange.peer).lag_cycles > _LAGGING_CYCLES:
+        lag_cycles = self.times.of(exchange.peer).lag_cycles
+        if self.robust is None and lag_cycles > _LAGGING_CYCLES:
             exchange.sent = self._values(exchange.part)[0 : snapshot.encoded.size].copy()
         return Exchange(
             seq=exchange.seq,
@@ -208,7 +209,7 @@ class GossipState(Replica):
             own_steps=snapshot.own_steps,
             cycle_steps=self.cycle_steps,
             residence_s=now - snapshot.taken,
-            lag_cycles=self.times.of(exchange.peer).lag_cycles,
+            lag_cycles=lag_cycles,
             weight=exchange.weight,
             payload=snapshot.encoded,
             clip=exchange.clip,

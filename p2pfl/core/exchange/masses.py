@@ -104,9 +104,9 @@ class MassTable:
     def ratio(self, peer: str) -> float:
         """Return the `Flow.mass_ratio` with which to answer a peer."""
         masses = self.now
-        return (
-            masses.own / masses.of(peer) if self._peers.supports(peer, Capability.MASSES) else 1.0
-        )
+        if masses.of_peers and self._peers.supports(peer, Capability.MASSES):
+            return masses.own / masses.of(peer)
+        return 1.0
 
     def _weigh(self, rows: Mapping[str, int]) -> Masses:
         asked = self.rules.of_members()

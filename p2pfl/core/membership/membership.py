@@ -74,6 +74,7 @@ class Membership:
     Attributes:
         refutation: this incarnation's refutation counter; every packet carries it.
         due: when `tick` has something to do; before that it returns at once.
+        table: the members; others only read it, as caches do its `version`.
         live, alive, verified: see `MemberTable`.
         on_nack: see `FailureDetector`.
         is_vouched_for: whether another member says that it hears from this one.
@@ -91,7 +92,7 @@ class Membership:
         self.refutation, self.due = 0, -math.inf
         self._me, self._incarnation = me, incarnation
         self._config, self._max_peers = config, max_peers
-        self._members = members = MemberTable(me)
+        self.table = members = MemberTable(me)
         self._known = members.known
         self._detector = FailureDetector(members, config, rng)
         self._broadcasts = BroadcastQueue(members, config, rng)
@@ -149,7 +150,7 @@ class Membership:
             member.add_addresses(addresses, best=True)
             if member.name != name:
                 member.name = name
-                self._members.invalidate_verified()
+                self.table.invalidate_verified()
             self._apply_direct(member, version, own_steps, now)
         return self.changes()
 
@@ -251,7 +252,7 @@ class Membership:
             status = DEAD if recipient.status is DEAD else SUSPECT
             rumours.append(replace(recipient.rumour(), status=status))
         if recipient is not None and recipient.introductions:
-            introduced = map(self._members.not_dead, recipient.introductions)
+            introduced = map(self.table.not_dead, recipient.introductions)
             rumours += [member.rumour() for member in introduced if member is not None]
             recipient.introductions = ()
         rumours += self._broadcasts.take(node, max(0, limit - len(rumours)), self._own_rumour)
@@ -280,7 +281,7 @@ class Membership:
     @property
     def version(self) -> int:
         """Grows whenever `live`, `alive`, `verified` or `names` may have changed."""
-        return self._members.version
+        return self.table.version
 
     def last_heard(self, node: str) -> float:
         """Return the time of a member's last message, or -inf if there was none."""
@@ -343,7 +344,7 @@ class Membership:
         member.own_steps = own_steps if is_new_incarnation else max(member.own_steps, own_steps)
         member.never_replied = False
         if member.direct_version == UNKNOWN:
-            self._members.invalidate_verified()
+            self.table.invalidate_verified()
         member.direct_version, member.direct_steps, member.last_heard = version, own_steps, now
         restarted = version[0] > before[0]
         if was is not ALIVE or restarted:
@@ -433,7 +434,7 @@ class Membership:
         member.left = left
         if status is ALIVE:
             member.is_gone = False
-        self._members.set_status(member, status, now)
+        self.table.set_status(member, status, now)
         self._broadcasts.remove(member.node)
         if status is DEAD:
             self._detector.schedule_retry(member, now)
@@ -456,7 +457,7 @@ class Membership:
         if node == self._me or node in self._banned:
             return None
         if len(self._known) >= self._max_peers:
-            evicted = next(iter(self._members.dead), None)
+            evicted = next(iter(self.table.dead), None)
             if evicted is None and is_direct:
                 evicted = next(
                     (m.node for m in self._known.values() if m.direct_version == UNKNOWN), None
@@ -466,17 +467,17 @@ class Membership:
             if evicted is None:
                 return None
             self._forget(evicted)
-        return self._members.admit(node, addresses, now)
+        return self.table.admit(node, addresses, now)
 
     def _forget(self, node: str) -> None:
-        self._members.forget(node)
+        self.table.forget(node)
         self._broadcasts.remove(node)
 
     # --- suspicion
 
     def _suspicion_s(self) -> float:
         """Return the minimum suspicion timeout: mult x max(1, log10(n + 1)) probe intervals."""
-        scale = max(1.0, math.log10(self._members.live_count + 1))
+        scale = max(1.0, math.log10(self.table.live_count + 1))
         return self._config.suspicion_mult * scale * self._config.probe_interval_s
 
     def _add_suspicion(self, member: Member, accuser: str, now: float) -> None:
@@ -487,7 +488,7 @@ class Membership:
         the timeout is scaled by `REFUSED_FACTOR`.
         """
         expected = max(0, round(self._config.suspicion_mult) - 2)
-        if self._members.live_count - 2 < expected:
+        if self.table.live_count - 2 < expected:
             expected = 0
         is_enough = len(member.accusers) > expected
         if accuser in member.accusers or (is_enough and accuser != self._me):

@@ -106,11 +106,11 @@ class PeerTable:
 
     def trainers(self) -> Mapping[str, Claim]:
         """The other members that train, with what they say of their data."""
-        first_hand = self.alive_first_hand()
         if indirect := self.reachability.indirect:
-            return self._with_data([*first_hand, *indirect])
-        if self._trainers is None:  # every update asks, and the answer rarely changes
-            self._trainers = self._with_data(first_hand)
+            return self._with_data([*self.alive_first_hand(), *indirect])
+        # every update and exchange asks, and the answer rarely changes
+        if self._trainers is None or self._first_hand_version != self._members.table.version:
+            self._trainers = self._with_data(self.alive_first_hand())
         return self._trainers
 
     def _with_data(self, peers: list[str]) -> dict[str, Claim]:
@@ -188,8 +188,8 @@ class PeerTable:
     def alive_first_hand(self) -> list[str]:
         """The other members that have spoken to this node, and are not suspected."""
         members = self._members
-        if self._first_hand_version != members.version:
-            self._first_hand_version = members.version
+        if self._first_hand_version != members.table.version:
+            self._first_hand_version = members.table.version
             self._trainers = None
             others = set(members.alive()) - {self._me}
             self._first_hand = [peer for peer in members.verified() if peer in others]

@@ -176,16 +176,15 @@ class UpdateRule:
     # --- exchanges -------------------------------------------------------------------------------
 
     def extensions(self, body: Body, request: Packet | None, now: float) -> dict[str, bytes]:
-        """See `Stage`."""
-        found: dict[str, bytes] = {}
-        for stage in self._stages:
-            found |= stage.extensions(body, request, now)
+        """See `Stage`; this runs for every packet, so it asks only the stages that send any."""
+        found = self.schedule.extensions(body, request, now)
+        if self.correction is not None:
+            found |= self.correction.extensions(body, request, now)
         return found
 
     def on_packet(self, packet: Packet, now: float) -> None:
-        """See `Stage`."""
-        for stage in self._stages:
-            stage.on_packet(packet, now)
+        """See `Stage`; only the schedule reads packets."""
+        self.schedule.on_packet(packet, now)
 
     def pace(self, now: float) -> float:
         """Return the local steps per second; 0 unless the node learns from flows."""

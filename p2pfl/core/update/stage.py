@@ -39,7 +39,10 @@ class Factors:
 
 
 class Stage(Protocol):
-    """One stage with its state. A subclass overrides what it needs; the rest does nothing."""
+    """One stage with its state. A subclass overrides what it needs; the rest does nothing.
+
+    `UpdateRule` calls `extensions` and `on_packet` only on the stages that it names there.
+    """
 
     def adjust(self, factors: Factors, swarm: SwarmView) -> None:
         """Set this stage's factors, after those of the earlier stages."""

@@ -44,8 +44,8 @@ class Partners:
 
     def neighbours(self) -> tuple[str, ...]:
         """Return the neighbours among verified members; suspects stay, to avoid rewiring."""
-        if self._neighbours_version != self.rpc.members.version:
-            self._neighbours_version = self.rpc.members.version
+        if self._neighbours_version != self.rpc.members.table.version:
+            self._neighbours_version = self.rpc.members.table.version
             verified = self.rpc.members.verified()
             if self.rule.links:
                 self._neighbours = self._by_edge_list(verified)
@@ -127,8 +127,8 @@ class Partners:
 
     def unsuspected(self) -> tuple[str, ...]:
         """Return the neighbours that are not suspected, cached per membership version."""
-        if self._free_version != self.rpc.members.version:
-            self._free_version = self.rpc.members.version
+        if self._free_version != self.rpc.members.table.version:
+            self._free_version = self.rpc.members.table.version
             suspects = set(self.rpc.members.verified()).difference(self.rpc.members.alive())
             self._free = tuple([peer for peer in self.neighbours() if peer not in suspects])
         return self.rpc.mixing(self._free)

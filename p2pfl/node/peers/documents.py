@@ -161,9 +161,9 @@ class DocumentGossip:
         free = [address for address in peers if address not in self._syncing]
         if not free:
             return []
-        now = self.clock()
-        new = [at for at in free if at not in self._contacted and (self.store or not peers[at])]
-        idle_s = _IDLE_S if self.store else _IDLE_WITHOUT_DOCUMENTS_S
+        now, has_any = self.clock(), bool(self.store)
+        new = [at for at in free if at not in self._contacted and (has_any or not peers[at])]
+        idle_s = _IDLE_S if has_any else _IDLE_WITHOUT_DOCUMENTS_S
         if new:
             candidates, count = new, _FANOUT
         elif self.store.changes != self._spread_changes:
