@@ -183,8 +183,9 @@ class UpdateRule:
         return found
 
     def on_packet(self, packet: Packet, now: float) -> None:
-        """See `Stage`; only the schedule reads packets."""
+        """See `Stage`; the other stages read no packets."""
         self.schedule.on_packet(packet, now)
+        self.momentum.on_packet(packet, now)
 
     def pace(self, now: float) -> float:
         """Return the local steps per second; 0 unless the node learns from flows."""
