@@ -9,6 +9,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.core.update.rule import choose_rule
 from p2pfl.core.update.schedule import SharedSchedule
+from p2pfl.core.update.stage import Stage
 from p2pfl.node.status import describe
 from p2pfl.ports import Checkpoint
 from tests.node.swarm import Quadratic, virtual
@@ -88,3 +89,15 @@ async def test_a_node_with_plain_steps_still_tells_peers_how_to_weight_theirs(sw
     swarm.start("b2", many, train={"momentum": 0})
     await asyncio.sleep(3)
     assert describe(small)["update_share"] == 0.1
+
+
+@pytest.mark.parametrize(("hook", "arguments"), [("on_packet", 2), ("extensions", 3)])
+def test_packets_reach_every_stage_that_has_a_use_for_them(hook, arguments):
+    """The rule names these stages one by one, so a new one could be forgotten."""
+    rule = choose_rule(NodeConfig(), Scheduled(np.zeros(4, np.float32)), FRESH)
+    users = [one for one in rule._stages if getattr(type(one), hook) is not getattr(Stage, hook)]
+    reached = []
+    for stage in users:
+        setattr(stage, hook, lambda *_, stage=stage: reached.append(stage) or {})
+    getattr(rule, hook)(*[None] * arguments)
+    assert reached == users != []
