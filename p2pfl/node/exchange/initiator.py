@@ -140,6 +140,7 @@ class Initiator:
         tries, misses = 2 * wanted, _MISSES_PER_CYCLE
         equal = set(callers if is_auto else ())
         while wanted and tries and misses and (peer := await self._next_partner(equal)):
+            lineage = self.state.lineage
             outcome = await self.exchange(peer)
             misses -= outcome is Attempt.UNREACHABLE
             tries -= outcome is not Attempt.UNREACHABLE
@@ -147,9 +148,13 @@ class Initiator:
             if outcome and is_auto:
                 if not self.pace.affords_another():
                     return
-                # a host that stands for other members may have their news by now
-                if self.state.link_policy.equalises(peer) and not self.peers.reachability.indirect:
+                if lineage == self.state.lineage and self._has_no_news(peer):
                     equal.add(peer)
+
+    def _has_no_news(self, peer: str) -> bool:
+        """Whether a second exchange would be in vain; a host may have met other members since."""
+        is_host = bool(self.peers.reachability.indirect) or not self.peers.has_data(peer)
+        return self.state.link_policy.equalises(peer) and not is_host
 
     async def _next_partner(self, without: Set[str]) -> str | None:
         """Return a peer with which an exchange can begin now, if there is one."""
