@@ -15,3 +15,9 @@ def test_the_rule_stays_and_ends_about_as_near_the_optimum_as_plain_averaging(se
     rule, plain = run(case), run(case, momentum=0)
     assert rule.farthest <= plain.farthest + FARTHEST_TOLERANCE, case
     assert rule.final <= plain.final + FINAL_TOLERANCE, case
+
+
+@pytest.mark.slow
+def test_momentum_does_not_resonate_with_an_optimizers_own_in_cycles_of_one_step():
+    case = Case(1, 8, "heavy ball", "constant", is_in_step=True, resumes=False)
+    assert run(case, steps_max=1, cycle_min_s=0).farthest < 1

@@ -39,9 +39,9 @@ FRESH_WEIGHT = 1.0
 FRESH_RATE = 0.5
 """The rate at which m learns in a fresh model, whose movement is the swarm's. A stale one moves
 along its own data, and ends up to a point lower at such a rate."""
-MEMORY_STEPS = 18
-"""m spans at least beta times so many steps, however short the cycles. Below ten, the span of an
-optimizer's own momentum, the two resonate: eight nodes with cycles of one step then diverge."""
+MEMORY_STEPS = 2.0
+"""However short the cycles, m spans so many steps for each of the beta / (1 - beta) that it adds.
+Otherwise it resonates with an optimizer's own momentum, and eight nodes with K = 1 diverge."""
 UNMOVED = 1e-3
 """The user's steps have left a value alone if they moved it by less than this share of what the
 rule would add. It is not 0, since they are known only up to rounding."""
@@ -92,7 +92,8 @@ class QuasiGlobalMomentum:
     def rate(self) -> float:
         """The share of m that one cycle replaces."""
         rate = max(1 - self.beta, FRESH_RATE * min(self.freshness / FRESH_WEIGHT, 1))
-        return min(rate, self.steps / (MEMORY_STEPS * self.beta)) if self.beta else rate
+        span = MEMORY_STEPS * self.beta / (1 - self.beta)
+        return min(rate, self.steps / span) if span else rate
 
     @property
     def update_norm(self) -> float:
@@ -270,8 +271,7 @@ class Momentum(Stage):
     def on_packet(self, packet: Packet, now: float) -> None:
         """Note the K of a peer."""
         if isinstance(packet.body, Exchange):
-            steps = min(packet.body.cycle_steps, MEMORY_STEPS)
-            self._peers_steps = smoothed(self._peers_steps, steps)
+            self._peers_steps = smoothed(self._peers_steps, packet.body.cycle_steps)
 
     def saved(self) -> dict[str, Estimate | None]:
         """The estimate, and the weights from which it measures movement."""
