@@ -37,7 +37,9 @@ class TrainConfig(WithAuto):
         "0.1, or `cycle_min_s` for a loop, and more where exchanges are costly",
     )
     cycle_min_s: NonNegative = Field(
-        0.1, description="a shorter cycle waits, so that a small model does not flood the LAN"
+        0.1,
+        description="a shorter cycle waits, so that a small model does not flood the LAN; a peer's "
+        "exchange may end one after half of it",
     )
     steps_max: Count = Field(
         20,
@@ -105,8 +107,8 @@ class GossipConfig(WithAuto):
     max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
     exchanges_per_cycle: Count = Field(
         2,
-        description="exchanges started after each cycle. auto: 2, or 1 where the pace affords no "
-        "more or there is only one neighbour. `random-S` has S",
+        description="exchanges started after each cycle of full length. auto: 2, or 1 where the "
+        "pace affords no more or there is only one neighbour. `random-S` has S",
     )
     fresh_cycles: Positive = Field(
         1.0,

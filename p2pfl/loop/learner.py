@@ -7,6 +7,7 @@ otherwise takes in what exchanges have mixed.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable
 from concurrent.futures import CancelledError
@@ -33,6 +34,8 @@ from p2pfl.ports import Evaluation, Learner, State, Update
 if TYPE_CHECKING:
     from p2pfl.loop.contract import Contract
     from p2pfl.loop.optimizers import LoopOptimizers
+
+log = logging.getLogger(__name__)
 
 _LAG = 2
 """A node that lags behind its loop by more than so many times its age would catch up with a model
@@ -76,7 +79,7 @@ class LoopLearner(Learner):
         self._requests: Channel[Vector | None] = timing.channel()
         self._updates: Channel[Update | Exception] = timing.channel()
         self._copy = WorkingCopy(weights, timing, self._accept, self._send, is_lean=self.is_lean)
-        self._is_asked = False
+        self._is_asked = self._has_warned = False
         self._descend: Callable[[float], None] | None = None
         self._steps = self._steps_max = 0
         self._usual_steps = self._steps_pushed = self._pushed = 0.0
@@ -191,12 +194,23 @@ class LoopLearner(Learner):
         if self._cues.is_called or not mixed.age or not self._copy.stems_from(mixed.x):
             return True
         if seconds < plan.least_s:
+            if self._steps >= self._steps_max or plan.training_s < plan.least_s:
+                self._warn_of_longer_cycles(plan.least_s)
             return False
         if self._steps >= self._steps_max or self._steps > _LAG * mixed.age:
             return True
         left_s = (plan.training_s if self.has_peers else plan.alone_s) - seconds
         # a wait for the processor is no training; reading it is too slow for every step
         return left_s <= 0 and self._queued_s() - self._queued_before <= -left_s
+
+    def _warn_of_longer_cycles(self, least_s: float) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "cycles are longer than train.steps_max or train.cycle_target_s asks, since a loop "
+                "trains on until train.cycle_min_s = %g has passed; lower that too",
+                least_s,
+            )
 
     def flush(self, mixed: GossipState, timeout_s: float) -> bool:
         """Hand over now, and wait until the node has added the update; False on a timeout."""

@@ -61,7 +61,12 @@ def warnings(node: Components) -> Iterator[str]:
             f'members count by their rows, since train.weighting is "rows" at '
             f"{_names(node, askers)}; set it here too, or remove it there"
         )
-    if uncounted := [member for member, one in _stakes(node).items() if not one.rows]:
+    uncounted = [
+        member
+        for member, one in _stakes(node).items()
+        if not one.rows and (member == node.id or node.peers.knows_claim(member))
+    ]
+    if uncounted:
         yield (
             f'train.weighting = "rows" lacks the rows of {_names(node, uncounted)}, and takes them '
             "to be the members' mean; give join() samples=, or a task's data a length"

@@ -250,13 +250,11 @@ def test_an_attack_that_is_over_is_recovered_from() -> None:
 @pytest.mark.parametrize("codec", ["float32", "int8"])
 def test_the_node_behind_an_attacker_stays_sane(codec: str) -> None:
     """Replies are corrected for the forgery, so its model stays near the honest ones."""
-    found = ran("gaussian", adversary={"strength": 3.0}, node={"gossip": {"codec": codec}})
+    alone = {"strength": 3.0, "who": ["n3"]}  # a second attacker's forgeries would hit it too
+    found = ran("gaussian", adversary=alone, node={"gossip": {"codec": codec}})
     honest = np.stack([node.state.x for node in found.honest])
     usual = np.linalg.norm(honest - honest.mean(0), axis=1)
-    for place in (2, 7):
-        model = found.nodes[place].state.x
-        assert np.isfinite(model).all()
-        assert np.linalg.norm(model - honest.mean(0)) < 3 * usual.max()
+    assert np.linalg.norm(found.nodes[2].state.x - honest.mean(0)) < usual.max()
 
 
 @pytest.mark.slow

@@ -152,7 +152,9 @@ class LinkPolicy:
 
     def shortest_cycle_s(self, peer: str, plan_bytes_per_s: float | None) -> float:
         """The cycle from which on an exchange has the whole model; 0 while that is not known."""
-        rate = min(self._times.rate(peer), plan_bytes_per_s or math.inf)
+        rate, link = plan_bytes_per_s or math.inf, self._times.of(peer)
+        if len(link.rates) > 1 and not link.headroom:  # the first transfer is a cold one
+            rate = min(rate, self._times.rate(peer))
         densest = self._choose(peer, 0.0, plan_bytes_per_s).codec
         return self._config.exchanges_per_cycle * round_trip_nbytes(densest, self._size) / rate
 

@@ -52,6 +52,7 @@ class _Heard:
     capabilities: int
     claim: Claim
     reads_extensions: bool = False
+    has_addressed: bool = False
 
 
 class PeerTable:
@@ -206,6 +207,11 @@ class PeerTable:
         heard = self._heard.get(peer)
         return heard is not None and bool(heard.capabilities & int(capability))
 
+    def knows_claim(self, peer: str) -> bool:
+        """Whether a member's count of samples has arrived, if it tells one."""
+        heard = self._heard.get(peer)
+        return heard.has_addressed if heard else peer in self.reachability.indirect
+
     def reads_extensions(self, peer: str) -> bool:
         """Whether extensions may be sent to a peer."""
         heard = self._heard.get(peer)
@@ -220,12 +226,15 @@ class PeerTable:
             WireError: its vouches are malformed; all else has been noted.
         """
         peer, capabilities = packet.sender, packet.capabilities
-        claim = not capabilities & _NO_DATA, packet.samples, packet.budget_left
         heard = self._heard.get(peer)
+        # a first contact and a refusal are addressed to nobody, and have no count
+        samples = packet.samples if packet.recipient or heard is None else heard.claim.samples
+        claim = not capabilities & _NO_DATA, samples, packet.budget_left
         if heard is None or heard.claim != claim or heard.capabilities != capabilities:
             self._trainers = None
             heard = _Heard(capabilities, Claim(*claim))
         heard.reads_extensions = bool(capabilities & _EXTENSIONS)
+        heard.has_addressed |= bool(packet.recipient)
         put_bounded(self._heard, peer, heard, self._limit)
         if packet.is_metered:
             put_bounded(self.metered, peer, now, self._limit)

@@ -225,15 +225,17 @@ class ModuleWeights:
             parts = [views[name].to(self[name].device) for name in self._trained]
 
         def descend(rate: float) -> None:
-            torch._foreach_add_(parameters, parts, alpha=-rate)
+            with unmerged(self._adapters):
+                torch._foreach_add_(parameters, parts, alpha=-rate)
 
         return descend
 
     def move(self, change: Callable[[slice], Vector], where: Callable[[slice], bool]) -> None:
         """Add to the shared parameters what `change` returns for some slices of their values."""
-        for at, slab in self._slabs():
-            if where(at):
-                slab.add_(torch.from_numpy(change(at)).view(slab.shape).to(slab.device))
+        with unmerged(self._adapters):
+            for at, slab in self._slabs():
+                if where(at):
+                    slab.add_(torch.from_numpy(change(at)).view(slab.shape).to(slab.device))
 
     def _slabs(self) -> Iterator[tuple[slice, Tensor]]:
         """The shared parameters with their places; on the CPU, in views of about a chunk."""

@@ -134,7 +134,7 @@ class Initiator:
         """
         if not (self.rpc.learner.has_data or self.state.age):
             return  # it has no model yet
-        gossip = self.config.gossip
+        gossip, policy = self.config.gossip, self.state.link_policy
         is_auto = gossip.is_auto("exchanges_per_cycle")
         wanted = min(gossip.exchanges_per_cycle, self.partners.rule.draws or math.inf)
         tries, misses = 2 * wanted, _MISSES_PER_CYCLE
@@ -142,6 +142,7 @@ class Initiator:
         while wanted and tries and misses and (peer := await self._next_partner(equal)):
             lineage = self.state.lineage
             outcome = await self.exchange(peer)
+            self.pace.line_s = policy.shortest_cycle_s(peer, self._plan_bytes_per_s())
             misses -= outcome is Attempt.UNREACHABLE
             tries -= outcome is not Attempt.UNREACHABLE
             wanted -= outcome is Attempt.MIXED
@@ -177,7 +178,6 @@ class Initiator:
         state = self.state
         policy = state.link_policy
         choice = policy.commit(peer, state.cycle_s, self._plan_bytes_per_s())
-        self.pace.line_s = policy.shortest_cycle_s(peer, self._plan_bytes_per_s())
         own_steps = state.own_steps
         if not policy.needs_whole(peer) and (
             sample := policy.repeats.sample(choice, own_steps, self.rng)
@@ -306,9 +306,8 @@ class Initiator:
         room: Callable[[int], Bytes],
         begin: Callable[[Packet], Mixing | None],
     ) -> RpcResult:
-        """Send a request, which may wait at the peer until the next one is due (`calls.py`)."""
-        hands_over = self.peers.supports(peer, Capability.HANDS_OVER)
-        wait_s = min(self.state.cycle_s, WAIT_MAX_S) if hands_over else 0.0
+        """Send a request; the result's time is without its wait at the peer."""
+        wait_s = self._wait_s(peer)
         transfer_s = self.throttle.transfer_s(request.payload.data.nbytes)
         timeout_s = self.rpc.timeout_s(peer, request) + transfer_s + wait_s
         extensions = pack_degree(len(self.neighbours())) | pack_wait(wait_s)
@@ -317,6 +316,11 @@ class Initiator:
         if waited_s < result.seconds:
             result.seconds -= waited_s
         return result
+
+    def _wait_s(self, peer: str) -> float:
+        """A request may wait for the peer's steps until the next one is due (`calls.py`)."""
+        hands_over = self.peers.supports(peer, Capability.HANDS_OVER)
+        return min(self.state.cycle_s, WAIT_MAX_S) if hands_over else 0.0
 
     def _heed(self, peer: str, reply: Body) -> None:
         """Learn from a reply when to call this peer again, and with what."""
@@ -384,9 +388,10 @@ class Initiator:
         opened = self.state.open_exchanges
         if opened.in_flight and (median_s := self.state.times.median_s()) > 0:
             since = self.clock() - max(SLOW * median_s, _SLOW_MIN_S)
-            for exchange in [one for one in opened.in_flight if one.started < since]:
-                opened.detach(exchange)
-                self._line.on_freed()
+            for exchange in list(opened.in_flight):
+                if exchange.started + self._wait_s(exchange.peer) < since:
+                    opened.detach(exchange)
+                    self._line.on_freed()
 
     # --- resolution ------------------------------------------------------------------------------
 
