@@ -183,7 +183,10 @@ def test_a_member_whose_model_differs_by_one_bit_is_repaired(loops, caplog):
         (lambda data: np.full_like(data, 255), "update has a scale that is not from 0 to"),
     ],
 )
-def test_an_invalid_update_is_left_out(loops, caplog, spoil, text):
+def test_an_invalid_update_is_left_out(loops, caplog, monkeypatch, spoil, text):
+    # the liar must not trip over its own update, which a member measures without checking it
+    monkeypatch.setattr("p2pfl.lockstep.rules.coding.norm", lambda layout, data: 0.0)
+
     def lie(step, _, swarm):
         if step == 1:
             encode = swarm._loop._encode
