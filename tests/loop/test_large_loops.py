@@ -1,25 +1,39 @@
-"""Loops with a large model and every default, in virtual time."""
+"""The cycle of loops in virtual time, which is the same for small and large models."""
+
+from functools import partial
 
 import numpy as np
 import pytest
 import torch
-from p2pfl.core.update.gain import GAIN
 from torch import nn
 
 from p2pfl.core.parameters import LARGE_VALUES
-from tests.loop.programs import Loops, join, meet
+from p2pfl.core.parameters.parts import PART_VALUES
+from tests.loop.programs import STEP_S, Loops, join, meet
 from tests.sim.threads import sleep
 
+pytestmark = pytest.mark.slow
 RATE = 0.03
+PLAIN = {"momentum": 0}
+SIZES = {"small": 100, "large": LARGE_VALUES + 1, "lean": PART_VALUES + 1}
+every_size = pytest.mark.parametrize("size", SIZES.values(), ids=SIZES)
 
 
-class Large(nn.Module):
-    """A large model of which only two values learn, so that a step is cheap."""
+class Model(nn.Module):
+    """Only two of its values learn, so that a step is cheap."""
 
-    def __init__(self):
+    def __init__(self, size):
         super().__init__()
         self.w = nn.Parameter(torch.zeros(2))
-        self.ballast = nn.Parameter(torch.zeros(LARGE_VALUES))
+        self.ballast = nn.Parameter(torch.zeros(size - 2))
+
+
+def joined(size, kind=torch.optim.Adam, **options):
+    model = Model(size)
+    optimizer = kind(model.parameters(), RATE)
+    swarm = join(model, optimizer, **options)
+    meet(swarm)
+    return model, optimizer, swarm
 
 
 def train(model, optimizer, swarm, target, steps):
@@ -30,21 +44,98 @@ def train(model, optimizer, swarm, target, steps):
         swarm.step()
 
 
-def joined():
-    model = Large()
-    optimizer = torch.optim.Adam(model.parameters(), RATE)
-    swarm = join(model, optimizer)
-    meet(swarm)
-    return model, optimizer, swarm
+def counting(size, steps):
+    """Let two loops count their steps, each in a value of its own, and average plainly.
+
+    Returns:
+        For each loop and step: what its model and its node have of the other's count, and how
+        many steps the other has taken.
+    """
+    taken = [0, 0]
+
+    def program(own):
+        model, _, swarm = joined(size, train=PLAIN | {"cycle_target_s": 20 * STEP_S})
+        other, seen = 1 - own, []
+        for _ in range(steps):
+            model.w.data[own] += 1
+            taken[own] += 1
+            swarm.step()
+            seen.append((model.w[other].item(), swarm._state.x[other], taken[other]))
+            sleep(own * STEP_S / 3)  # or their cycles would end together by themselves
+        return np.array(seen).T
+
+    return Loops().together(a=partial(program, 0), b=partial(program, 1))
 
 
-@pytest.mark.slow
+@every_size
+def test_an_exchange_carries_the_latest_steps_of_both_sides(size):
+    for _, in_node, taken in counting(size, 140):
+        mixed = np.flatnonzero(np.diff(in_node) > 1) + 1
+        missing = (taken - 2 * in_node)[mixed[mixed > 40]]
+        assert len(missing) >= 3
+        assert missing.max() <= 4  # those taken while the exchange travels, of a cycle's 20
+
+
+@every_size
+def test_a_flow_reaches_the_model_at_its_next_step(size):
+    for in_model, in_node, _ in counting(size, 80):
+        assert len(set(in_node)) > 3
+        assert all(in_model[1:] >= in_node[:-1] - 1e-3)
+
+
+@pytest.mark.parametrize("size", [SIZES["small"], SIZES["lean"]])
+@pytest.mark.parametrize("evaluates", [False, True])
+def test_no_step_and_no_end_waits_for_a_peer_in_a_long_step_or_an_evaluation(size, evaluates):
+    loops = Loops()
+
+    def seconds(call):
+        began = loops.world.loop.time()
+        call()
+        return loops.world.loop.time() - began
+
+    def busy():
+        model, optimizer, swarm = joined(size)
+        train(model, optimizer, swarm, [0.0, 0.0], 30)
+        if evaluates:
+            with swarm.mixed():
+                sleep(10)
+        else:
+            sleep(10)
+        swarm.step()
+        return model.w[0].item()
+
+    def quick():
+        model, optimizer, swarm = joined(size)
+        train(model, optimizer, swarm, [0.0, 0.0], 30)
+        step = partial(train, model, optimizer, swarm, [1.0, 1.0], 1)
+        return max(seconds(step) for _ in range(100)), seconds(swarm.close)
+
+    learnt, (step_s, close_s) = loops.together(a=busy, b=quick)
+    assert step_s < 2 * STEP_S
+    assert close_s < 0.5
+    assert learnt > 0.5  # its node has mixed meanwhile
+
+
+def test_the_rule_is_the_same_below_and_above_a_million_weights():
+    def program(size):
+        # with the codec left open, only the smaller model would begin with a trial of the line
+        model, optimizer, swarm = joined(size, gossip={"codec": "float32"})
+        train(model, optimizer, swarm, [100.0, -100.0], 40)
+        rule = swarm._state.rule
+        return model.w.tolist(), rule.names, rule.factors
+
+    below, above = (
+        Loops().together(a=partial(program, size), b=partial(program, size))[0]
+        for size in (LARGE_VALUES - 1, LARGE_VALUES + 1)
+    )
+    assert above[0] == pytest.approx(below[0])
+    assert above[1:] == below[1:]
+
+
 def test_loops_with_other_optima_meet_between_them_and_end_with_one_shared_model():
     def program(target):
-        model, optimizer, swarm = joined()
+        model, optimizer, swarm = joined(SIZES["large"])
         train(model, optimizer, swarm, target, 120)
-        rule = swarm._state.rule
-        assert rule.factors.gain == GAIN
         swarm.close()
         return model.w.tolist(), swarm.provenance
 
@@ -59,58 +150,9 @@ def test_loops_with_other_optima_meet_between_them_and_end_with_one_shared_model
         assert sorted(provenance.contributors.values()) == ["a", "b"]
 
 
-@pytest.mark.slow
-def test_the_loop_that_ends_first_gets_the_last_update_of_the_other():
-    def program(is_late):
-        model, optimizer, swarm = joined()
-        train(model, optimizer, swarm, [0.0, 0.0], 60)
-        swarm.sync()
-        sleep(0.2 * is_late)
-        with torch.no_grad():
-            model.ballast += is_late
-        swarm.step()
-        assert swarm.result().ballast.min() > 0.2  # the mean also averages over earlier exchanges
-        return swarm.result("latest").ballast.mean().item()
-
-    early, late = Loops().together(a=lambda: program(False), b=lambda: program(True))
-    assert early == pytest.approx(late, abs=0.01)
-    assert early == pytest.approx(GAIN / 2, abs=0.01)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_interrupted", [False, True])
-def test_only_a_loop_that_is_interrupted_waits_for_nobody(is_interrupted):
-    loops = Loops()
-
-    def ending():
-        model, optimizer, swarm = joined()
-        train(model, optimizer, swarm, [0.0, 0.0], 60)
-        began, limit_s = loops.world.loop.time(), swarm._loop.last_updates_s
-        try:
-            if is_interrupted:
-                raise KeyboardInterrupt
-            swarm.close()
-        except KeyboardInterrupt:
-            swarm.close()
-        return loops.world.loop.time() - began, limit_s
-
-    def silent():
-        model, optimizer, swarm = joined()
-        train(model, optimizer, swarm, [0.0, 0.0], 40)
-        sleep(5)
-        swarm.close(sync=False)
-
-    (took_s, limit_s), _ = loops.together(a=ending, b=silent)
-    assert (took_s < limit_s) == is_interrupted
-
-
-@pytest.mark.slow
 def test_loops_learn_how_far_each_others_schedulers_have_decayed():
     def program(factor):
-        model = Large()
-        optimizer = torch.optim.SGD(model.parameters(), RATE)
-        swarm = join(model, optimizer)
-        meet(swarm)
+        model, optimizer, swarm = joined(SIZES["large"], torch.optim.SGD)
         train(model, optimizer, swarm, [1.0, 1.0], 20)
         torch.optim.lr_scheduler.ConstantLR(optimizer, factor)
         train(model, optimizer, swarm, [1.0, 1.0], 100)
