@@ -49,13 +49,18 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
     correction = DriftCorrection(size, term, is_halved=is_halved)
     weighting = "linear" if config.uses_masses else config.weighting
     is_shared, limit = config.shares_schedule, config.limits.max_peers
+
+    def beta_among(members: int) -> float:
+        would_circle = learner.is_game and not config.is_momentum_set
+        return 0.0 if would_circle else config.momentum_among(members)
+
     return UpdateRule(
         # share: without masses, a node with few samples applies less of its update
         data_share=DataShare(weighting, lambda: learner.samples) if weighting != "equal" else None,
         # rate: m and c learn as if the learning rate had decayed no further than any peer's
         schedule=Schedule(learner.schedule, saved.rates, is_shared=is_shared, limit=limit),
         # beta and m: steps go on in the direction in which the swarm has moved
-        momentum=Momentum(estimate, Delay(config.gossip), config.momentum_among),
+        momentum=Momentum(estimate, Delay(config.gossip), beta_among),
         # c: steps stop doing what mixing keeps undoing
         correction=correction if config.corrects_drift else None,
         # inside the optimizer: Adam's second moments are averaged with those of peers
@@ -225,6 +230,7 @@ class LearnerTraits(Protocol):
 
     layout: Layout
     is_lean: bool
+    is_game: bool
     samples: int
     moments: SharedMoments | None
     schedule: SharedSchedule | None
