@@ -20,6 +20,7 @@ from p2pfl.learning.pytorch.edits import EditWatch
 from p2pfl.learning.pytorch.optimizer import group_rates, mean_rate, parameters_of, unwrapped
 from p2pfl.learning.pytorch.steps import StepWatch
 from p2pfl.learning.pytorch.weights import ModuleWeights
+from p2pfl.loop.games import GameWatch
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +39,7 @@ class Contract:
 
     Attributes:
         steps: watches the optimizers, between `begin` and `close`.
+        games: is told of their steps.
         has_seen_steps: false for steps that are all compiled, or written by hand.
 
     Raises:
@@ -48,6 +50,7 @@ class Contract:
         self, weights: ModuleWeights, optimizers: Sequence[Any], schedule: SharedSchedule
     ) -> None:
         self.steps = StepWatch(self._is_ours)
+        self.games = GameWatch()
         self.has_seen_steps = False
         self._weights = weights
         self._given = optimizers
@@ -74,6 +77,7 @@ class Contract:
     def close(self) -> None:
         """Leave the program's optimizers alone again."""
         self.steps.close()
+        self.games.close()
 
     def optimizers(self) -> list[Any]:
         """Those that were given, and then those that have stepped; any thread may call it."""
@@ -190,6 +194,7 @@ class Contract:
 
     def after_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
+        self.games.on_step(optimizer, self.places(optimizer), self._shared)
         name, rates = type(optimizer).__name__, group_rates(optimizer, self._places)
         size = name, sum(len(group["params"]) for group in optimizer.param_groups)
         if size not in self._sizes:

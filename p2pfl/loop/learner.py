@@ -280,6 +280,7 @@ class LoopLearner(Learner):
         # movement divided by a short one and multiplied by a long one would grow without bound.
         self._usual_steps = smoothed(self._usual_steps, self._steps) if self.has_peers else 0.0
         self.schedule.on_update()
+        self.is_game = self.contract is not None and self.contract.games.is_game
         rate = self.schedule.rate * self._usual_steps / self._steps
         update: Update | Exception
         if moved is None:

@@ -273,7 +273,6 @@ class LockstepLoop:
         with ExitStack() as afterwards:
             afterwards.callback(self._thread.stop)
             afterwards.callback(self._tell_of_leaving)
-            self._round.close()
             if stays:
                 self._finish()
             if sync and (stays or self.is_over):

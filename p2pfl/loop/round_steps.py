@@ -6,25 +6,20 @@ shortens the update of an edited parameter so that the sum comes out as the aver
 bounds and masks, and asks nothing of the members that add it.
 
 Unless the program has asked for adding, steps are averaged in the same way where their sum is
-known to fail: those of an optimizer that is not like Adam, and those of a game such as a GAN, which
-circles instead of settling. Optimizers play a game if they take turns, each after its own backward
-pass, or have the low momentum that games are trained with.
+known to fail: those of an optimizer that is not like Adam, and those of a game (`games.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
-
-from torch import Tensor
 
 from p2pfl.learning.pytorch.edits import EditWatch
 from p2pfl.learning.pytorch.optimizer import learning_rate
 from p2pfl.loop.contract import Contract
 
 _AVERAGED_BELOW = 1.01
-_GAME_BETA = 0.5
 
 
 class RoundSteps:
@@ -41,8 +36,6 @@ class RoundSteps:
         self.rates = 0.0
         self._contract = contract
         self._adds_by_default = adds_by_default
-        self._turns: list[set[int]] = [set()]  # who has stepped after each backward pass
-        self._hooks = ExitStack()
         self._factor = 1.0
         self._edits: EditWatch | None = None
         contract.steps.listeners.append(self)
@@ -51,12 +44,6 @@ class RoundSteps:
         """Start a round from the present weights; `factor` is its `total_factor`."""
         self.rates, self._factor = 0.0, factor
         self._edits = None if factor < _AVERAGED_BELOW else EditWatch(self._contract.parameters)
-        self._turns = [set()]
-        self.close()
-
-    def close(self) -> None:
-        """Take the hooks off the parameters."""
-        self._hooks.close()
 
     def before_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
@@ -66,23 +53,8 @@ class RoundSteps:
 
     def after_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
-        if self._edits is None:
-            return
-        places = self._contract.places(optimizer)
-        if not self._adds_by_default or _bears_adding(optimizer):
-            self._edits.mark(places)
-        if self._adds_by_default and places and len(self._contract.optimizers()) > 1:
-            self._note_turn(optimizer)
-
-    def _note_turn(self, optimizer: Any) -> None:
-        if not self._turns[0]:
-            for parameter in self._contract.parameters():
-                self._hooks.enter_context(_on_gradient(parameter, self._begin_turn))
-        self._turns[-1].add(id(optimizer))
-
-    def _begin_turn(self, _: Tensor) -> None:
-        if self._turns[-1]:
-            self._turns.append(set())
+        if self._edits is not None and (not self._adds_by_default or _bears_adding(optimizer)):
+            self._edits.mark(self._contract.places(optimizer))
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -98,18 +70,10 @@ class RoundSteps:
         if self._edits is None or not self._contract.has_seen_steps:
             return {}
         self._edits.look()
-        is_game = any(turn and turn.isdisjoint(self._turns[0]) for turn in self._turns)
+        is_game = self._adds_by_default and self._contract.games.is_game
         places = range(len(self._contract.parameters())) if is_game else self._edits.found()
         return dict.fromkeys(places, 1 / self._factor)
 
 
 def _bears_adding(optimizer: Any) -> bool:
-    return all(group.get("betas", (0,))[0] > _GAME_BETA for group in optimizer.param_groups)
-
-
-def _on_gradient(parameter: Any, hook: Callable[[Tensor], None]) -> Any:
-    """torch refuses a hook while a parameter is frozen, as it often is in another's turn."""
-    was_trained = parameter.requires_grad
-    handle = parameter.requires_grad_().register_post_accumulate_grad_hook(hook)
-    parameter.requires_grad_(was_trained)
-    return handle
+    return all("betas" in group for group in optimizer.param_groups)

@@ -18,7 +18,7 @@ from p2pfl.errors import TaskError
 from tests.loop import habits
 from tests.loop.habits import ITEMS, LABELS, RATE, Run
 from tests.loop.lockstep import loop
-from tests.loop.programs import join, polling, virtually
+from tests.loop.programs import join, meet, polling, virtually
 from tests.loop.test_contract import callback_of, lightning_net, lightning_trainer
 from tests.loop.test_lockstep import EAST, Slope
 
@@ -293,6 +293,35 @@ def test_by_default_the_steps_of_a_game_are_averaged(loops, takes_turns, beta, a
         return [one.item() for one in players]
 
     assert loops.together(a=program, b=program)[0] == pytest.approx([factor] * 2, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("turns", "beta", "train", "momentum"),
+    [
+        (["ab"] * 24, 0.9, {}, 0.5),
+        (["a"] * 8 + ["b"] * 16, 0.9, {}, 0.5),
+        (list("aaaaab" * 4), 0.9, {}, 0),
+        (["ab"] * 24, 0.5, {}, 0),
+        (list("ab" * 12), 0.5, {"momentum": 0.7}, 0.7),
+    ],
+    ids=["together", "phases", "critic", "low-beta", "set"],
+)
+def test_by_default_a_game_gossips_without_momentum(loops, turns, beta, train, momentum):
+    def program():
+        players = nn.ParameterDict({"a": torch.zeros(1), "b": torch.zeros(1)})
+        optimizers = {n: torch.optim.Adam([one], 0.1, (beta, 0.999)) for n, one in players.items()}
+        with join(players, list(optimizers.values()), train=train) as swarm:
+            meet(swarm)
+            for turn in turns:
+                players.zero_grad()
+                sum(players.values()).backward()
+                for name in turn:
+                    optimizers[name].step()
+                swarm.step()
+        assert not players["a"]._post_accumulate_grad_hooks
+        return swarm._state.rule.factors.beta
+
+    assert loops.together(a=program, b=program) == [momentum] * 2
 
 
 # --- all members mean the same run --------------------------------------------------------------
