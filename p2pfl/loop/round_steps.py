@@ -11,9 +11,12 @@ known to fail: those of an optimizer that is not like Adam, and those of a game 
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+
+from torch.optim import Adam, AdamW
 
 from p2pfl.learning.pytorch.edits import EditWatch
 from p2pfl.learning.pytorch.optimizer import learning_rate
@@ -76,4 +79,8 @@ class RoundSteps:
 
 
 def _bears_adding(optimizer: Any) -> bool:
+    """A subclass of Adam with a `step` of its own may edit in it, as one that keeps norms does."""
+    is_of_torch = inspect.unwrap(type(optimizer).step).__module__.startswith("torch.")
+    if isinstance(optimizer, Adam | AdamW) and not is_of_torch:
+        return False
     return all("betas" in group for group in optimizer.param_groups)

@@ -261,6 +261,22 @@ def test_a_bound_that_a_hook_of_the_optimizer_keeps_holds_in_the_result(loops):
     assert loops.together(a=program, b=program)[0].model.w[0].item() == pytest.approx(0.2)
 
 
+class Clamping(torch.optim.Adam):
+    def step(self):
+        super().step()
+        self.param_groups[0]["params"][0].data.clamp_(max=0.2)
+
+
+class Renamed(torch.optim.Adam):
+    pass
+
+
+@pytest.mark.parametrize(("kind", "end"), [(Clamping, 0.2), (Renamed, 0.5)])
+def test_a_subclass_of_adam_is_averaged_if_it_has_a_step_of_its_own(loops, kind, end):
+    program = loop(EAST, 5, model=Slope, optimizer=partial(kind, lr=0.05), add_updates=None)
+    assert loops.together(a=program, b=program)[0].model.w[0].item() == pytest.approx(end)
+
+
 def test_what_a_forward_pass_edits_inside_lightnings_step_is_averaged(loops, tmp_path):
     def fit(name):
         callback, net = callback_of("lightning", members=3), lightning_net()
