@@ -8,7 +8,7 @@ rest is refused. A usual step costs a look at each shared tensor, and reads none
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -36,6 +36,7 @@ class Contract:
     Args:
         optimizers: those that were given to `join`.
         schedule: is told when rates are no longer comparable with the earlier ones.
+        is_alone: returns whether there are no peers; what only mixing spoils is then allowed.
 
     Attributes:
         steps: watches the optimizers, between `begin` and `close`.
@@ -47,7 +48,11 @@ class Contract:
     """
 
     def __init__(
-        self, weights: ModuleWeights, optimizers: Sequence[Any], schedule: SharedSchedule
+        self,
+        weights: ModuleWeights,
+        optimizers: Sequence[Any],
+        schedule: SharedSchedule,
+        is_alone: Callable[[], bool],
     ) -> None:
         self.steps = StepWatch(self._is_ours)
         self.games = GameWatch()
@@ -55,6 +60,7 @@ class Contract:
         self._weights = weights
         self._given = optimizers
         self._schedule = schedule
+        self._is_alone = is_alone
         self._shared = weights.parameters()
         self._shapes = [one.shape for one in self._shared]
         self._masters = MasterWeights(optimizers, self._shared, weights.parameter_ids())
@@ -103,6 +109,7 @@ class Contract:
             TaskError: the node cannot go on with this model or optimizer.
         """
         self._follow_parameters()
+        self._refuse_schedule_free()
         if self._moves is not None:
             self._moves.look()
         if is_step:
@@ -120,7 +127,7 @@ class Contract:
         self._masters.follow(self._shared)
         if self._moves is not None:
             self._moves.mark()
-        self._weights.check_layers()
+        self._weights.check_layers(is_alone=self._is_alone())
 
     # --- what trains -----------------------------------------------------------------------------
 
@@ -143,14 +150,13 @@ class Contract:
 
     def _refuse_schedule_free(self) -> None:
         for optimizer in map(unwrapped, self.optimizers()):
-            if is_schedule_free(optimizer) and self.places(optimizer):
+            if is_schedule_free(optimizer) and not self._is_alone() and self.places(optimizer):
                 raise TaskError(
                     f"the optimizer {type(optimizer).__name__} keeps a second copy of the weights, "
                     "which cannot be mixed with the peers'; use AdamW or SGD with a schedule"
                 )
 
     def _check_optimizers(self) -> None:
-        self._refuse_schedule_free()
         known = self._weights.parameter_ids() | self._places.keys()
         for optimizer in self.optimizers():
             name = type(unwrapped(optimizer)).__name__

@@ -53,7 +53,7 @@ class LoopLearner(Learner):
         timing: None is that of a device.
 
     Attributes:
-        has_peers: kept up to date by the node's thread.
+        has_peers, has_met_peers: kept up to date by the node's thread.
         notes: further entries of its `state`.
         describe: returns the `notes` that say how the model is built; a lockstep calls it.
     """
@@ -68,7 +68,7 @@ class LoopLearner(Learner):
         self.layout, self.summary, self.samples = weights.layout, weights.summary, samples
         self.is_lean = self.layout.size > PART_VALUES and not isinstance(weights, ArrayWeights)
         self.lends_model = not isinstance(weights, ArrayWeights) and weights.is_viewable
-        self.has_peers = False
+        self.has_peers = self.has_met_peers = False
         self.notes: State = {}
         self.describe: Callable[[], State] = dict
         self.weights = weights
@@ -94,7 +94,9 @@ class LoopLearner(Learner):
         if not isinstance(weights, ArrayWeights):
             from p2pfl.loop.contract import Contract
 
-            self.contract = Contract(weights, as_list(optimizer), self.schedule)
+            self.contract = Contract(
+                weights, as_list(optimizer), self.schedule, lambda: not self.has_met_peers
+            )
         if self.contract and (optimizers := as_list(optimizer)):
             from p2pfl.learning.pytorch.optimizer import training_bytes
             from p2pfl.learning.pytorch.second_moments import shared_moments

@@ -415,6 +415,8 @@ class LockstepLoop:
             self._weights.restore(self._learner.state_without_moments())
             LoopOptimizers(self._contract.optimizers).clear_non_finite()
             return None
+        # a member that left only after this round could keep a slower one waiting for its update
+        self._weights.check_layers(is_alone=self._share.members == 1)
         return data
 
     def _arrays(self) -> Iterator[Vector]:

@@ -188,7 +188,9 @@ def join(
         weights.compare_outputs()
         if share is not None:  # the optimizer of a finite run is for its trainer to save
             learner = LoopLearner(weights, None, samples, timing)
-            learner.contract = Contract(weights, as_list(optimizer), learner.schedule)
+            learner.contract = Contract(
+                weights, as_list(optimizer), learner.schedule, lambda: members == 1
+            )
             learner.moments = shared_moments(learner.contract.optimizers, weights)
             learner.training_bytes = sum(map(training_bytes, share.optimizers))
             names = [entry.name for entry in weights.layout.entries]

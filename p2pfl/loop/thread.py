@@ -152,6 +152,7 @@ class NodeThread:
             if not self._quiet and watches % _WATCHES_PER_NEWS == 0:
                 _tell(attendance.changes(member_status.rows(node), node.clock()))
             self._learner.has_peers = node.peers.has_partner()
+            self._learner.has_met_peers |= self._learner.has_peers or node.state.mixes > 0
             self.is_finished |= _is_met(self._until, node)
             try:
                 await asyncio.sleep(WATCH_S)

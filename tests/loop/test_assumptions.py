@@ -100,7 +100,7 @@ def fixes_a_bias(run):
     ("habit", "text"),
     [
         (resizes, r"'0.weight' has shape \(48, 8\), but was joined with \(24, 8\)"),
-        (fixes_a_bias, "'1.bias' is no longer a parameter"),
+        (lambda run: setattr(run.model[1], "bias", None), "'1.bias' is no longer a parameter"),
         (habits.splits_a_weight, "is new since the node started"),
     ],
 )
@@ -165,11 +165,69 @@ def test_no_optimizer_of_torch_gets_a_warning_or_is_kept_alive(loops, caplog):
     assert not run.optimizer._optimizer_step_pre_hooks
 
 
-def test_a_schedule_free_optimizer_is_refused_before_it_trains(tmp_path):
-    run = Run()
-    run.optimizer.param_groups[0]["train_mode"] = False
+def is_schedule_free(run):
+    run.optimizer.param_groups[0]["train_mode"] = True
+
+
+def computes_a_weight(run):
+    with pytest.warns((FutureWarning, UserWarning), match="deprecated"):
+        nn.utils.weight_norm(run.model[1])
+    run.optimizer = torch.optim.Adam(run.model.parameters(), RATE)
+
+
+def drops_a_layer(run):
+    run.model[1] = nn.ZeroPad1d((0, 4))
+
+
+def with_habit(habit, run):
+    run.train(20)
+    habit(run)
+    run.train(80)
+    if run.swarm:
+        run.swarm.close()
+    return run
+
+
+@pytest.mark.parametrize("options", [{}, LOCKSTEP | {"members": 1}])
+@pytest.mark.parametrize("habit", [is_schedule_free, computes_a_weight])
+@virtually
+def test_a_lone_loop_may_do_what_only_mixing_would_spoil(loops, options, habit):
+    run, plain = with_habit(habit, alone(loops, **options)), with_habit(habit, Run())
+    assert run.accuracy() == plain.accuracy()
+    assert run.size() == pytest.approx(plain.size(), rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("habit", "text"),
+    [(is_schedule_free, "second copy"), (computes_a_weight, "no longer a parameter")],
+)
+@virtually
+def test_it_is_refused_when_the_first_peer_comes_and_keeps_its_training(loops, habit, text):
+    run = alone(loops)
+    habit(run)
+    run.train(80)
+    loops.use("b")
+    Run().join()
+    with pytest.raises(TaskError, match=text):
+        run.train(20)
+    assert run.accuracy() > 0.9
+
+
+def test_a_lockstep_refuses_a_schedule_free_optimizer_before_it_trains(tmp_path):
+    is_schedule_free(run := Run())
     with pytest.raises(TaskError, match="second copy of the weights"):
-        run.join(state_dir=tmp_path, bind="127.0.0.1", mdns=False)
+        run.join(state_dir=tmp_path, bind="127.0.0.1", mdns=False, **LOCKSTEP)
+
+
+@both_modes
+@pytest.mark.parametrize("habit", [drops_a_layer, fixes_a_bias])
+def test_members_may_give_up_a_parameter(loops, caplog, options, habit):
+    def program():
+        (run := Run()).join(**options)
+        return with_habit(habit, run).accuracy()
+
+    assert min(loops.together(a=program, b=program)) > 0.9
+    assert not caplog.messages
 
 
 # --- the rate is that of the steps --------------------------------------------------------------

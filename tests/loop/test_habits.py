@@ -44,12 +44,13 @@ def test_every_habit_is_drawn():
     "options", [{}, {"members": 3, "steps": STEPS}], ids=["gossip", "lockstep"]
 )
 @pytest.mark.parametrize("seed", SEEDS)
-def test_members_end_about_as_well_as_a_plain_loop_with_their_habits(seed, options):
+def test_members_end_about_as_well_as_a_plain_loop_with_their_habits(caplog, seed, options):
     habits, loops = drawn(seed), Loops(seed)
     loops.host("c", 1.2 * STEP_S)
     ends = loops.together(**{n: partial(program, habits, i, options) for i, n in enumerate("abc")})
     if splits_a_weight in habits:
         assert all("'0.parametrizations.weight' is new" in end for end in ends)
+        assert "waiting for" not in caplog.text
         return
     plain = program(habits, 0)
     assert plain.accuracy() > 0.8, habits

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator
+from typing import cast
 
 import torch
 from torch import Tensor, nn
@@ -21,6 +22,7 @@ class NamedTensors:
         places: name -> (layer, attribute).
         tied: further name -> first name of a tensor.
         fault: says what `refresh` could not follow; empty if there is nothing.
+        unshared: likewise, for a change that does no harm without peers.
     """
 
     def __init__(self, module: nn.Module) -> None:
@@ -28,7 +30,7 @@ class NamedTensors:
         self._layers = dict(module.named_modules())
         self._identities = _identities(self._layers.values())
         self.places, self.tied = _find_tensors(module)
-        self.fault = ""
+        self.fault = self.unshared = ""
         self._pinned: dict[str, Tensor] = {}
 
     def pin(self, names: Iterable[str]) -> None:
@@ -41,10 +43,17 @@ class NamedTensors:
             own = layer._parameters  # that of a scripted module has no `get`
             if attribute in own and (parameter := own[attribute]) is not None:
                 self._pinned[name] = parameter
+            elif self._is_plain_tensor(name):
+                return cast(Tensor, getattr(layer, attribute))
             return self._pinned[name]
         # looked up each time: moving a module to a device replaces its buffers
         tensor: Tensor = getattr(*self.places[name])
         return tensor
+
+    def _is_plain_tensor(self, name: str) -> bool:
+        """Whether a constant or a computed tensor has taken the place of a pinned parameter."""
+        kept = self.places[name][0].parameters()
+        return all(one is not self._pinned[name] for one in kept) and self.has(name)
 
     def has(self, name: str) -> bool:
         """Whether the module has a tensor of this name now."""
@@ -66,18 +75,28 @@ class NamedTensors:
         present = {id(getattr(*place)): name for name, place in places.items()}
         for key, name in pinned.items():
             if key not in present:
-                self.fault = (
-                    f"'{name}' is no longer a parameter of the model, so it cannot be shared; "
-                    "make that change before the node starts, or after it has stopped"
-                )
-                return []
-            if present[key] not in self.places:
+                self._note_loss(name, places)
+            elif present[key] not in self.places:
                 tied[present[key]] = name
                 del places[present[key]]
+        if self.fault:
+            return []
         new = [name for name in places if name not in self.places]
         self.places |= places
         self.tied = {name: first for name, first in tied.items() if name not in self.places}
         return new
+
+    def _note_loss(self, name: str, places: dict[str, tuple[nn.Module, str]]) -> None:
+        """A parameter may leave with its layer, or become a constant; then nothing trains it."""
+        layer, _ = self.places[name]
+        text = (
+            f"'{name}' is no longer a parameter of the model, so it cannot be shared; "
+            "make that change before the node starts, or after it has stopped"
+        )
+        if not self.has(name):
+            self.fault = text
+        elif any(owner is layer and new not in self.places for new, (owner, _) in places.items()):
+            self.unshared = text
 
     @torch.no_grad()
     def assign(self, name: str, value: Tensor) -> bool:

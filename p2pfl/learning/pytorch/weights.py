@@ -308,7 +308,7 @@ class ModuleWeights:
         self._release_moving_layers()
         return {**state, **settings_entry(self.settings)}
 
-    def check_layers(self) -> None:
+    def check_layers(self, *, is_alone: bool = False) -> None:
         """Check what the latest `state` has found.
 
         Raises:
@@ -316,6 +316,8 @@ class ModuleWeights:
         """
         if self._tensors.fault:
             raise TaskError(self._tensors.fault)
+        if self._tensors.unshared and not is_alone:
+            raise TaskError(self._tensors.unshared)
 
     def restore(self, state: State) -> None:
         """Set the values of a `state`; one that no longer fits starts anew, with a warning.
