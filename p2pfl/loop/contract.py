@@ -65,6 +65,7 @@ class Contract:
         self._shapes = [one.shape for one in self._shared]
         self._masters = MasterWeights(optimizers, self._shared, weights.parameter_ids())
         self._places = self._find_places()
+        self._joined = weights.parameter_ids()  # an earlier optimizer may still hold them
         self._rate = self._stated_rate()
         self._stepped: list[tuple[float, int]] = []
         self._kinds: set[tuple[str, int]] = set()
@@ -147,6 +148,11 @@ class Contract:
                 )
         if any(now is not old for now, old in zip(self._shared, before, strict=True)):
             self._places = self._find_places()
+            if len(set(map(id, self._shared))) < len(self._shared):
+                self._warn(
+                    "parameters were tied after join, so what peers teach them counts twice; "
+                    "tie them before"
+                )
 
     def _refuse_schedule_free(self) -> None:
         for optimizer in map(unwrapped, self.optimizers()):
@@ -157,7 +163,7 @@ class Contract:
                 )
 
     def _check_optimizers(self) -> None:
-        known = self._weights.parameter_ids() | self._places.keys()
+        known = self._weights.parameter_ids() | self._places.keys() | self._joined
         for optimizer in self.optimizers():
             name = type(unwrapped(optimizer)).__name__
             outside = [

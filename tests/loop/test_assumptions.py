@@ -127,6 +127,10 @@ def trains_more(run):
     run.optimizer.add_param_group({"params": [nn.Parameter(torch.ones(7))]})
 
 
+def ties(run):
+    run.model[3].spare = run.model[3].bias
+
+
 def trains_a_copy(run):
     run.model, run.optimizer = copy.deepcopy((run.model, run.optimizer))
 
@@ -135,6 +139,7 @@ def trains_a_copy(run):
     ("habit", "text"),
     [
         (trains_more, "outside the joined model, such as one of shape (7,)"),
+        (ties, "tied after join"),
         (trains_a_copy, "have not moved in 128 steps"),
         (lambda run: setattr(run, "optimizer", Anchored(run.model.parameters())), "its own copy"),
         (lambda run: setattr(run.model, "gain", nn.Parameter(torch.ones(1))), "gain is new"),
@@ -142,11 +147,23 @@ def trains_a_copy(run):
 )
 @virtually
 def test_what_is_not_shared_gets_one_warning(loops, caplog, habit, text):
-    run = alone(loops)
+    run = Run()
+    if habit is ties:
+        run.model[3].spare = nn.Parameter(torch.zeros(6))
+    alone(loops, run)
     run.train(10)
     habit(run)
     run.train(140)
     assert [text in message for message in caplog.messages] == [True]
+
+
+@virtually
+def test_parameters_that_were_replaced_are_not_taken_for_outside_ones(loops, caplog):
+    run = alone(loops)
+    run.model.load_state_dict(run.first, assign=True)
+    habits.takes_sgd(run)
+    run.train(5)
+    assert not caplog.messages
 
 
 @virtually
