@@ -110,7 +110,7 @@ class GossipLoop:
         self._redo_edits()
         return latest
 
-    def result(self, model: str | None, *, is_urgent: bool) -> Any:
+    def result(self, model: str | None) -> Any:
         """See `Loop`."""
         return self.show(model)
 

@@ -223,7 +223,7 @@ class LockstepLoop:
             self._start -= moved
         return self._model
 
-    def result(self, model: str | None, *, is_urgent: bool) -> Any:
+    def result(self, model: str | None) -> Any:
         """See `Loop`."""
         if model is None and not (self._is_closed or self.is_over):
             with self._leaving_on_error():

@@ -51,11 +51,8 @@ class Loop(Protocol):
         """Put the swarm's current weights into the model, and return it."""
         ...
 
-    def result(self, model: str | None, *, is_urgent: bool) -> Any:
-        """Wait for what the others still add to the result, and then do as `show`.
-
-        If it is urgent, as after Ctrl-C, the loop waits only for what it cannot do without.
-        """
+    def result(self, model: str | None) -> Any:
+        """Wait for a lockstep's last round, and then do as `show`."""
         ...
 
     def show(self, model: str | None) -> Any:

@@ -385,9 +385,8 @@ class Swarm:
 
         That is the mean of the members' models, as this node estimates it. Once some have stopped,
         the others forget what only they knew, and it is the last mean that all have shared. A step
-        after this call is dropped: training goes on from the own model. With a large model it first
-        waits for the peers' next updates, so that those who end together get the same. In a
-        lockstep it waits for the last round, and the loop takes no further steps.
+        after this call is dropped: training goes on from the own model. In a lockstep it waits for
+        the last round, and the loop takes no further steps.
 
         Args:
             model: a name or an id of `p2pfl models`, to choose another; "latest" is the own model.
@@ -396,7 +395,7 @@ class Swarm:
             ConfigError: there is no such model.
         """
         with self._checked() as loop:
-            result = loop.result(model, is_urgent=self._new_error() is not None)
+            result = loop.result(model)
         self._started().check_memory()  # this may be the program's last call
         return result
 
