@@ -16,6 +16,7 @@ from _machines_score import SNAPSHOT_EVERY_S, Snapshot
 from _machines_work import Machine, Run
 
 from p2pfl import Node, join, start_node
+from p2pfl.core.parameters import Vector
 
 RUNNERS = "p2pfl", "plain", "task", "task-plain"
 _PORTS = 7001, 7002
@@ -52,14 +53,14 @@ def _train_loop(machine: Machine, run: Run, options: dict[str, Any]) -> list[Sna
         model=machine.model, optimizer=machine.optimizer, samples=samples, quiet=True, **options
     )
     thread = swarm._started()  # `swarm.mixed()` would add an exchange to the race
-    taken = []
+    taken, moments = [], _moments(run, thread.node)
     dist.barrier()
     began = time.perf_counter()
-    for due_s in _moments(run):
+    for due_s, room in moments:
         while time.perf_counter() - began < due_s:
             machine.step()
             swarm.step()
-        taken.append(thread.call(partial(_snapshot, thread.node, machine, began)))
+        taken.append(thread.call(partial(_snapshot, thread.node, machine, began, room)))
     dist.barrier()
     swarm.close(sync=False)
     return taken
@@ -69,23 +70,27 @@ async def _train_task(machine: Machine, run: Run, options: dict[str, Any]) -> li
     Machine.current = machine
     taken = []
     async with start_node(task=str(_TASK_FILE), **{"threads": 1, **options}) as running:
+        moments = _moments(run, running.node)
         dist.barrier()  # it blocks the event loop, so that neither node gets a head start
         machine.steps = 0  # the node has taken a trial step
         began = time.perf_counter()
-        for due_s in _moments(run):
+        for due_s, room in moments:
             await asyncio.sleep(began + due_s - time.perf_counter())
-            taken.append(await _snapshot(running.node, machine, began))
+            taken.append(await _snapshot(running.node, machine, began, room))
         await asyncio.to_thread(dist.barrier)
     return taken
 
 
-def _moments(run: Run) -> list[float]:
-    return np.linspace(0, run.seconds, math.ceil(run.seconds / SNAPSHOT_EVERY_S) + 1)[1:].tolist()
+def _moments(run: Run, node: Node) -> list[tuple[float, Vector]]:
+    """Each comes with memory for its snapshot, since touching new pages would be on the clock."""
+    moments = np.linspace(0, run.seconds, math.ceil(run.seconds / SNAPSHOT_EVERY_S) + 1)[1:]
+    return [(due_s, np.ones(node.layout.size, np.float32)) for due_s in moments.tolist()]
 
 
-async def _snapshot(node: Node, machine: Machine, began: float) -> Snapshot:
+async def _snapshot(node: Node, machine: Machine, began: float, room: Vector) -> Snapshot:
     seconds = time.perf_counter() - began
-    arrays = node.layout.views(node.result(sealed=False).weights.copy())
+    room[:] = node.result(sealed=False).weights
+    arrays = node.layout.views(room)
     weights = {name: torch.from_numpy(array) for name, array in arrays.items()}
     sent_bytes = node.transport.traffic.bytes_out
     return Snapshot(seconds, machine.steps, weights, node.progress.cycles, sent_bytes)
