@@ -138,6 +138,7 @@ def race() -> list[dict[str, Any]]:
         "no stages": ({"train": {"momentum": 0}}, {}),
         "every model counts as stale": ({}, {UPDATE + "momentum.FRESH_RATE": 0}),
         "every model counts as fresh": ({}, {UPDATE + "momentum.FRESH_WEIGHT": 1e-9}),
+        "no correction": ({"train": {"drift_correction": False}}, {}),
         "correction at full rate": ({}, {UPDATE + "correction.FULL_RATE_NODES": math.inf}),
         "no discount": ({}, FULL_WEIGHT),
     }
@@ -163,11 +164,11 @@ def cycles() -> list[dict[str, Any]]:
 
 def stages() -> list[dict[str, Any]]:
     """The stages that the simulator's tasks have."""
-    others = "drift_correction=true", "share_moments=true", "weighting=linear"
+    others = "drift_correction=true", "share_moments=true"
     no_momentum = tuple(f"train.{key}" for key in ("momentum=0", *others))
     return rows(
         {
-            "data share": Switch("unequal", ("train.weighting=equal",)),
+            "masses": Switch("unequal", ("train.weighting=equal",)),
             "momentum": Switch("SGD", no_momentum),
             "correction": Switch("SGD", ("train.drift_correction=false",)),
             "shared moments": Switch("AdamW", ("train.share_moments=false",)),
@@ -189,7 +190,7 @@ def momentum() -> list[dict[str, Any]]:
 
 
 def correction() -> list[dict[str, Any]]:
-    """What is added to ProxSkip's control variate."""
+    """ProxSkip's control variate, and what is added to it."""
 
     def without(cases: str, **constants: float) -> Switch:
         return Switch(cases, names={f"{UPDATE}correction.{n}": v for n, v in constants.items()})
@@ -197,12 +198,8 @@ def correction() -> list[dict[str, Any]]:
     return rows(
         {
             "leak": without("crashes, departure", LEAK=0.0),
-            "clip": without("sleep, long split", JUMP=math.inf),
-            "gap": without("parts", _GAP_SMOOTHING=0.0),
-            "rare blocks": without("parts", RARE_GAPS=math.inf),
-            "fading": without("long split", OVERDUE_GAPS=math.inf),
+            "all of it": Switch("crashes, long split, parts", ("train.drift_correction=false",)),
             "pace": without("slow nodes", PACE_MIN=1.0),
-            "settling": without("sleep", SETTLING_CYCLES=0),
         }
     )
 

@@ -136,7 +136,8 @@ class LinkPolicy:
                 rate = 0.0
                 budget = min(budget, _PLAN_EVERY_S * plan_bytes_per_s)
                 basis = Basis.DATA_PLAN
-            codec, share = links.choose(self._size, budget, rate * self._slowdown(link))
+            rate = max(rate, min(rate * self._slowdown(link), links.MEDIUM_BYTES_PER_S))
+            codec, share = links.choose(self._size, budget, rate)
         if self.needs_whole(peer):
             return Choice(standalone(codec), 1.0, basis)
         return Choice(codec, min(share, self._config.part), basis)
@@ -198,7 +199,7 @@ class LinkPolicy:
         return budget
 
     def _slowdown(self, link: links.PeerRtt | None) -> float:
-        """Compressing on slow processors pays only on links that are as much slower."""
+        """On slow processors, near pays only on links that are as much slower; int8 is cheap."""
         return max(self.meter.load.slowdown, link.load.slowdown if link else 0.0, 1.0)
 
     def _cpu_s(self, link: links.PeerRtt | None, codec: str, size: int) -> float:
@@ -209,10 +210,21 @@ class LinkPolicy:
 
     # --- what a transfer proves -----------------------------------------------------------------
 
-    def on_payload(self, peer: str, sent: Encoded, seconds: float) -> None:
-        """An exchange was answered with a payload."""
-        self._times.of(peer).whole.on_reply(seconds)
-        self._on_transfer(peer, sent, round_trip_nbytes(sent.codec, sent.size), seconds)
+    def on_payload(
+        self, peer: str, sent: Encoded, seconds: float, busy_s: float = 0.0, held_s: float = 0.0
+    ) -> None:
+        """An exchange was answered with a payload.
+
+        Args:
+            busy_s: for how long the node has meanwhile computed, or waited for a processor. It
+                judges a link's first transfer, before which the meter has seen no load.
+            held_s: its wait at the peer, besides the `seconds`. The upload went on during that.
+        """
+        link = self._times.of(peer)
+        link.whole.on_reply(seconds)
+        seconds += min(held_s, max(seconds - link.latency_s, 0.0))
+        busy_s = 0.0 if link.rates else busy_s
+        self._on_transfer(peer, sent, round_trip_nbytes(sent.codec, sent.size), seconds, busy_s)
 
     def on_timeout(self, peer: str, sent: Encoded, seconds: float) -> None:
         """An exchange timed out, which lowers the link's rate unless it is a mere loss."""
@@ -230,9 +242,11 @@ class LinkPolicy:
         if not self._times.of(peer).rates and seconds > _SLOW_REFUSAL_S:
             self._on_transfer(peer, sent, sent.nbytes, seconds)
 
-    def _on_transfer(self, peer: str, sent: Encoded, nbytes: int, seconds: float) -> None:
+    def _on_transfer(
+        self, peer: str, sent: Encoded, nbytes: int, seconds: float, busy_s: float = 0.0
+    ) -> None:
         link = self._times.of(peer)
-        cpu_s = _CPU_MARGIN * self._cpu_s(link, sent.codec, sent.size)
+        cpu_s = _CPU_MARGIN * max(self._cpu_s(link, sent.codec, sent.size), busy_s)
         is_trial = self._is_untried and (sent.codec != "float32" or sent.size < self._size)
         self._is_untried = False
         if is_trial and seconds - cpu_s < _TRIAL_S:

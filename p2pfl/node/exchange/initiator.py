@@ -89,7 +89,11 @@ class Attempt(Enum):
 
 @dataclass(kw_only=True)
 class Initiator:
-    """Starts and resolves exchanges."""
+    """Starts and resolves exchanges.
+
+    Attributes:
+        busy_s: returns how long the node's thread has computed or waited for a processor so far.
+    """
 
     me: str
     config: NodeConfig
@@ -103,6 +107,7 @@ class Initiator:
     rpc: Rpc
     swaps: MomentSwaps
     clock: Clock
+    busy_s: Clock
     rng: np.random.Generator
     spawn: Spawn
     _cursor: int = 0
@@ -284,7 +289,6 @@ class Initiator:
             result = await self._call(peer, request, room, begin)
             reply = result.body
             is_refused = isinstance(reply, Busy | Refused)
-            self._measure_link(peer, request, result)
             if throttle.is_bounded and (is_refused or result.failure is Outcome.UNREACHABLE):
                 jitter = float(self.rng.random()) if isinstance(reply, Busy) else 0.0
                 throttle.refund(nbytes, jitter)
@@ -306,15 +310,23 @@ class Initiator:
         room: Callable[[int], Bytes],
         begin: Callable[[Packet], Mixing | None],
     ) -> RpcResult:
-        """Send a request; the result's time is without its wait at the peer."""
+        """Send a request and measure the link; the result's time omits the wait at the peer."""
         wait_s = self._wait_s(peer)
         transfer_s = self.throttle.transfer_s(request.payload.data.nbytes)
         timeout_s = self.rpc.timeout_s(peer, request) + transfer_s + wait_s
         extensions = pack_degree(len(self.neighbours())) | pack_wait(wait_s)
+        busy_s, policy = self.busy_s(), self.state.link_policy
         result = await self.rpc.call(peer, request, timeout_s, room, begin, extensions)
         waited_s = min(unpack_wait(result.packet), wait_s) if result.packet else wait_s
         if waited_s < result.seconds:
             result.seconds -= waited_s
+        if payload_of(result.body) is not None:
+            busy_s = self.busy_s() - busy_s
+            policy.on_payload(peer, request.payload, result.seconds, busy_s, waited_s)
+        elif result.failure is Outcome.TIMEOUT:
+            policy.on_timeout(peer, request.payload, result.seconds)
+        elif result.body is not None:
+            policy.on_refusal(peer, request.payload, result.seconds)
         return result
 
     def _wait_s(self, peer: str) -> float:
@@ -345,15 +357,6 @@ class Initiator:
     def _was_only_behind(self, peer: str) -> bool:
         """Whether a peer asks for whole models only to catch up; see `uploads.py`."""
         return peer in self.peers.reachability.hosts or not self.peers.has_data(peer)
-
-    def _measure_link(self, peer: str, request: Exchange, result: RpcResult) -> None:
-        policy = self.state.link_policy
-        if payload_of(result.body) is not None:
-            policy.on_payload(peer, request.payload, result.seconds)
-        elif result.failure is Outcome.TIMEOUT:
-            policy.on_timeout(peer, request.payload, result.seconds)
-        elif result.body is not None:
-            policy.on_refusal(peer, request.payload, result.seconds)
 
     def _on_no_reply(
         self, exchange: OpenExchange, request: Exchange, result: RpcResult, *, has_begun: bool

@@ -114,3 +114,22 @@ def test_a_busy_processor_does_not_keep_jamming_a_slow_line():
     link = Link(10_000, BUSY, BUSY)
     codecs = [choice.codec for choice in link.exchanges(200, 50e3)]
     assert codecs[10:].count("near") > 0.85 * 190
+
+
+def test_a_slow_processor_still_uses_int8_on_a_line_like_wifi():
+    choices = Link(4_000_000, IDLE, Load(0.0, 4.0)).exchanges(20, 12e6)
+    assert choices[-1].codec == "int8"
+
+
+@pytest.mark.parametrize(("busy_s", "codec"), [(0.09, "float32"), (0.01, "near")])
+def test_a_first_transfer_in_which_the_node_was_busy_proves_no_slow_link(busy_s, codec):
+    policy = Link(2_000_000, Load(), Load()).policy
+    policy.on_payload("peer", Encoded("float32", 33_000, np.empty(0)), 0.1, busy_s)
+    assert policy.choose("peer", 0.2, None).codec == codec
+    assert policy.shortest_cycle_s("peer", None) == 0
+
+
+def test_an_upload_during_the_wait_at_the_peer_counts_for_the_rate():
+    link = Link(2_000_000, Load(), Load())
+    link.policy.on_payload("peer", Encoded("float32", 10**6, np.empty(0)), 0.4, held_s=1.5)
+    assert link.times.rate("peer") == pytest.approx(10e6)

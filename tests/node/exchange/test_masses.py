@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl.config import PrivacyConfig
 from p2pfl.core.exchange.masses import pack_ratio, unpack_ratio
-from p2pfl.core.wire.messages import Exchange, Flow
+from p2pfl.core.wire.messages import Busy, Exchange, Flow
 from p2pfl.ports import Checkpoint
 from tests.node.exchange.test_initiator import Faulty
 from tests.node.sites import CountedBudget
@@ -111,3 +111,12 @@ async def test_privacy_and_robust_mode_tell_neither_a_count_nor_a_ratio(swarm, g
 def test_an_absurd_ratio_counts_as_equal_masses(ratio):
     assert unpack_ratio(pack_ratio(0.1)) == 0.1
     assert unpack_ratio(pack_ratio(ratio)) == unpack_ratio({"mass": b"x"}) == 1
+
+
+@virtual
+async def test_a_packet_without_a_recipient_takes_no_count_away(swarm, caplog):
+    small, large = site(swarm, 0, 100, train=ROWS), site(swarm, 1, 900, train=ROWS)
+    await asyncio.sleep(4)
+    small.peers.on_packet(large.rpc.packet(Busy(0.1), to=None), small.clock())
+    assert small.masses.ratio(large.id) == 1 / 9
+    assert "lacks the rows" not in caplog.text
