@@ -282,3 +282,29 @@ def test_lightning_ends_with_its_average(loops, tmp_path, caplog, members, norm,
     for final, average in loops.together(a=partial(fit, 1), b=partial(fit, -1)):
         torch.testing.assert_close(final, average, rtol=0, atol=0)
     assert "steps early" not in caplog.text
+
+
+@virtually
+def test_flows_and_momentum_leave_the_frozen_part_of_a_merged_adapter_alone(loops):
+    adapters = Adapter(), Adapter()
+    swarms = [loops.join(name, adapter) for name, adapter in zip("ab", adapters, strict=True)]
+    meet(swarms[0])
+    for _ in range(40):
+        for target, (adapter, swarm) in enumerate(zip(adapters, swarms, strict=True)):
+            adapter.change.data += 0.05 * (2 * target - 1 - adapter.change.data)
+            adapter.eval()
+            swarm.step()
+            adapter.train()
+    for adapter in adapters:
+        assert adapter.change.abs().max() < 0.5
+        assert torch.allclose(adapter.base, torch.eye(4), atol=1e-4)
+
+
+@pytest.mark.parametrize("key", [{"steps_max": 1}, {"cycle_target_s": 0.01}])
+@pytest.mark.parametrize("least_s", [0.0, 0.2])
+@virtually
+def test_a_loop_says_once_that_its_least_cycle_overrules_a_key(loops, caplog, key, least_s):
+    swarm = loops.join("a", Adapter(), train={"cycle_min_s": least_s, **key})
+    for _ in range(30):
+        swarm.step()
+    assert caplog.text.count("lower that too") == (least_s > 0)
