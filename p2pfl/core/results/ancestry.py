@@ -59,7 +59,7 @@ def ancestry_facts(candidate: Candidate, last: Seal | None) -> tuple[Fact, ...]:
     known = ancestry_of(last)
     sites = dict(known.sites)
     if last.candidate.run < candidate.run:
-        sites |= {short_id(node): name for node, name in last.candidate.named.items()}
+        sites |= {short_id(node): name for node, name in last.trainers.items()}
     is_complete = known.is_complete and candidate.run - last.candidate.run <= 1
     signers = {short_id(site.node) for site in candidate.sites}
     listed = sorted(sites.items(), key=lambda site: (site[0] in signers, site))

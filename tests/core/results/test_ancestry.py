@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.results.ancestry import Ancestry, ancestry_facts, ancestry_of
-from p2pfl.core.results.seal import EARLIER, Fact, Seal, pack, unpack_seal
+from p2pfl.core.results.seal import EARLIER, TRAINED, Fact, Seal, pack, unpack_seal
 from tests.report.sealed import seal_of
 
 
@@ -41,3 +41,10 @@ def test_a_list_that_may_lack_a_site_stays_incomplete(number, leaving):
 def test_a_malformed_list_counts_as_none(text):
     seal = later_run(first_run(1), 2, 0, (Fact(EARLIER, text),))
     assert ancestry_of(seal) == Ancestry({}, is_complete=False)
+
+
+def test_a_site_that_only_signed_is_no_ancestor():
+    first = first_run(3)
+    trainers = {site.node: site.name for site in first.candidate.sites[1:]}
+    marked = later_run(first, 1, 0, (first.candidate.marks(TRAINED, trainers),))
+    assert {*ancestry_of(later_run(marked, 2, leaving=2)).sites.values()} == {*trainers.values()}
