@@ -494,6 +494,7 @@ class GossipState(Replica):
             )
         else:
             x = self._values(received.part)
+            self.link_policy.repeats.on_answer(received.part, self.own_steps)
             step = add_flow_step(x, received, weight, self._rng, norm, watchers, taken)
         mixing = Mixing(received, step, finalize, is_reply=payload is received)
         return flow, MixResult(Outcome.FLOW, weight, tau, norm), mixing
