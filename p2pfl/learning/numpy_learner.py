@@ -253,6 +253,8 @@ class NumpyLearner(Learner):
         TaskError: the data do not fit the model.
     """
 
+    is_plain_sgd = True
+
     def __init__(
         self, parts: LoadedTask, train: Data, seed: int, mechanism: Mechanism | None = None
     ) -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import LARGE_VALUES
+from p2pfl.core.update.momentum import MEMORY_STEPS
 from p2pfl.core.update.rule import choose_rule
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.core.update.stage import Stage
@@ -101,3 +102,16 @@ def test_packets_reach_every_stage_that_has_a_use_for_them(hook, arguments):
         setattr(stage, hook, lambda *_, stage=stage: reached.append(stage) or {})
     getattr(rule, hook)(*[None] * arguments)
     assert reached == users != []
+
+
+@pytest.mark.parametrize(("is_plain_sgd", "rate"), [(True, 0.5), (False, 2 / MEMORY_STEPS)])
+@virtual
+async def test_short_cycles_slow_momentum_down_unless_the_steps_have_none(
+    swarm, is_plain_sgd, rate
+):
+    for name in ("a1", "b2"):
+        learner = Quadratic(np.ones(4, np.float32), 0.01)
+        learner.is_plain_sgd = is_plain_sgd
+        node = swarm.start(name, learner, train={"steps_max": 2})
+    await asyncio.sleep(3)
+    assert node.state.momentum.rate == pytest.approx(rate)

@@ -39,9 +39,9 @@ FRESH_WEIGHT = 1.0
 FRESH_RATE = 0.5
 """The rate at which m learns in a fresh model, whose movement is the swarm's. A stale one moves
 along its own data, and ends up to a point lower at such a rate."""
-MEMORY_STEPS = 2.0
-"""However short the cycles, m spans so many steps for each of the beta / (1 - beta) that it adds.
-Otherwise it resonates with an optimizer's own momentum, and eight nodes with K = 1 diverge."""
+MEMORY_STEPS = 18
+"""m spans at least so many steps, or it would resonate with an optimizer's own momentum of about
+ten. Two Adam loops with K = 2 would lose three points, and eight nodes with K = 1 diverge."""
 UNMOVED = 1e-3
 """The user's steps have left a value alone if they moved it by less than this share of what the
 rule would add. It is not 0, since they are known only up to rounding."""
@@ -92,8 +92,7 @@ class QuasiGlobalMomentum:
     def rate(self) -> float:
         """The share of m that one cycle replaces."""
         rate = max(1 - self.beta, FRESH_RATE * min(self.freshness / FRESH_WEIGHT, 1))
-        span = MEMORY_STEPS * self.beta / (1 - self.beta)
-        return min(rate, self.steps / span) if span else rate
+        return min(rate, self.steps / MEMORY_STEPS)
 
     @property
     def update_norm(self) -> float:
@@ -223,18 +222,25 @@ class Momentum(Stage):
 
     Args:
         beta_among: returns beta for so many nodes that train.
+        is_plain_sgd: nothing can resonate, so `MEMORY_STEPS` does not apply.
 
     Attributes:
         mixed_weight: of the flows since the latest update, each times its share of the model.
     """
 
     def __init__(
-        self, estimate: QuasiGlobalMomentum, delay: Delay, beta_among: Callable[[int], float]
+        self,
+        estimate: QuasiGlobalMomentum,
+        delay: Delay,
+        beta_among: Callable[[int], float],
+        *,
+        is_plain_sgd: bool = False,
     ) -> None:
         self.estimate = estimate
         self.delay = delay
         self.is_on = estimate.beta > 0
         self._beta_among = beta_among
+        self._is_plain_sgd = is_plain_sgd
         self.mixed_weight = self._peers_steps = 0.0
         self.ignore_mixes(0)
 
@@ -263,7 +269,8 @@ class Momentum(Stage):
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """Measure the delay and the cycle."""
-        self.estimate.steps = max(steps, self._peers_steps)
+        if not self._is_plain_sgd:
+            self.estimate.steps = max(steps, self._peers_steps)
         self.delay.measure(round_trip_s, cycle_s)
 
     def on_packet(self, packet: Packet, now: float) -> None:

@@ -95,6 +95,8 @@ class TableLearner(Learner):
         TaskError: the site's table does not fit the spec.
     """
 
+    is_plain_sgd = True
+
     def __init__(
         self,
         site: Site,

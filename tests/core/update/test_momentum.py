@@ -188,4 +188,4 @@ def test_momentum_spans_as_many_steps_however_short_the_cycles(steps):
     state = gossip_state(np.zeros(4), beta=0.8)
     state.momentum.freshness, state.cycle_steps = 4, steps
     state.on_cycle(1.0, ETA, now=0)
-    assert steps / state.momentum.rate == pytest.approx(4 * MEMORY_STEPS)
+    assert steps / state.momentum.rate == pytest.approx(MEMORY_STEPS)
