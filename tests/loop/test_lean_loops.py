@@ -19,8 +19,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(autouse=True)
 def small_models_are_lean(monkeypatch):
-    for name in ("loop.learner.PART_VALUES",):
-        monkeypatch.setattr(f"p2pfl.{name}", 0)
+    monkeypatch.setattr("p2pfl.loop.learner.PART_VALUES", 0)
     monkeypatch.setattr("p2pfl.learning.pytorch.weights.CHUNK", 16)
 
 

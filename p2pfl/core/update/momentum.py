@@ -129,11 +129,13 @@ class OwnSteps(NamedTuple):
 
     Attributes:
         drift: what the steps have subtracted besides, if anything.
-        rates: eta K, at the node's own rate; with `drift`, of the steps that have subtracted it.
+        pushed: how many times, as the sum of their rates.
+        rates: eta K, at the node's own rate.
         share: by which the update was scaled.
     """
 
     drift: Estimate | None
+    pushed: float
     rates: float
     share: float
 
@@ -143,7 +145,7 @@ class OwnSteps(NamedTuple):
             return np.zeros_like(delta)
         own = delta * np.float32(1 / (self.share * self.rates))
         if self.drift is not None:
-            own += self.drift[at]
+            own += np.float32(self.pushed / self.rates) * self.drift[at]
         return own
 
 

@@ -158,8 +158,8 @@ class UpdateRule:
         if not estimate.beta:
             estimate.drift = None
         own_rates = rates / self.factors.rate if self.factors.rate else 0.0
-        drift, self._drift = None if self._pushed == 0 else self._drift, None
-        own = OwnSteps(drift, self._pushed or own_rates, scale)
+        pushed = own_rates if self._pushed is None else self._pushed
+        own, self._drift = OwnSteps(self._drift, pushed, own_rates, scale), None
         learning = None
         if of_correction is not None or (estimate.beta and (mixes or estimate.base.keeps_flows)):
             learning = MomentumUpdate(estimate, rates if is_mixed else 0.0, of_correction, own=own)
