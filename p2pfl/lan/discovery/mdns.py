@@ -164,6 +164,7 @@ class Mdns:
                 except OSError as error:
                     failure = error  # the other family may work
                     continue
+                stack.push_async_callback(_say_goodbye, responder)
                 await stack.enter_async_context(self._browser(responder))
                 await responder.zeroconf.async_wait_for_start()
                 if responder.zeroconf.engine.senders:
@@ -367,6 +368,13 @@ def _announce_again(zeroconfs: Sequence[Zeroconf]) -> None:
     for zeroconf in zeroconfs:
         for service in zeroconf.registry.async_get_service_infos():
             zeroconf.async_send(zeroconf.generate_service_broadcast(service, None))
+
+
+async def _say_goodbye(responder: AsyncZeroconf) -> None:
+    """Zeroconf delays answers for a second, and one after the goodbye would revive the node."""
+    responder.zeroconf.out_queue.queue.clear()
+    responder.zeroconf.out_delay_queue.queue.clear()
+    await responder.async_unregister_all_services()
 
 
 async def _cancel(announcing: Awaitable[object]) -> None:

@@ -10,6 +10,7 @@ from ipaddress import IPv6Interface
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from zeroconf import current_time_millis
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from p2pfl.errors import ConfigError
@@ -219,3 +220,17 @@ async def test_peers_are_met_while_the_announcement_is_repeated(monkeypatch) -> 
     async with asyncio.timeout(30), mdns._register():
         assert not repeats.done()
     assert repeats.cancelled()
+
+
+async def test_no_delayed_answer_follows_the_goodbye(monkeypatch):
+    mdns = Mdns(ANNOUNCEMENT, lambda: "127.0.0.1:4000", interfaces=["lo"])
+    mdns._used, lifetimes = mdns._multicast_interfaces(), []
+
+    def send(message, *_):
+        lifetimes.extend(record.ttl for record, _ in message.answers)
+
+    async with mdns._register() as (responder, *_):
+        monkeypatch.setattr(responder.zeroconf, "async_send", send)
+        answer = {mdns._service().dns_pointer(): set()}
+        responder.zeroconf.out_queue.async_add(current_time_millis(), answer)
+    assert set(lifetimes[lifetimes.index(0) :]) == {0}
