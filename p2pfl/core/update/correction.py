@@ -4,12 +4,13 @@ The control variate of ProxSkip (Mishchenko, Malinovsky, Stich, Richtárik, ICML
 arXiv:2202.09357), learnt from a node's flows F. Each local step subtracts eta c; after a cycle,
 
     c -= rate GAIN p F / (eta K)
-    c *= clamp(<c, u> / <c, c>, 0, 1 - rate LEAK)       in each block of values
+    c *= min(|u| / |c|, 1 - rate LEAK)       in each block of values
 
 where u is what the user's steps alone have moved the weights, divided by eta K.
 
-- The second line keeps |u - c| <= |u|: c takes back a part of the steps, and never pushes by
-  itself. So a jump, a rare flow or a departure cannot wind it up.
+- The second line keeps c no longer than the user's own steps, so a jump, a rare flow or a departure
+  cannot wind it up. Its direction is free: corrections cancel in the swarm only while none is cut,
+  and keeping c along u would cost over a point in the race's fleet `skew`.
 - Both ends must learn from a flow, or the data of the one that does would count less. A cycle that
   had any other flow teaches nothing.
 - eta is that of the highest level (`schedule.py`), so both ends divide alike, and never by little.
@@ -28,7 +29,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters import Vector, squared
 from p2pfl.core.parameters.halves import Estimate, zeros
 from p2pfl.core.parameters.parts import BLOCK
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
@@ -42,7 +43,9 @@ PACE_MIN = 0.1
 _LEAST_RATE_NODES = 10
 """From so many on, beta stays as it is."""
 _FASTEST_KEPT = 0.95
-_STEPPING_CYCLES = 4.0
+_STEPPING_S, _STEPPING_CYCLES = 1.0, 4.0
+"""For so long after a cycle, the node still counts as training. The first cycle is a single step:
+by that alone, a node would drop out after each restart, which costs three points under churn."""
 _NEGLIGIBLE = 1e-30
 """A block with a smaller square is cleared, before it reaches the slow denormal numbers."""
 _PACE_EXTENSION = "pace"
@@ -75,7 +78,7 @@ class Pace:
         """Record a cycle; 0 steps if it could not move the weights."""
         self._own = steps / cycle_s if cycle_s > 0 else 0.0
         self._fastest = max(_FASTEST_KEPT * self._fastest, self._own)
-        self._valid_until = now + _STEPPING_CYCLES * cycle_s
+        self._valid_until = now + _STEPPING_S + _STEPPING_CYCLES * cycle_s
 
     def on_peer(self, steps_per_s: float) -> None:
         """Record a peer's claim, as far as it can matter."""
@@ -177,22 +180,21 @@ class CorrectionUpdate(NamedTuple):
         term = self.term[at]
         flow *= np.float32(self.gain)
         term -= flow
-        along, squares = _block_products(term, own), _block_products(term, term)
+        squares = _block_squares(term)
         with np.errstate(all="ignore"):
-            share = np.where(squares > _NEGLIGIBLE, along / squares, 0)
+            share = np.where(squares > _NEGLIGIBLE, np.sqrt(_block_squares(own) / squares), 0)
         _scale_blocks(term, np.fmin(np.fmax(share, 0), self.kept))
         return term
 
 
-def _block_products(values: Vector, others: Vector) -> Vector:
-    """The dot product within each block."""
+def _block_squares(values: Vector) -> Vector:
+    """The squared l2 norm of each block."""
     whole = values.size // BLOCK
-    rest = whole * BLOCK
-    products = np.empty(-(-values.size // BLOCK), np.float32)
-    tables = values[:rest].reshape(whole, BLOCK), others[:rest].reshape(whole, BLOCK)
-    np.einsum("ij,ij->i", *tables, out=products[:whole])
-    products[whole:] = np.vdot(values[rest:], others[rest:])
-    return products
+    table = values[: whole * BLOCK].reshape(whole, BLOCK)
+    squares = np.empty(-(-values.size // BLOCK), np.float32)
+    np.einsum("ij,ij->i", table, table, out=squares[:whole])
+    squares[whole:] = squared(values[whole * BLOCK :])
+    return squares
 
 
 def _scale_blocks(values: Vector, factors: Vector) -> None:

@@ -133,13 +133,13 @@ def block_norms(values):
 @pytest.mark.parametrize("is_halved", [False, True])
 @pytest.mark.parametrize("beta", [0.0, 0.9])
 @pytest.mark.parametrize("seed", range(5))
-def test_the_correction_lengthens_the_steps_in_no_block(seed, beta, is_halved):
-    left = [
-        block_norms(u - state.correction.term[:]) / block_norms(u)
+def test_the_correction_is_longer_than_the_steps_in_no_block(seed, beta, is_halved):
+    shares = [
+        block_norms(state.correction.term[:]) / block_norms(u)
         for state, u in under_random_flows(seed, beta, is_halved, lambda _: 1)
     ]
-    assert np.max(left) <= 1 + 1e-6
-    assert np.min(left) < 0.9, "it does correct"
+    assert np.max(shares) <= 1 + (2**-8 if is_halved else 1e-6), "up to the rounding of c"
+    assert np.median(shares) > 0.1, "it does correct"
 
 
 @pytest.mark.parametrize("is_halved", [False, True])
@@ -182,6 +182,12 @@ def test_a_node_offers_its_pace_only_while_it_trains():
     assert pace.steps_per_s(60) == 0
     pace.on_peer(1e30)
     assert pace.relative == pytest.approx(correction.PACE_MIN)
+
+
+def test_the_offer_lasts_from_the_first_cycle_of_one_step_to_the_second():
+    pace = Pace()
+    pace.on_cycle(1, 0.005, now=0)
+    assert pace.steps_per_s(0.2) == 200
 
 
 @pytest.mark.parametrize("claim", [math.nan, math.inf, -1.0])
