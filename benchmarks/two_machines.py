@@ -79,7 +79,7 @@ USUAL = {
 QUICK = {"runners": ["p2pfl", "ddp"], "lines": ["fast"], "seeds": [101], "seconds": 10.0}
 
 _OF_PERCEPTRONS = {
-    "p2pfl": Settings(0.001, 64),
+    "p2pfl": Settings(0.003, 256),
     "alone": Settings(0.002, 256),
     "fast ddp": Settings(0.004, 128),
     "fast local": Settings(0.002, 128, 2),
@@ -99,7 +99,7 @@ SETTINGS = {
     },
 }
 """Those for two machines were tuned only for the large model with the default classes, speeds and
-rows, on seeds 0 and 1. Try others before trusting a narrow lead on another course."""
+rows, on seeds 0 to 2. Try others before trusting a narrow lead on another course."""
 
 Seeds = list[tuple[Figures, Figures]]
 """For each seed, the figures of the fast machine and those of the slow one."""
