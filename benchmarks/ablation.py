@@ -136,6 +136,7 @@ def race() -> list[dict[str, Any]]:
     changes: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
         "none": ({}, {}),
         "no stages": ({"train": {"momentum": 0}}, {}),
+        "no peer's estimate": ({}, {"p2pfl.core.exchange.swarm_mean._GAP_STEPS": math.inf}),
         "every model counts as stale": ({}, {UPDATE + "momentum.FRESH_RATE": 0}),
         "every model counts as fresh": ({}, {UPDATE + "momentum.FRESH_WEIGHT": 1e-9}),
         "no correction": ({"train": {"drift_correction": False}}, {}),

@@ -1,4 +1,4 @@
-"""A running estimate of the mean of the swarm's models, which needs no traffic.
+"""A running estimate of the mean of the swarm's models, read from the flows that a node has anyway.
 
 A node's own model x leans to its own data, the more the rarer it mixes; the mean of all does not. A
 flow f of weight c shows the distance to that peer, f / c, in any codec and at both ends. Among N
@@ -17,7 +17,8 @@ out gains two points in the race's fleet `skew`.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+import struct
+from collections.abc import Callable, Mapping
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,6 +39,23 @@ _OUTDATED_AGE = 0.5
 _OUTDATED_AGE_AT_FIRST = 0.9
 """For a unit, until flows have covered one model. With parts of 1.5 %, the usual share leaves a
 perceptron ten points behind x at first, while this one for good would lose most of the gain."""
+_GAP_AGE, _GAP_STEPS = 0.9, 150
+"""An estimate has missed something if the last flow came at less than this share of the age, and
+so many steps ago. Early in a run, every cycle is more than a tenth of it."""
+_EXTENSION = "mean"
+_FORMAT = struct.Struct("<f")
+
+
+def pack_seen(models_seen: float) -> dict[str, bytes]:
+    """The extensions by which a `Pull` asks for the estimate, and its reply confirms that."""
+    return {_EXTENSION: _FORMAT.pack(models_seen)}
+
+
+def unpack_seen(extensions: Mapping[str, bytes]) -> float:
+    """The count of `pack_seen`, as far as it can matter; 0 without one."""
+    data = extensions.get(_EXTENSION, b"")
+    models_seen = _FORMAT.unpack(data)[0] if len(data) == _FORMAT.size else 0.0
+    return min(models_seen, _YOUTH * _HORIZON_MAX) if models_seen > 0 else 0.0
 
 
 class SwarmMean:
@@ -48,6 +66,7 @@ class SwarmMean:
         age: that of the own model at the latest flow.
         models_seen: how many times flows have covered the model.
         is_in_parts: whether the latest flow covered only a part.
+        has_gap: whether there is none, or it has missed much training and seen few models since.
     """
 
     def __init__(self, weights: Vector | None = None, age: int = 0, models_seen: float = 0) -> None:
@@ -57,6 +76,15 @@ class SwarmMean:
         self.is_in_parts = False
         self._lag = self._lean = 0.0
         self._unit_steps = _alike(weights, age)
+        self.has_gap = weights is None
+        self._settled_at = 0.0
+
+    def on_taken(self, models_seen: float) -> None:
+        """The weights are now those of a peer's estimate, which has seen so many models."""
+        self.models_seen = max(self.models_seen, models_seen)
+        self.has_gap = False
+        self._lag = self._lean = self._settled_at = 0.0
+        self._unit_steps = _alike(self.weights, self.age)
 
     def is_current(self, age: int) -> bool:
         """Whether there is an estimate, and it has most of the training of a model of this age."""
@@ -89,8 +117,11 @@ class SwarmMean:
         if self.weights is None or not self.is_current(age):
             if self.weights is None:
                 self.weights = np.empty_like(x)
-            self.weights[:], self.models_seen = x, 0
+            self.weights[:], self.models_seen, self._settled_at = x, 0, 0.0
             self._unit_steps = _alike(x, age)
+        if age - self.age > _GAP_STEPS and is_behind(self.age, age, _GAP_AGE):
+            self._settled_at = self.models_seen + _YOUTH
+        self.has_gap = self.models_seen < self._settled_at
         own = values_of(x, part) if part else x
         if sent is not None:
             own, taken = sent, 0.0

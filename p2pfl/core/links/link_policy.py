@@ -77,7 +77,7 @@ class LinkPolicy:
         self._partial_exchanges = 0
         self._trusted_for = 0
         self._initiated_at = -math.inf
-        # a large model has too few exchanges to spare one
+        # a stall can pass for a slow line, and a large model has too few exchanges to find that out
         is_worth_a_trial = links.slow_bytes_per_s(size) > 0 and size <= LARGE_VALUES
         self._is_untried = config.codec == AUTO and not is_robust and is_worth_a_trial
         self._trial_bytes = min(_TRIAL_BYTES, round_trip_nbytes(NEAR, size))

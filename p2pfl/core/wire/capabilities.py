@@ -41,6 +41,8 @@ class Capability(IntFlag):
     """Takes its share of a flow by the ratio of masses; announced as `train.weighting` says."""
     MASS_BY_ROWS = 1 << 7
     """Asks that masses be the rows, and not their root."""
+    MEAN = 1 << 12
+    """Gives its estimate of the swarm's mean to a `Pull`; announced while that has no gap."""
 
 
 _OF_SOME = (
@@ -49,6 +51,7 @@ _OF_SOME = (
     | Capability.HANDS_OVER
     | Capability.MASSES
     | Capability.MASS_BY_ROWS
+    | Capability.MEAN
     | Capability.NO_DATA
     | Capability.ROBUST
     | Capability.SEALS

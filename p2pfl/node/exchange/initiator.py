@@ -55,6 +55,7 @@ from p2pfl.core.wire.messages import (
     payload_of,
 )
 from p2pfl.node.exchange.calls import WAIT_MAX_S, pack_wait, unpack_wait
+from p2pfl.node.exchange.mean_pull import MeanPull
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.neighbourhood import pack_degree
 from p2pfl.node.exchange.partners import SLOW, Partners
@@ -113,9 +114,11 @@ class Initiator:
     _cursor: int = 0
     _resolving: set[int] = field(default_factory=set)
     _line: SlowLine = field(init=False)
+    _mean: MeanPull = field(init=False)
 
     def __post_init__(self) -> None:
         self._line = SlowLine(self.rpc)
+        self._mean = MeanPull(rpc=self.rpc, spawn=self.spawn)
 
     def neighbours(self) -> tuple[str, ...]:
         """See `Partners`."""
@@ -195,7 +198,18 @@ class Initiator:
         outcome = await self._exchange_share(peer, choice)
         if outcome and choice.share == 1:
             policy.repeats.on_told(own_steps)
+        elif outcome and self._was_trial(peer, choice) and not self._is_held_back():
+            return await self.exchange(peer) or outcome
         return outcome
+
+    def _was_trial(self, peer: str, choice: Choice) -> bool:
+        """Whether a part has shown that the line carries far more, which is then sent at once.
+
+        A large model has so few cycles that it would otherwise train apart for a third of its run.
+        """
+        state, policy = self.state, self.state.link_policy
+        share = policy.choose(peer, state.cycle_s, self._plan_bytes_per_s()).share
+        return share > 2 * choice.share and not policy.takes_turns and state.can_initiate()
 
     async def _exchange_share(self, peer: str, choice: Choice) -> Attempt:
         state = self.state
@@ -301,6 +315,7 @@ class Initiator:
                 await self._settle(exchange, request, result)
             if isinstance(reply, Flow):
                 self.swaps.after_exchange(peer, request.payload)
+                self._mean.after_exchange(peer, request.payload)
             return Attempt.NOTHING if is_refused or isinstance(reply, Cancelled) else Attempt.MIXED
 
     async def _call(

@@ -22,6 +22,7 @@ from p2pfl.core.codecs import Bytes, codec_of
 from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.mixing import Mixing, MixResult
+from p2pfl.core.exchange.swarm_mean import pack_seen, unpack_seen
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
@@ -319,6 +320,7 @@ class Responder:
             self.fault_models.on_call(packet)
         reply: Body
         mixing: Mixing | None = None
+        extensions = pack_wait(self.calls.waited_s(sender)) if isinstance(body, Exchange) else None
         match body:
             case Exchange() if (declined := self.uploads.on_exchange(sender, body)) is not None:
                 state.decline(sender, packet.incarnation, body.seq, now)
@@ -358,15 +360,18 @@ class Responder:
             case Sync():
                 reply = self.documents.on_request(sender, body)
             case Pull():
-                reply, mixing = state.model(body.codec, body.part)
+                if unpack_seen(packet.extensions):
+                    reply, mixing = state.mean_model(body.codec, body.part)
+                    extensions = pack_seen(state.mean.models_seen)
+                else:
+                    reply, mixing = state.model(body.codec, body.part)
                 if mixing is not None:
                     mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
             case _:
                 self.trust.record_fault(sender, Reason.MALFORMED)
                 reply = Refused(Reason.MALFORMED, f"{type(body).__name__} is not a request")
-        waited = pack_wait(self.calls.waited_s(sender)) if isinstance(body, Exchange) else None
         try:
-            return Response(self.rpc.packet(reply, sender, waited, request=packet), mixing)
+            return Response(self.rpc.packet(reply, sender, extensions, request=packet), mixing)
         except BaseException:
             if mixing is not None:
                 mixing.abort()  # nobody will drive it

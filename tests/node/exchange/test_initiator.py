@@ -2,6 +2,7 @@
 
 import asyncio
 
+import numpy as np
 import pytest
 
 from p2pfl.core.wire.messages import (
@@ -202,3 +203,12 @@ async def test_each_part_acknowledges_the_one_before_it(swarm, monkeypatch):
     await b2.initiator.exchange(a1.id)
     assert (a1.state.mixes, b2.transport.failures) == (3, 0)
     assert a1.state.reply_cache.nbytes < 2 * 4 * 300_000
+
+
+@virtual(latency_s=0.0005)
+async def test_the_whole_model_follows_a_first_part_that_finds_the_line_fast(swarm):
+    models = [np.full(300_000, value, np.float32) for value in (0, 2)]
+    node, peer = swarm.start_all_averaging(models, train={"cycle_min_s": 1000})
+    await asyncio.sleep(2)
+    assert node.progress.cycles_of_run == 1
+    assert np.abs(node.state.x - peer.state.x).max() < 1.5
