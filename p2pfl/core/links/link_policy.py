@@ -217,13 +217,17 @@ class LinkPolicy:
 
         Args:
             busy_s: for how long the node has meanwhile computed, or waited for a processor. It
-                judges a link's first transfer, before which the meter has seen no load.
+                counts until the link has proved to be the limit, as the meter needs a second to
+                see a new load.
             held_s: its wait at the peer, besides the `seconds`. The upload went on during that.
         """
         link = self._times.of(peer)
         link.whole.on_reply(seconds)
-        seconds += min(held_s, max(seconds - link.latency_s, 0.0))
-        busy_s = 0.0 if link.rates else busy_s
+        upload_s = min(held_s, max(seconds - link.latency_s, 0.0))
+        # that upload is only assumed, so it must not make a busy node's link the limit
+        busy_s *= 1 + upload_s / seconds if seconds else 1
+        busy_s = busy_s if link.headroom or not link.rates else 0.0
+        seconds += upload_s
         self._on_transfer(peer, sent, round_trip_nbytes(sent.codec, sent.size), seconds, busy_s)
 
     def on_timeout(self, peer: str, sent: Encoded, seconds: float) -> None:
