@@ -86,7 +86,8 @@ class AdamMoments:
             mean.add_(own).mul_(0.5)
             least = first.float().square().mul_(bias_correction).minimum(own)
             mean = mean.maximum(least).to(second.dtype)
-            second.copy_(mean.where(mean.isfinite(), second))
+            is_whole = mean.is_cpu and mean.sum().isfinite()  # far faster than the masks
+            second.copy_(mean if is_whole else mean.where(mean.isfinite(), second))
 
     def _pieces(self, at: slice, *, only_cpu: bool = False) -> Iterator[_Piece]:
         owners = {
