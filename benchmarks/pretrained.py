@@ -221,7 +221,7 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
     arguments = TrainingArguments(
         str(folder / f"out-{node}"),
         max_steps=options.members * steps if run == "pooled" else steps,
-        learning_rate=case.learning_rate,
+        learning_rate=options.rate or case.learning_rate,
         per_device_train_batch_size=case.batch_size,
         seed=seed,
         save_strategy="no",
@@ -301,6 +301,7 @@ def main() -> None:
     parser.add_argument("models", nargs="*", metavar="MODEL", help="minilm by default")
     parser.add_argument("--runs", nargs="+", choices=RUNS, default=RUNS[:3])
     parser.add_argument("--steps", type=int, help="of each node")
+    parser.add_argument("--rate", type=float, help="the learning rate")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--lockstep", action="store_true", help="in place of gossip")
     parser.add_argument("--members", type=int, default=2, help="the number of nodes")

@@ -79,7 +79,7 @@ USUAL = {
 QUICK = {"runners": ["p2pfl", "ddp"], "lines": ["fast"], "seeds": [101], "seconds": 10.0}
 
 _OF_PERCEPTRONS = {
-    "p2pfl": Settings(0.003, 256),
+    "p2pfl": Settings(0.002, 128),
     "alone": Settings(0.002, 256),
     "fast ddp": Settings(0.004, 128),
     "fast local": Settings(0.002, 128, 2),
