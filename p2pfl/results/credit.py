@@ -98,8 +98,9 @@ class Credit:
         keys = self._trainers_in(packet)
         put_bounded(self._heard, packet.sender, keys, TRAINERS_MAX)
         if isinstance(packet.body, Model) and unpack_seen(packet.extensions):  # it goes to the mean
-            self._trainers.add(keys)
-            self.of_mean = self._trainers.keys
+            if packet.body.payload is not None:
+                self._trainers.add(keys)
+                self.of_mean |= keys
         elif isinstance(packet.body, CatchUp | Model):
             self._trainers.offer(keys)
 

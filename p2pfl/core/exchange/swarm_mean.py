@@ -7,7 +7,7 @@ nodes, x + (1 - 1 / N) f / c is therefore a sample of the mean, and the estimate
     m += rate (sample - m)        in the values that the flow covers
 
 The rate falls as in polynomial-decay averaging (Shamir and Zhang, ICML 2013), so the estimate lags
-little while learning is fast. It moves only with flows, and changes neither x nor what is sent.
+little while learning is fast. It has no effect on x.
 
 Two things would make it lean to the own data after all: steps that x has taken while the flow was
 under way, and values too distant for the codec, whose flow of 0 looks like agreement. Leaving both
@@ -18,14 +18,15 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.codecs import Encoded
 from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import smoothed
-from p2pfl.core.parameters import Vector, squared
+from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.parameters.parts import FlowWatcher, unit_of, units_in, units_of, values_of
 
 _YOUTH = 6
@@ -67,24 +68,35 @@ class SwarmMean:
         models_seen: how many times flows have covered the model.
         is_in_parts: whether the latest flow covered only a part.
         has_gap: whether there is none, or it has missed much training and seen few models since.
+        next_unit: from which on a peer's estimate is still to fill that gap (`mean_pull.py`).
     """
 
     def __init__(self, weights: Vector | None = None, age: int = 0, models_seen: float = 0) -> None:
         self.weights = weights
-        self.age = age
+        self.age = 0 if weights is None else age
         self.models_seen = models_seen
         self.is_in_parts = False
         self._lag = self._lean = 0.0
         self._unit_steps = _alike(weights, age)
         self.has_gap = weights is None
-        self._settled_at = 0.0
+        self.next_unit = 0
+        self._gap_models = 0.0
 
-    def on_taken(self, models_seen: float) -> None:
-        """The weights are now those of a peer's estimate, which has seen so many models."""
+    def take(self, payload: Encoded, models_seen: float) -> Iterator[None]:
+        """Copy the next part of a peer's estimate, which has seen so many models."""
+        assert self.weights is not None
+        size, own = self.weights.size, values_of(self.weights, payload.part)
+        units = units_of(size, payload.part)
+        # first, or flows would overwrite the values at the rate of a young estimate
         self.models_seen = max(self.models_seen, models_seen)
-        self.has_gap = False
-        self._lag = self._lean = self._settled_at = 0.0
-        self._unit_steps = _alike(self.weights, self.age)
+        self._unit_steps[units] = steps_of(self.age)
+        self._lag = self._lean = 0.0
+        for at in chunks(payload.size):
+            own[at] = payload.values(at)
+            yield
+        self.next_unit = (int(units[-1]) + 1) % units_in(size)
+        if not self.next_unit:
+            self.has_gap, self._gap_models = False, 0.0
 
     def is_current(self, age: int) -> bool:
         """Whether there is an estimate, and it has most of the training of a model of this age."""
@@ -117,17 +129,18 @@ class SwarmMean:
         if self.weights is None or not self.is_current(age):
             if self.weights is None:
                 self.weights = np.empty_like(x)
-            self.weights[:], self.models_seen, self._settled_at = x, 0, 0.0
+            self.weights[:], self.models_seen = x, 0
             self._unit_steps = _alike(x, age)
         if age - self.age > _GAP_STEPS and is_behind(self.age, age, _GAP_AGE):
-            self._settled_at = self.models_seen + _YOUTH
-        self.has_gap = self.models_seen < self._settled_at
+            self._gap_models, self.next_unit = _YOUTH, 0
+        self.has_gap = self._gap_models > 0
         own = values_of(x, part) if part else x
         if sent is not None:
             own, taken = sent, 0.0
         mean = values_of(self.weights, part) if part else self.weights
         horizon = min(1 + self.models_seen / _YOUTH, _HORIZON_PER_NODE * nodes, _HORIZON_MAX)
         self.models_seen += own.size / x.size
+        self._gap_models -= own.size / x.size
         self.is_in_parts = own.size < x.size
         has_learnt, self.age = age > self.age, age
         self._renew_outdated(self.weights, x, part, horizon)

@@ -502,7 +502,7 @@ class Ack:
 
 @frozen
 class Model:
-    """Reply to a `Pull`; `payload` is None while the responder's model is untrained."""
+    """Reply to a `Pull`; `payload` is None while the responder has nothing to give."""
 
     age: Age
     payload: Encoded | None

@@ -209,7 +209,8 @@ class Initiator:
         """
         state, policy = self.state, self.state.link_policy
         share = policy.choose(peer, state.cycle_s, self._plan_bytes_per_s()).share
-        return share > 2 * choice.share and not policy.takes_turns and state.can_initiate()
+        is_free = self.partners.backoff_until.get(peer, 0) <= self.clock() and state.can_initiate()
+        return share > 2 * choice.share and is_free and not policy.takes_turns
 
     async def _exchange_share(self, peer: str, choice: Choice) -> Attempt:
         state = self.state

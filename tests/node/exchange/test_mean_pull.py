@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.exchange.swarm_mean import SwarmMean, pack_seen, unpack_seen
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Pull
 from p2pfl.node.exchange.download import FIRST_VALUES
 from tests.node.swarm import override_reply, virtual
@@ -38,6 +39,7 @@ async def test_a_node_that_missed_training_takes_the_estimate_once(swarm, size, 
     node, peer = await pair(swarm, size)
     peer.state.age = peer.state.mean.age = 1500
     await meet(node, peer)
+    await meet(node, peer)
     assert node.state.swarm_model().min() > 0.7 * MARK
     assert not node.state.x.any()
     peer.state.mean.weights[:] = -MARK
@@ -48,7 +50,7 @@ async def test_a_node_that_missed_training_takes_the_estimate_once(swarm, size, 
 @virtual(latency_s=0.002)
 async def test_a_newcomers_next_flow_does_not_overwrite_what_it_took(swarm):
     node, peer = await pair(swarm)
-    node.state.mean = SwarmMean()
+    node.state.mean = SwarmMean(None, node.state.age)  # as from a checkpoint without one
     await meet(node, peer)
     await meet(node, peer)
     assert node.state.swarm_model().min() > 0.7 * MARK
@@ -76,6 +78,25 @@ async def test_a_model_that_is_not_said_to_be_the_estimate_is_not_taken(swarm):
     node, peer = await pair(swarm)
     model = (await node.rpc.call(peer.id, Pull(), extensions=pack_seen(1))).body
     override_reply(peer, Pull, model, extensions={})
+    node.state.mean = SwarmMean()
+    await meet(node, peer)
+    assert not node.state.swarm_model().any()
+
+
+@virtual(latency_s=0.002)
+async def test_an_enormous_estimate_is_refused(swarm):
+    node, peer = await pair(swarm)
+    peer.state.mean.weights[:] = 1e30
+    node.state.mean = SwarmMean()
+    await meet(node, peer)
+    assert not node.state.swarm_model().any()
+    assert node.trust.reputation.points(peer.id, node.clock()) > 0
+
+
+@virtual(latency_s=0.002)
+async def test_a_robust_peers_average_of_its_own_models_is_not_taken(swarm):
+    node, peer = await pair(swarm)
+    peer.rpc.announced |= Capability.ROBUST.value
     node.state.mean = SwarmMean()
     await meet(node, peer)
     assert not node.state.swarm_model().any()
