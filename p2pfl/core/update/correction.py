@@ -11,6 +11,8 @@ where u is what the user's steps alone have moved the weights, divided by eta K.
 - The second line keeps c no longer than the user's own steps, so a jump, a rare flow or a departure
   cannot wind it up. Its direction is free: corrections cancel in the swarm only while none is cut,
   and keeping c along u would cost over a point in the race's fleet `skew`.
+- In a pair, or alone, only the part of u along c counts, so c just takes steps back. With a free c,
+  two loops can end over a point below plain averaging (`test_disjoint_loops.py`).
 - Both ends must learn from a flow, or the data of the one that does would count less. A cycle that
   had any other flow teaches nothing.
 - eta is that of the highest level (`schedule.py`), so both ends divide alike, and never by little.
@@ -29,7 +31,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.parameters import Vector, squared
+from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.halves import Estimate, zeros
 from p2pfl.core.parameters.parts import BLOCK
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
@@ -112,6 +114,7 @@ class DriftCorrection(Stage):
         self.pace = Pace()
         self._size = size
         self._rate = 1.0
+        self._is_pair = True
         self.reset()
         self.term = term
 
@@ -124,6 +127,7 @@ class DriftCorrection(Stage):
         """Choose the rate."""
         nodes = min(1 + len(swarm.trainers), _LEAST_RATE_NODES)
         self._rate = min(FULL_RATE_NODES / nodes, 1)
+        self._is_pair = nodes <= 2
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """Measure the pace."""
@@ -161,7 +165,7 @@ class DriftCorrection(Stage):
                 return None
             self.term = zeros(self._size, is_halved=self._is_halved)
         gain = self._rate * GAIN * self.pace.relative / rates if learns else 0.0
-        return CorrectionUpdate(self.term, gain, 1 - self._rate * LEAK)
+        return CorrectionUpdate(self.term, gain, 1 - self._rate * LEAK, self._is_pair)
 
 
 class CorrectionUpdate(NamedTuple):
@@ -170,6 +174,7 @@ class CorrectionUpdate(NamedTuple):
     term: Estimate
     gain: float
     kept: float
+    is_pair: bool
 
     def learn(self, at: slice, flow: Vector, own: Vector) -> Vector:
         """Return a chunk of the new c, which the caller stores; `flow` is overwritten.
@@ -180,21 +185,26 @@ class CorrectionUpdate(NamedTuple):
         term = self.term[at]
         flow *= np.float32(self.gain)
         term -= flow
-        squares = _block_squares(term)
+        squares = _block_products(term, term)
         with np.errstate(all="ignore"):
-            share = np.where(squares > _NEGLIGIBLE, np.sqrt(_block_squares(own) / squares), 0)
+            if self.is_pair:
+                share = _block_products(term, own) / squares
+            else:
+                share = np.sqrt(_block_products(own, own) / squares)
+        share[squares <= _NEGLIGIBLE] = 0
         _scale_blocks(term, np.fmin(np.fmax(share, 0), self.kept))
         return term
 
 
-def _block_squares(values: Vector) -> Vector:
-    """The squared l2 norm of each block."""
+def _block_products(values: Vector, others: Vector) -> Vector:
+    """The dot product within each block."""
     whole = values.size // BLOCK
-    table = values[: whole * BLOCK].reshape(whole, BLOCK)
-    squares = np.empty(-(-values.size // BLOCK), np.float32)
-    np.einsum("ij,ij->i", table, table, out=squares[:whole])
-    squares[whole:] = squared(values[whole * BLOCK :])
-    return squares
+    rest = whole * BLOCK
+    products = np.empty(-(-values.size // BLOCK), np.float32)
+    tables = values[:rest].reshape(whole, BLOCK), others[:rest].reshape(whole, BLOCK)
+    np.einsum("ij,ij->i", *tables, out=products[:whole])
+    products[whole:] = np.vdot(values[rest:], others[rest:])
+    return products
 
 
 def _scale_blocks(values: Vector, factors: Vector) -> None:
