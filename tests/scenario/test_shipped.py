@@ -44,6 +44,12 @@ OTHERS = {
 }
 NEAR_QUARTER = [NUMPY, "gossip.codec=near", "gossip.part=0.25", "expect.final_accuracy=>=0.955"]
 SHIPPED = sorted(path.stem for path in Path("scenarios").glob("*.toml"))
+EXTENDED = {"churn-30", "churn-50", "hello-8", "demo", "adversary-sign-flip"}
+"""They take long, and other tests here have churn, a plain swarm and an attack too."""
+
+
+def in_tiers(names):
+    return [pytest.param(one, marks=[pytest.mark.extended] * (one in EXTENDED)) for one in names]
 
 
 def holds(name: str, *changes: str, samples: int | None = 30) -> None:
@@ -57,13 +63,13 @@ def holds(name: str, *changes: str, samples: int | None = 30) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SECTION_7_7)
+@pytest.mark.parametrize("name", in_tiers(SECTION_7_7))
 def test_learning_reaches_what_section_7_7_promises(name: str) -> None:
     holds(name, *SECTION_7_7[name])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", OTHERS)
+@pytest.mark.parametrize("name", in_tiers(OTHERS))
 def test_a_shipped_scenario_holds(name: str) -> None:
     holds(name, *OTHERS[name])
 

@@ -182,6 +182,7 @@ def test_6_equal_speeds_end_at_the_mean_of_all_optima() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_6_twin_unequal_speeds_bias_the_mean() -> None:
     """Ours is between 1.4 and 2.3 (PROTOCOL: 1.8), without drift correction."""
     assert 1.0 < bias(0.9, distribution="lognormal", sigma=0.8) < 3.0
