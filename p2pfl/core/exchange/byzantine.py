@@ -26,6 +26,7 @@ from p2pfl.core.exchange.mixing import FlowNorm, MixResult
 from p2pfl.core.exchange.reply_cache import OpenExchange
 from p2pfl.core.limits import put_bounded, smoothed
 from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.core.parameters.parts import Values
 from p2pfl.core.wire.messages import (
     CatchUp,
     CaughtUp,
@@ -79,7 +80,7 @@ class Withheld(NamedTuple):
     refusal: Refused | None = None
 
 
-def distance_and_norm(x: Vector, received: Encoded) -> tuple[float, float]:
+def distance_and_norm(x: Values, received: Encoded) -> tuple[float, float]:
     """Return |v - x| and |x| for a received model v; both are (d,) float32."""
     away = own = 0.0
     for at in chunks(x.size):

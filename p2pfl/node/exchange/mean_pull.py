@@ -7,15 +7,14 @@ pull keeps to the pace of the line, and costs one model in all.
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 
 import numpy as np
 
 from p2pfl.core.codecs import Encoded, codec_of, standalone
+from p2pfl.core.exchange.byzantine import distance_and_norm
 from p2pfl.core.exchange.swarm_mean import pack_seen, unpack_seen
 from p2pfl.core.generations import is_behind
-from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.parameters.parts import size_of, span, unit_of, values_of
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Model, Pull, Reason
@@ -57,7 +56,9 @@ class MeanPull:
             seen, payload = unpack_seen(result.packet.extensions), model.payload
             if not seen or payload is None or mean.weights is None or not self._fits(peer, model):
                 return
-            if _distance(mean.weights, payload) < rpc.state.distances.farthest():
+            with np.errstate(over="ignore"):
+                distance, _ = distance_and_norm(values_of(mean.weights, part), payload)
+            if distance < rpc.state.distances.farthest():
                 await drive(mean.take(payload, seen))
             else:
                 rpc.trust.record_fault(peer, Reason.NORM)
@@ -70,9 +71,3 @@ class MeanPull:
         younger, older = sorted((model.age, rpc.state.age))
         is_apart = is_behind(younger, older, 0.5) or rpc.is_apart(peer)
         return not (is_apart or rpc.trust.is_blocked(peer))
-
-
-def _distance(weights: Vector, payload: Encoded) -> float:
-    own = values_of(weights, payload.part)
-    with np.errstate(over="ignore"):
-        return math.sqrt(sum(squared(own[at] - payload.values(at)) for at in chunks(payload.size)))
