@@ -41,8 +41,8 @@ _OUTDATED_AGE_AT_FIRST = 0.9
 """For a unit, until flows have covered one model. With parts of 1.5 %, the usual share leaves a
 perceptron ten points behind x at first, while this one for good would lose most of the gain."""
 _GAP_AGE, _GAP_STEPS = 0.9, 150
-"""An estimate has missed something if the last flow came at less than this share of the age, and
-so many steps ago. Early in a run, every cycle is more than a tenth of it."""
+"""An estimate has a gap if its age is below this share of the model's, and over so many steps less.
+By the share alone, each of a run's first cycles would count as a gap."""
 _EXTENSION = "mean"
 _FORMAT = struct.Struct("<f")
 
@@ -67,8 +67,8 @@ class SwarmMean:
         age: that of the own model at the latest flow.
         models_seen: how many times flows have covered the model.
         is_in_parts: whether the latest flow covered only a part.
-        has_gap: whether there is none, or it has missed much training and seen few models since.
-        next_unit: from which on a peer's estimate is still to fill that gap (`mean_pull.py`).
+        has_gap: whether the estimate is missing, or has not yet recovered from an absence.
+        next_unit: the first unit that is still to be copied from a peer (`mean_pull.py`).
     """
 
     def __init__(self, weights: Vector | None = None, age: int = 0, models_seen: float = 0) -> None:

@@ -46,8 +46,8 @@ _LEAST_RATE_NODES = 10
 """From so many on, beta stays as it is."""
 _FASTEST_KEPT = 0.95
 _STEPPING_S, _STEPPING_CYCLES = 1.0, 4.0
-"""For so long after a cycle, the node still counts as training. The first cycle is a single step:
-by that alone, a node would drop out after each restart, which costs three points under churn."""
+"""After a cycle, a node counts as training for so many seconds plus so many cycles. The seconds
+cover a restart, whose first cycle is a single step; without them, churn costs three points."""
 _NEGLIGIBLE = 1e-30
 """A block with a smaller square is cleared, before it reaches the slow denormal numbers."""
 _PACE_EXTENSION = "pace"
