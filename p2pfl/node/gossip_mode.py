@@ -49,7 +49,6 @@ class GossipMode:
         self._executor = executor
         self.trainer = self._make_trainer(rng, spawn, queued_s)
         self.spending = self.trainer.spending
-        self.update_rule = node.state.rule.names
         self.capabilities = Capability.HANDS_OVER.value if node.learner.cues else 0
         self.capabilities |= node.masses.capabilities
         node.rpc.riders.append(WeightingRider(node))
@@ -60,6 +59,11 @@ class GossipMode:
         if node.status is not None:
             loops["sketches"] = node.status.sketch
         self.loops: Mapping[str, Routine] = loops
+
+    @property
+    def update_rule(self) -> list[str]:
+        """See `Mode`."""
+        return self._node.state.rule.names
 
     @property
     def _run(self) -> Run | None:

@@ -24,7 +24,6 @@ class Mode(Protocol):
         capabilities: the bits that the node announces for this mode.
         handlers: answer the requests that only this mode knows.
         loops: run beside `train` for as long as the node does, by the names of their tasks.
-        update_rule: names the stages that an update goes through.
         takes_exchanges: whether peers may mix their models with this node's.
         spending: schedules the steps of a private node; None without privacy.
     """
@@ -32,9 +31,12 @@ class Mode(Protocol):
     capabilities: int
     handlers: Handlers
     loops: Mapping[str, Routine]
-    update_rule: list[str]
     takes_exchanges: bool
     spending: Spending | None
+
+    @property
+    def update_rule(self) -> list[str]:
+        """Names the stages that an update goes through."""
 
     async def train(self) -> None:
         """Train until cancelled.

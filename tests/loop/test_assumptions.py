@@ -409,6 +409,7 @@ def test_by_default_a_game_gossips_without_momentum(loops, turns, beta, train, m
                 for name in turn:
                     optimizers[name].step()
                 swarm.step()
+            assert ("momentum" in swarm.status()["update_rule"]) == (momentum > 0)
         assert not players["a"]._post_accumulate_grad_hooks
         return swarm._state.rule.factors.beta
 

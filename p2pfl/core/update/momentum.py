@@ -240,11 +240,15 @@ class Momentum(Stage):
     ) -> None:
         self.estimate = estimate
         self.delay = delay
-        self.is_on = estimate.beta > 0
         self._beta_among = beta_among
         self._is_plain_sgd = is_plain_sgd
         self.mixed_weight = self._peers_steps = 0.0
         self.ignore_mixes(0)
+
+    @property
+    def is_on(self) -> bool:
+        """Whether it acts beside a peer; a loop can turn out to be a game, which has none."""
+        return self._beta_among(2) > 0
 
     def ignore_mixes(self, mixes: int) -> None:
         """Count only the mixes after so many."""
