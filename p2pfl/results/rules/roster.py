@@ -52,9 +52,9 @@ class Roster:
         return sorted(site.name for site in self.sites)
 
     @property
-    def company(self) -> tuple[str, ...]:
+    def company(self) -> tuple[tuple[str, ...], ...]:
         """A value that changes when sites come, go or pause."""
-        return *self.ids, *self.unable, *self.awaited
+        return self.ids, tuple(self.unable), tuple(self.awaited)
 
     def unsigned(self, missing_as: Why) -> tuple[Unsigned, ...]:
         """The sites that a candidate names besides its signers."""

@@ -137,6 +137,21 @@ def test_a_run_gathers_trains_awaits_and_ends_at_a_plateau():
     assert (final.is_complete, final.candidate.ending) == (True, PLATEAU)
 
 
+@pytest.mark.parametrize("away", range(3))
+def test_after_any_site_returns_the_next_seal_waits_until_its_data_are_learnt_again(away):
+    swarm = Swarm(*LISTED)
+    absent, other = swarm.sites[away], swarm.sites[away - 1]
+    swarm.work(10)
+    first = other.seals.best
+    swarm.stop(absent)
+    swarm.work(20)
+    swarm.restart(absent)
+    swarm.work(1)
+    assert other.seals.best == first
+    swarm.work(10)
+    assert other.seals.best != first
+
+
 def test_the_plateau_comes_when_it_was_expected():
     swarm = Swarm(*LISTED)
     north = swarm.sites[0]
