@@ -192,7 +192,9 @@ def join(
                 weights, as_list(optimizer), learner.schedule, lambda: members == 1
             )
             learner.moments = shared_moments(learner.contract.optimizers, weights)
-            learner.training_bytes = sum(map(training_bytes, share.optimizers))
+            learner.training_bytes = sum(
+                training_bytes(one, is_saved=False) for one in share.optimizers
+            )
             names = [entry.name for entry in weights.layout.entries]
             learner.describe = Blueprint(given, names, processor).entries
             return learner

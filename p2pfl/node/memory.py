@@ -4,6 +4,7 @@ Most of it appears only once the node mixes, so a trial alone proves nothing. No
 - large models that are written once, where they live in files (`Scratch`): the evaluated, shown,
   shared, best and sealed ones, a seal's candidates, and the target of a rollback;
 - a model that is downloaded to catch up, or read from the disk, for a moment;
+- the copies of an accelerator's moments that checkpoints need;
 - what the node cannot know: the activations of a batch, what a loader's workers allocate, a loader
   that is made after the start, and the moments of an optimizer that it was not given.
 
@@ -79,16 +80,16 @@ def _of_training(config: DeviceConfig, learner: Learner) -> Iterator[Held]:
         yield Held("the delta", 1, "until it is added; in a loop, always")
     if is_in_place or (learner.is_lean and not learner.is_loop):
         yield Held("the base, from which steps start", 1, "always")
+        yield Held("flows that it has taken in", learns * width, "until the update", _NO_MOMENTUM)
     else:
         yield Held("the start of the steps", 1, "always")
         yield Held("the base", learns, "from the first mix", _NO_MOMENTUM)
-    if learns and is_in_place and learner.is_loop:  # a task has them only after a long pause
-        yield Held("flows that the base has taken in", width, "until the update", _NO_MOMENTUM)
+    if learner.is_loop:  # without it, the estimate is 8 % too low in benchmarks/memory.py
+        yield Held("freed blocks that the allocator keeps", 0.5, "from the first flow")
     if config.momentum:
         yield Held("momentum", width, "from the first mix", _NO_MOMENTUM)
     if config.corrects_drift:
         yield Held("the drift correction", width, "from about the fourth cycle", _NO_CORRECTION)
-        yield Held("flows that it ignores", width, "while a peer starts or rests", _NO_CORRECTION)
 
 
 def needed_bytes(config: DeviceConfig, learner: Learner, *, has_files: bool) -> int:

@@ -41,6 +41,15 @@ def test_a_loop_in_16_bits_needs_more_since_it_cannot_lend_its_model(needed_copi
     assert needed_copies(torch.optim.SGD, torch.bfloat16) > needed_copies(torch.optim.SGD)
 
 
+@pytest.mark.parametrize(("options", "copies"), [({}, 1 + 4), ({"members": 2, "steps": 9}, 1)])
+def test_moments_in_bfloat16_count_again_where_checkpoints_copy_them(
+    needed_copies, options, copies
+):
+    kinds = torch.optim.Adam, torch.optim.SGD
+    adam, sgd = (needed_copies(one, torch.bfloat16, **options) for one in kinds)
+    assert adam == pytest.approx(sgd + copies, abs=0.05)
+
+
 def test_a_loop_has_gradients_even_if_it_shows_no_optimizer(needed_copies):
     assert needed_copies(None) == needed_copies(torch.optim.SGD)
 

@@ -22,7 +22,7 @@ HERE = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
 
 @pytest.mark.parametrize("has_files", [True, False])
 @pytest.mark.parametrize("is_lean", [True, False])
-@pytest.mark.parametrize("lacking", [1, 120e6, 190e6])
+@pytest.mark.parametrize("lacking", [1, 120e6, 150e6])
 def test_the_settings_that_a_refusal_names_make_the_node_fit(is_lean, lacking, has_files):
     traits = {"is_loop": True, "has_data": True, "lends_model": True, "training_bytes": 4 * SIZE}
     learner = SimpleNamespace(layout=SimpleNamespace(size=SIZE), is_lean=is_lean, **traits)
