@@ -4,15 +4,14 @@ The control variate of ProxSkip (Mishchenko, Malinovsky, Stich, Richtárik, ICML
 arXiv:2202.09357), learnt from a node's flows F. Each local step subtracts eta c; after a cycle,
 
     c -= rate GAIN p F / (eta K)
-    c *= min(|u| / |c|, 1 - rate LEAK)       in each block of values
+    c *= clamp(min(|u| / |c|, 2 c.u / c.c), 0, 1 - rate LEAK)       in each block of values
 
 where u is what the user's steps alone have moved the weights, divided by eta K.
 
-- The second line keeps c no longer than the user's own steps, so a jump, a rare flow or a departure
-  cannot wind it up. Its direction is free: corrections cancel in the swarm only while none is cut,
-  and keeping c along u would cost over a point in the race's fleet `skew`.
-- In a pair, or alone, only the part of u along c counts, so c just takes steps back. With a free c,
-  two loops can end over a point below plain averaging (`test_disjoint_loops.py`).
+- The second line shortens c until neither c nor the corrected step u - c is longer than u. So a
+  jump, a rare flow or a departure cannot wind it up. A c that may lengthen steps makes long runs
+  swing, and costs a point in the race's fleet `wifi`. A tighter bound learns less under churn,
+  since corrections cancel in the swarm only while none is cut.
 - Both ends must learn from a flow, or the data of the one that does would count less. A cycle that
   had any other flow teaches nothing.
 - eta is that of the highest level (`schedule.py`), so both ends divide alike, and never by little.
@@ -114,7 +113,6 @@ class DriftCorrection(Stage):
         self.pace = Pace()
         self._size = size
         self._rate = 1.0
-        self._is_pair = True
         self.reset()
         self.term = term
 
@@ -127,7 +125,6 @@ class DriftCorrection(Stage):
         """Choose the rate."""
         nodes = min(1 + len(swarm.trainers), _LEAST_RATE_NODES)
         self._rate = min(FULL_RATE_NODES / nodes, 1)
-        self._is_pair = nodes <= 2
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """Measure the pace."""
@@ -165,7 +162,7 @@ class DriftCorrection(Stage):
                 return None
             self.term = zeros(self._size, is_halved=self._is_halved)
         gain = self._rate * GAIN * self.pace.relative / rates if learns else 0.0
-        return CorrectionUpdate(self.term, gain, 1 - self._rate * LEAK, self._is_pair)
+        return CorrectionUpdate(self.term, gain, 1 - self._rate * LEAK)
 
 
 class CorrectionUpdate(NamedTuple):
@@ -174,7 +171,6 @@ class CorrectionUpdate(NamedTuple):
     term: Estimate
     gain: float
     kept: float
-    is_pair: bool
 
     def learn(self, at: slice, flow: Vector, own: Vector) -> Vector:
         """Return a chunk of the new c, which the caller stores; `flow` is overwritten.
@@ -187,10 +183,8 @@ class CorrectionUpdate(NamedTuple):
         term -= flow
         squares = _block_products(term, term)
         with np.errstate(all="ignore"):
-            if self.is_pair:
-                share = _block_products(term, own) / squares
-            else:
-                share = np.sqrt(_block_products(own, own) / squares)
+            as_long_as_steps = np.sqrt(_block_products(own, own) / squares)
+            share = np.minimum(as_long_as_steps, 2 * _block_products(term, own) / squares)
         share[squares <= _NEGLIGIBLE] = 0
         _scale_blocks(term, np.fmin(np.fmax(share, 0), self.kept))
         return term
