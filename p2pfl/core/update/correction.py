@@ -12,13 +12,15 @@ where u is what the user's steps alone have moved the weights, divided by eta K.
   jump, a rare flow or a departure cannot wind it up. A c that may lengthen steps makes long runs
   swing, and costs a point in the race's fleet `wifi`. A tighter bound learns less under churn,
   since corrections cancel in the swarm only while none is cut.
+- In a pair, or alone, the 2 is a 1, so c just takes steps back. Two real loops with disjoint
+  classes then end a point higher, and swing less (`two_machines.py`).
 - Both ends must learn from a flow, or the data of the one that does would count less. A cycle that
   had any other flow teaches nothing.
 - eta is that of the highest level (`schedule.py`), so both ends divide alike, and never by little.
 - The rate falls from 1 as the swarm grows. So does 1 - beta, and momentum amplifies c like
   any other part of a step: at the full rate the two overshoot together.
 - p is the node's pace relative to its fastest peer. A slow node corrects less and so yields less:
-  at a tenth of the speed, one of two counts 0.36, and not 0.09.
+  at a tenth of the speed, one of two counts 0.35, and not 0.09.
 """
 
 from __future__ import annotations
@@ -113,6 +115,7 @@ class DriftCorrection(Stage):
         self.pace = Pace()
         self._size = size
         self._rate = 1.0
+        self._is_pair = True
         self.reset()
         self.term = term
 
@@ -125,6 +128,7 @@ class DriftCorrection(Stage):
         """Choose the rate."""
         nodes = min(1 + len(swarm.trainers), _LEAST_RATE_NODES)
         self._rate = min(FULL_RATE_NODES / nodes, 1)
+        self._is_pair = nodes <= 2
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """Measure the pace."""
@@ -162,7 +166,7 @@ class DriftCorrection(Stage):
                 return None
             self.term = zeros(self._size, is_halved=self._is_halved)
         gain = self._rate * GAIN * self.pace.relative / rates if learns else 0.0
-        return CorrectionUpdate(self.term, gain, 1 - self._rate * LEAK)
+        return CorrectionUpdate(self.term, gain, 1 - self._rate * LEAK, self._is_pair)
 
 
 class CorrectionUpdate(NamedTuple):
@@ -171,6 +175,7 @@ class CorrectionUpdate(NamedTuple):
     term: Estimate
     gain: float
     kept: float
+    is_pair: bool
 
     def learn(self, at: slice, flow: Vector, own: Vector) -> Vector:
         """Return a chunk of the new c, which the caller stores; `flow` is overwritten.
@@ -183,8 +188,9 @@ class CorrectionUpdate(NamedTuple):
         term -= flow
         squares = _block_products(term, term)
         with np.errstate(all="ignore"):
-            as_long_as_steps = np.sqrt(_block_products(own, own) / squares)
-            share = np.minimum(as_long_as_steps, 2 * _block_products(term, own) / squares)
+            share = _block_products(term, own) / squares
+            if not self.is_pair:
+                share = np.minimum(2 * share, np.sqrt(_block_products(own, own) / squares))
         share[squares <= _NEGLIGIBLE] = 0
         _scale_blocks(term, np.fmin(np.fmax(share, 0), self.kept))
         return term

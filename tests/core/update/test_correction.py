@@ -107,12 +107,13 @@ def test_a_jump_makes_it_take_back_the_steps_and_no_more():
     np.testing.assert_allclose(ETA * STEPS * state.correction.term, -FLOW, atol=1e-5)
 
 
-def under_random_flows(seed, beta, is_halved, trained):
+def under_random_flows(seed, beta, is_halved, trained, nodes=2):
     """Yield the state and u after each cycle; steps and flows have very unequal sizes."""
     rng = np.random.default_rng(seed)
     state = correcting(beta=beta)
     state.momentum.is_halved = is_halved
     state.rule.correction = DriftCorrection(SIZE, is_halved=is_halved)
+    state.correction.adjust(Factors(), SwarmView(dict.fromkeys(range(nodes - 1))))
     for cycle in range(30):
         own, flow = (rng.normal(size=(2, SIZE)) + np.array([[1], [-1]])) * 10 ** rng.uniform(
             -1, 1, (2, 1)
@@ -135,10 +136,22 @@ def block_norms(values):
 @pytest.mark.parametrize("seed", range(5))
 def test_neither_the_correction_nor_a_corrected_step_is_longer_than_the_step(seed, beta, is_halved):
     shares, left = [], []
-    for state, u in under_random_flows(seed, beta, is_halved, lambda _: 1):
+    for state, u in under_random_flows(seed, beta, is_halved, lambda _: 1, nodes=3):
         shares.append(block_norms(state.correction.term[:]) / block_norms(u))
         left.append(block_norms(u - state.correction.term[:]) / block_norms(u))
     assert np.max([shares, left]) <= 1 + (2**-8 if is_halved else 1e-6), "up to the rounding of c"
+    assert np.min(left) < 0.9, "it does correct"
+
+
+@pytest.mark.parametrize("is_halved", [False, True])
+@pytest.mark.parametrize("beta", [0.0, 0.9])
+@pytest.mark.parametrize("seed", range(5))
+def test_in_a_pair_it_lengthens_the_steps_in_no_block(seed, beta, is_halved):
+    left = [
+        block_norms(u - state.correction.term[:]) / block_norms(u)
+        for state, u in under_random_flows(seed, beta, is_halved, lambda _: 1)
+    ]
+    assert np.max(left) <= 1 + 1e-6
     assert np.min(left) < 0.9, "it does correct"
 
 
