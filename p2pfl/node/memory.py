@@ -23,7 +23,6 @@ from p2pfl.ports import Learner
 from p2pfl.support.units import size_text
 
 _PARTS_IN_FLIGHT = 3
-_AN_EXCHANGE = "an exchange"
 _COPIES_AT_START = 3
 """The model, x and the base."""
 _SAVINGS = _NO_KEPT_MODELS, _NO_CORRECTION, _NO_MOMENTUM = (
@@ -55,7 +54,7 @@ def holdings(config: DeviceConfig, learner: Learner, *, has_files: bool) -> Iter
     yield Held("the weights x", 1, "always")
     training = learner.training_bytes / (4 * size) or float(learner.lends_model)
     yield Held("gradients and moments", training, "from the first step")
-    yield Held("requests and replies", _PARTS_IN_FLIGHT * part, _AN_EXCHANGE)
+    yield Held("requests and replies", _PARTS_IN_FLIGHT * part, "an exchange")
     if learner.is_loop and config.stop.members:
         yield Held("all members' updates", 2 * config.stop.members / 7, "two rounds")
         yield Held("the model to fall back on", 1, "while a member is absent")
@@ -106,11 +105,10 @@ def forked_bytes(config: DeviceConfig, learner: Learner, *, is_forked_once: bool
     Args:
         is_forked_once: they persist from before the first step, when little is allocated.
     """
+    model_bytes = 4 * learner.layout.size
     if is_forked_once:
-        return 4 * learner.layout.size * _COPIES_AT_START
-    held = holdings(config, learner, has_files=True)
-    copies = 1 + sum(one.copies for one in held if one.lifetime != _AN_EXCHANGE)  # with the model
-    return round(4 * learner.layout.size * copies)
+        return model_bytes * _COPIES_AT_START
+    return model_bytes + needed_bytes(config, learner, has_files=True)
 
 
 def check_memory(
