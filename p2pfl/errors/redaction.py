@@ -23,6 +23,8 @@ _WHOLE_KEY = re.compile(rf"(?i){_PREFIX}(?:[{_DASH}\s]{{0,8}}[0-9a-z]{{4}}){{8}}
 _NODE_KEY = re.compile(r"MC4CAQAwBQYDK2Vw[\w+/=]*")
 """The line of an Ed25519 private key in a PEM file."""
 _PASSWORD = re.compile(r"(?<=://)([^\s/:@]{0,200}):[^\s/]{1,200}@")
+_LOGIN_HEADER = re.compile(r"(?i)(authorization\W{1,6}b?\W?(?:basic|bearer) )[\w+/=.~-]+")
+"""The `repr` of an HTTP library's error has the headers of its request."""
 
 
 def redacted(text: str) -> str:
@@ -30,6 +32,7 @@ def redacted(text: str) -> str:
     text = _KEY.sub(r"\g<prefix>-[hidden]", text)
     text = _PART_OF_KEY.sub("[hidden]", text)
     text = _NODE_KEY.sub("[hidden]", text)
+    text = _LOGIN_HEADER.sub(r"\1[hidden]", text)
     return _PASSWORD.sub(r"\1:[hidden]@", text)
 
 

@@ -55,6 +55,18 @@ def test_the_password_of_a_url_is_hidden():
     assert redacted("http://anna:p@ss@proxy:80/") == "http://anna:[hidden]@proxy:80/"
 
 
+@pytest.mark.parametrize(
+    "header",
+    [
+        "Proxy-Authorization: Basic {}",
+        "<CIMultiDictProxy('Proxy-Authorization': 'Basic {}')>",
+        "(b'authorization', b'Bearer {}')",
+    ],
+)
+def test_the_login_in_a_header_is_hidden(header):
+    assert redacted(header.format("YW5uYTptYWRlLXVw+/==")) == header.format("[hidden]")
+
+
 @pytest.fixture
 def run(capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)

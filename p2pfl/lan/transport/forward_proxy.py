@@ -304,10 +304,12 @@ class ProxyConnector(aiohttp.TCPConnector):
         try:
             async with asyncio.timeout(TUNNEL_S):
                 try:
-                    return await asyncio.shield(opening)
+                    # From Python 3.14 on, `shield` logs a late error, which holds the password.
+                    await asyncio.wait([opening])
                 except asyncio.CancelledError:
                     self._abandon(target, opening)
                     raise
+            return opening.result()
         except (aiohttp.ClientError, OSError) as error:
             raise ProxyError(proxy.explain(error, target)) from None
 

@@ -149,6 +149,22 @@ async def test_a_tunnel_that_opens_too_late_for_its_request_serves_the_next():
     assert proxy.asked == [HUB]
 
 
+async def test_a_tunnel_that_fails_too_late_for_its_request_logs_nothing(caplog):
+    gate = asyncio.Event()
+    with closed_port() as gone:
+        async with (
+            ConnectProxy({HUB: gone}, LOGIN, gate=gate).serving() as proxy,
+            anna_behind(f"http://{LOGIN}@{proxy.address}") as anna,
+        ):
+            async with asyncio.TaskGroup() as tasks:
+                first = tasks.create_task(anna.request(HUB, probe_from(ANNA)))
+                await come_true(lambda: proxy.asked)
+                first.cancel()
+            gate.set()
+            await come_true(lambda: not anna._outgoing._opening)
+    assert caplog.text == ""
+
+
 async def test_a_success_other_than_200_is_not_called_a_refusal():
     async with (
         keyed(member("boris")) as hub,
