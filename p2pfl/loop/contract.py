@@ -111,6 +111,7 @@ class Contract:
         """
         self._follow_parameters()
         self._refuse_schedule_free()
+        self._masters.copy_in(self._shared)
         if self._moves is not None:
             self._moves.look()
         if is_step:
@@ -203,6 +204,8 @@ class Contract:
 
     def before_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
+        if self._masters.places:
+            self._masters.mark(self._shared, self.places(optimizer))
 
     def after_step(self, optimizer: Any) -> None:
         """See `StepListener`."""

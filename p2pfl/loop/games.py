@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 _GAME_BETA = 0.5
@@ -36,6 +37,8 @@ class GameWatch:
             return
         betas = [group.get("betas", (None,))[0] for group in optimizer.param_groups]
         self.is_game = all(beta is not None and beta <= _GAME_BETA for beta in betas)
+        if torch._C._current_graph_task_id() >= 0:
+            return  # steps within one backward pass, as taken to save memory, are no turns
         self._turn.add(frozenset(places))
         if len(self._turn) > 1 and self._hooks is None:
             self._hooks = ExitStack()

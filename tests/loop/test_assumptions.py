@@ -42,19 +42,54 @@ def rates(run):
 # --- what trains is what was joined -------------------------------------------------------------
 
 
-def with_masters(run):
+def with_masters(run, *, copies_late=False):
     pairs = [(one, one.detach().double()) for one in run.model.parameters()]
     run.optimizer = torch.optim.Adam([master for _, master in pairs], RATE)
 
+    def copy_in():
+        for one, master in pairs:
+            one.data.copy_(master)
+
     def step():
+        if copies_late:
+            copy_in()
         run.backward()
         for one, master in pairs:
             master.grad = one.grad.double()
         run.optimizer.step()
-        for one, master in pairs:
-            one.data.copy_(master)
+        if not copies_late:
+            copy_in()
 
     run.step = step
+
+
+def with_masters_copied_late(run):
+    with_masters(run, copies_late=True)
+
+
+MASTERS = [with_masters, with_masters_copied_late]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("habit", MASTERS)
+@virtually
+def test_the_master_weights_of_a_lone_loop_are_those_of_a_plain_one(loops, habit, dtype):
+    def masters(*, joins):
+        run = Run()
+        run.model.to(dtype)
+        habit(run)
+        (alone(loops, run) if joins else run).train(30)
+        return nn.utils.parameters_to_vector(run.optimizer.param_groups[0]["params"])
+
+    assert torch.equal(masters(joins=True), masters(joins=False))
+
+
+@virtually
+def test_master_weights_do_not_overwrite_what_the_program_has_written_after_its_step(loops):
+    with_masters(run := Run())
+    habits.clamps(run)
+    alone(loops, run).train(5)
+    assert run.model[0].weight.abs().max().item() == pytest.approx(0.8)
 
 
 def prunes_for_a_while(run):
@@ -72,14 +107,14 @@ def unfreezes(run):
 
 
 @both_modes
-@pytest.mark.parametrize("habit", [with_masters, prunes_for_a_while, unfreezes])
+@pytest.mark.parametrize("habit", [*MASTERS, prunes_for_a_while, unfreezes])
 def test_each_member_learns_the_items_of_the_other(loops, caplog, options, habit):
     def program(items):
         run = Run(items)
-        if habit is with_masters:
+        if habit in MASTERS:
             habit(run)
         with run.join(**options):
-            run.train(100) if habit is with_masters else habit(run)
+            run.train(100) if habit in MASTERS else habit(run)
         return run.accuracy()
 
     assert min(loops.together(a=partial(program, ITEMS[:12]), b=partial(program, ITEMS[12:]))) > 0.9
@@ -414,6 +449,18 @@ def test_by_default_a_game_gossips_without_momentum(loops, turns, beta, train, m
         return swarm._state.rule.factors.beta
 
     assert loops.together(a=program, b=program) == [momentum] * 2
+
+
+@virtually
+def test_optimizers_that_step_within_the_backward_pass_play_no_game(loops):
+    run = Run()
+    own = {one: torch.optim.Adam([one], RATE) for one in run.model.parameters()}
+    for parameter in own:
+        parameter.register_post_accumulate_grad_hook(lambda one: own[one].step())
+    run.optimizer, run.step = list(own.values()), run.backward
+    alone(loops, run).train(10)
+    run.swarm.sync()
+    assert "momentum" in run.swarm.status()["update_rule"]
 
 
 # --- all members mean the same run --------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -38,12 +38,30 @@ class MasterWeights:
         is_certain = any(one.numel() and one.min() < one.max() for one, _ in pairs)
         self._pairs = pairs if is_certain else []
         self.places = {id(master): place for master, place in self._pairs}
+        self._sums: dict[int, Tensor] = {}
+        self.mark(shared, self.places.values())
+
+    def mark(self, shared: Sequence[Tensor], places: Collection[int]) -> None:
+        """Note the parameters at these places, so that `copy_in` can tell who has written since."""
+        paired = set(self.places.values()).intersection(places)
+        self._sums |= {at: shared[at].detach().sum(dtype=torch.float32) for at in paired}
+
+    def copy_in(self, shared: Sequence[Tensor]) -> None:
+        """Put the masters into the parameters that the program has not written since their `mark`.
+
+        It may copy them only after `swarm.step()`, and `follow` would then undo their step.
+        """
+        for master, place in self._pairs:
+            theirs = shared[place].data
+            is_stale = theirs.sum(dtype=torch.float32) == self._sums[place].to(theirs.device)
+            theirs.copy_(master.detach().to(theirs).where(is_stale, theirs))
 
     def follow(self, shared: Sequence[Tensor]) -> None:
         """Take what the node has written; a value that it has left alone keeps its low bits."""
         for master, place in self._pairs:
             ours, theirs = master.detach(), shared[place].detach().to(master.device)
             ours.copy_(ours.where(ours.to(theirs.dtype) == theirs, theirs))
+        self.mark(shared, self.places.values())
 
 
 def is_schedule_free(optimizer: Any) -> bool:
