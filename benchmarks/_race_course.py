@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -75,6 +76,27 @@ class Sample(NamedTuple):
     seconds: float
     sent_bytes: float
     accuracy: float
+
+
+class Figures(NamedTuple):
+    """The cost of reaching the target, which may be infinite; the accuracy of the last fifth."""
+
+    seconds: float
+    megabytes: float
+    final: float
+
+
+def figures(curve: list[Sample], target: float) -> Figures:
+    """The target counts as reached when the mean of three samples reaches it."""
+    seconds, sent, accuracy = np.array(curve).T
+    final = float(accuracy[-SAMPLES // 5 :].mean())
+    smooth = np.convolve(np.pad(accuracy, 1, "edge"), np.full(3, 1 / 3), "valid")
+    if smooth.max() < target:
+        return Figures(math.inf, math.inf, final)
+    first = int(np.argmax(smooth >= target))
+    around = slice(max(first - 1, 0), first + 1)
+    costs = (np.interp(target, smooth[around], cost[around]) for cost in (seconds, sent / 1e6))
+    return Figures(*map(float, costs), final)
 
 
 @dataclass(frozen=True)

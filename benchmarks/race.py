@@ -24,13 +24,13 @@ from collections import defaultdict
 from itertools import product
 from pathlib import Path
 from statistics import fmean, median
-from typing import Any, NamedTuple
+from typing import Any
 
 import _race_loops
 import _race_references
 import _race_swarm
 import numpy as np
-from _race_course import DEBIAN_DATA, FLEETS, SAMPLES, Course, Sample
+from _race_course import DEBIAN_DATA, FLEETS, SAMPLES, Course, Figures, Sample, figures
 from _race_work import FORTUNES, TOPICS
 from _report import progress, table
 
@@ -48,27 +48,6 @@ SETTINGS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
 Settings = dict[str, float]
 Curves = dict[str, list[list[Sample]]]
 """One fleet's curves by their names, one for each seed."""
-
-
-class Figures(NamedTuple):
-    """The cost of reaching the target, which may be infinite; the accuracy of the last fifth."""
-
-    seconds: float
-    megabytes: float
-    final: float
-
-
-def figures(curve: list[Sample], target: float) -> Figures:
-    """The target counts as reached when the mean of three samples reaches it."""
-    seconds, sent, accuracy = np.array(curve).T
-    final = float(accuracy[-SAMPLES // 5 :].mean())
-    smooth = np.convolve(np.pad(accuracy, 1, "edge"), np.full(3, 1 / 3), "valid")
-    if smooth.max() < target:
-        return Figures(math.inf, math.inf, final)
-    first = int(np.argmax(smooth >= target))
-    around = slice(max(first - 1, 0), first + 1)
-    costs = (np.interp(target, smooth[around], cost[around]) for cost in (seconds, sent / 1e6))
-    return Figures(*map(float, costs), final)
 
 
 def run(

@@ -1,4 +1,4 @@
-"""The learner of `optimizer.py`: AdamW as torch has it, in numpy, which is faster at this size."""
+"""A learner of the board: AdamW as torch has it, in numpy, which is faster at this size."""
 
 from __future__ import annotations
 

@@ -1,0 +1,151 @@
+"""The cases of the board. They also run on the package of an earlier commit, from 0.8 on."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import _race_swarm
+import numpy as np
+from _race_course import DEBIAN_DATA, FLEETS, Course, Sample, figures
+from _results import Figures, join_options
+
+from p2pfl import NodeConfig
+from p2pfl.config.configuring import from_mapping
+from p2pfl.scenario.load import load
+from p2pfl.scenario.play import play
+
+Case = Callable[[int, Sequence[str]], Figures]
+"""Runs with a seed, and with further keys of the nodes' configuration."""
+
+_RACE_SETTINGS = tomllib.loads(Path(__file__).with_name("race.toml").read_text())
+_DIGITS_SCENARIO = """
+nodes = 5
+task = {{ name = "{task}", partition = "classes:2" }}
+duration.seconds = 8
+node = {{ checkpoint_every_s = 1, train.evaluate_every_s = 100 }}
+measure.samples = 25
+"""
+_DIGITS_TASK = """
+from _board_adamw import AdamW
+from p2pfl.learning import datasets
+from p2pfl.learning.numpy_learner import MLP
+
+batch_size = 16
+train_data = lambda: datasets.digits().train
+test_data = lambda: datasets.digits().test
+model = lambda: MLP(64, 32, 10)
+"""
+_OPTIMIZERS = {"adamw": "learner = AdamW", "sgd": "learning_rate = 0.1"}
+
+
+class CannotRunError(Exception):
+    """The package under test lacks what a case needs."""
+
+
+def _scenario(name: str, seed: int, keys: Sequence[str]) -> Figures:
+    trace = play(load(name, keys, seed, allow_code=True))
+    if trace.deaths:
+        raise RuntimeError(f"nodes have exited unexpectedly: {trace.deaths}")
+    late = trace.times >= trace.times[-1] / 2
+    return {
+        "accuracy": 100 * float(np.nanmean(trace.accuracy[late])),
+        "early accuracy": 100 * float(np.nanmean(trace.accuracy[~late])),
+        "MB": float(np.nansum(trace.sent[-1])) / 1e6,
+    }
+
+
+def _digits(optimizer: str, *changes: str) -> Case:
+    """A task file: five nodes have two classes of digits each, and train a perceptron."""
+
+    def run(seed: int, keys: Sequence[str]) -> Figures:
+        with TemporaryDirectory() as folder:
+            task, path = Path(folder, f"digits_{optimizer}.py"), Path(folder, "skewed.toml")
+            task.write_text(_DIGITS_TASK + _OPTIMIZERS[optimizer])
+            path.write_text(_DIGITS_SCENARIO.format(task=task.name))
+            return _scenario(str(path), seed, [*changes, *keys])
+
+    return run
+
+
+def _table(seed: int, keys: Sequence[str]) -> Figures:
+    return _scenario("clinics", seed, ["measure.alone=false", "measure.samples=20", *keys])
+
+
+def _course(fleet: str, seed: int, **changes: Any) -> Course:
+    rate = _RACE_SETTINGS[fleet]["p2pfl"]["learning_rate"]
+    return Course(FLEETS[fleet]._replace(**changes), seed, rate, DEBIAN_DATA)
+
+
+def _of_curve(course: Course, curve: list[Sample]) -> Figures:
+    found = figures(curve, course.fleet.target)
+    return {
+        "accuracy": 100 * found.final,
+        "early accuracy": 100 * fmean(one.accuracy for one in curve[: len(curve) // 2]),
+        "seconds": found.seconds,
+        "MB to target": found.megabytes,
+        "MB": curve[-1].sent_bytes / 1e6,
+    }
+
+
+def _tasks_on(course: Course, keys: Sequence[str]) -> Figures:
+    world = _race_swarm.world_of(course, from_mapping(join_options(keys), NodeConfig))
+    curves = _race_swarm.play(course, world, {"result": _race_swarm.VIEWS["p2pfl"]})
+    return _of_curve(course, curves["result"])
+
+
+def _race(fleet: str, **changes: Any) -> Case:
+    """A fleet of `race.py`, made shorter or smaller."""
+    return lambda seed, keys: _tasks_on(_course(fleet, seed, **changes), keys)
+
+
+def _short_schedule(seed: int, keys: Sequence[str]) -> Figures:
+    """The cosine schedule of one of two devices ends after a quarter of the run."""
+    course = _course("lan", seed, devices=2, seconds=12, has_cosine=True)
+    course.devices[0].learner.seconds = 3
+    return _tasks_on(course, keys)
+
+
+_sgd = partial(_digits, "sgd", "train.steps_max=5")
+_ON_OFF = "churn={mode='on-off', offline=0.3, session_s=2}"
+
+USUAL: dict[str, Case] = {
+    "spread": _race("spread", seconds=6, devices=6),
+    "churn": _race("churn", seconds=20, devices=8, session_s=5),
+    "thin-line": _race("wifi", seconds=12, devices=6),
+    "disjoint-adamw": _digits("adamw"),
+    "disjoint-sgd": _sgd(),
+    "crashes": _digits("adamw", _ON_OFF),
+    "split": _sgd("faults.events=[{at=2, until=6, partition=0.4}]"),
+    "round-trips": _sgd("duration.seconds=14", "network.latency_s=0.3"),
+    "table": _table,
+}
+RARE: dict[str, Case] = {
+    "spread-16": _race("spread", seconds=8),
+    "churn-16": _race("churn", seconds=30),
+    "lan": _race("lan", seconds=3),
+    "short-schedule": _short_schedule,
+    "sleep": _digits("sgd", _ON_OFF, "churn.state=kept"),
+    "slow-nodes": _digits("adamw", "compute={distribution='factors', factors=[1, 10]}"),
+    "parts": _sgd("gossip.codec=near", "gossip.part=0.1"),
+    "departure": _sgd(
+        "task.partition=dirichlet:0.1",
+        "duration.seconds=16",
+        "churn.events=[{at=3, kill=['n1-n2']}]",
+    ),
+    "long-split": _digits(
+        "sgd", "duration.seconds=12", "faults.events=[{at=1, until=7, partition=0.4}]"
+    ),
+    "long-round-trips": _sgd(
+        "nodes=10", "duration.seconds=180", "network.latency_s=0.5", "checkpoint_every_s=100"
+    ),
+    "jitter": _sgd("network.latency_s=0.05", "network.latency_sigma=1.5"),
+    "unequal-rows": _sgd("task.partition=quantity:0.3"),
+}
+"""These are dear, or provoke what one rule is for. They run only when they are named."""
+CASES = USUAL | RARE

@@ -1,0 +1,55 @@
+"""The rules of learning that the board can switch off. A deleted rule loses its line here."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+
+@dataclass(frozen=True)
+class Switch:
+    """Keys of a node's configuration as `KEY=VALUE`, and values for names in the code."""
+
+    keys: tuple[str, ...] = ()
+    names: Mapping[str, Any] = field(default_factory=dict)
+
+    def __add__(self, other: Switch) -> Switch:
+        return Switch(self.keys + other.keys, {**self.names, **other.names})
+
+
+def _train(*keys: str) -> Switch:
+    return Switch(tuple(f"train.{key}" for key in keys))
+
+
+def _core(name: str, value: Any) -> Switch:
+    return Switch(names={f"p2pfl.core.{name}": value})
+
+
+def _full_weight(staleness: float, *, weight: float, **_: float) -> float:
+    return weight
+
+
+RULES = {
+    "stages": _train("momentum=0"),
+    "momentum": _train(
+        "momentum=0", "drift_correction=true", "share_moments=true", "share_schedule=true"
+    ),
+    "correction": _train("drift_correction=false"),
+    "shared-moments": _train("share_moments=false"),
+    "shared-schedule": _train("share_schedule=false"),
+    "masses": _train("weighting=equal"),
+    "beta-by-size": _train("momentum=0.9"),
+    "lower-beta": _core("update.delay.DAMPING", 0.0),
+    "gate": _core("update.delay.Delay.is_between_flows", True),
+    "bridge": _core("update.delay.Delay.is_between_flows", False),
+    "clip": _core("update.momentum.JUMP", math.inf),
+    "fresh-models": _core("update.momentum.FRESH_RATE", 0),
+    "stale-models": _core("update.momentum.FRESH_WEIGHT", 1e-9),
+    "correction-by-size": _core("update.correction.FULL_RATE_NODES", math.inf),
+    "leak": _core("update.correction.LEAK", 0.0),
+    "pace": _core("update.correction.PACE_MIN", 1.0),
+    "mean-pull": _core("exchange.swarm_mean._GAP_STEPS", math.inf),
+    "discount": _core("exchange.weighting.mixing_weight", _full_weight),
+}

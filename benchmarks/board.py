@@ -1,0 +1,194 @@
+"""What a change does to learning: this tree beside another commit, or with a rule switched off.
+
+    python benchmarks/board.py --against main
+    python benchmarks/board.py --without leak clip leak+clip       each alone, then both
+    python benchmarks/board.py churn split --set gossip.mixing_weight=0.3
+    python benchmarks/board.py --replace p2pfl.core.update.correction.GAIN=0.3
+
+Both sides run the same cases on the same seeds, in virtual time. A difference is this tree's figure
+less the other's, with its standard error over the seeds; a star marks more than two of them. With
+five seeds, chance alone gives one row in nine a star, so confirm a surprise on other seeds.
+
+    accuracy        percent; a script's at its end, else the mean of the last part of the run
+    early accuracy  the mean of the run's first half, which shows the speed of learning
+    loss            of the transformer, on held-out text
+    seconds         to the race's target, or to a script's end
+    MB              sent by all, in the whole run or up to that target
+
+Finished runs are kept, and used again while the code is the same. The package is copied at the
+start, so you may go on editing it. The data are Debian's dataset-fashion-mnist and fortunes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import math
+import multiprocessing
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from pkgutil import resolve_name
+from statistics import fmean
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
+
+from _board_cases import CASES, RARE, USUAL, CannotRunError
+from _board_rules import RULES, Switch
+from _report import finish, progress, table
+from _results import Figures, Results, difference, digest, resumable
+
+import p2pfl
+from p2pfl.config.configuring import parse_override
+from p2pfl.errors import ConfigError
+from p2pfl.learning.simulated.threads import one_thread
+
+ROOT = Path(__file__).resolve().parents[1]
+PACKAGE = "p2pfl", "scenarios", "topologies"
+SEEDS = range(40, 45)
+
+
+def measure(folder: Path, case: str, seed: int, switch: Switch) -> Figures:
+    """Run a case, in a process that has imported the package in `folder`."""
+    assert Path(p2pfl.__file__).is_relative_to(folder), p2pfl.__file__
+    logging.getLogger("p2pfl").setLevel(logging.ERROR)
+    began = time.process_time()
+    with one_thread(), ExitStack() as patches:
+        for name, value in switch.names.items():
+            try:
+                resolve_name(name)
+            except (ImportError, AttributeError, ValueError):
+                raise ConfigError(f"the code has no name '{name}' to replace") from None
+            patches.enter_context(patch(name, value))
+        return CASES[case](seed, switch.keys) | {"cpu_s": time.process_time() - began}
+
+
+class Tree:
+    """A copy of the package, and the process that runs today's cases on it."""
+
+    def __init__(self, folder: Path, worker: ProcessPoolExecutor, results: Results) -> None:
+        self._folder, self._worker, self._results = folder, worker, results
+        cases = [*ROOT.glob("benchmarks/_*.py"), ROOT / "benchmarks/race.toml"]
+        self._code = digest([*folder.rglob("*.py"), *folder.rglob("*.toml"), *cases])
+
+    def run(self, case: str, seed: int, switch: Switch) -> Figures:
+        names = {name: getattr(one, "__name__", one) for name, one in switch.names.items()}
+        run = {"case": case, "seed": seed, "keys": switch.keys, "names": names, "code": self._code}
+        if (found := self._results.find(run)) is None:
+            # the worker is spawned by the first job, and inherits the path of that moment
+            with patch.object(sys, "path", [str(self._folder), *sys.path]):
+                job = self._worker.submit(measure, self._folder, case, seed, switch)
+            self._results.add(run, found := job.result())
+        return found
+
+
+@contextmanager
+def checked_out(commit: str | None, results: Results) -> Iterator[Tree]:
+    """Yield the tree of a commit, or the working tree for None."""
+    spawn = multiprocessing.get_context("spawn")
+    end_at_ctrl_c = signal.signal, (signal.SIGINT, signal.SIG_DFL)
+    with TemporaryDirectory() as folder, ProcessPoolExecutor(1, spawn, *end_at_ctrl_c) as worker:
+        if commit is None:
+            for part in PACKAGE:
+                shutil.copytree(ROOT / part, Path(folder, part))
+        else:
+            archive = Path(folder, "commit.zip")
+            command = ["git", "archive", "-0", "-o", archive, "--end-of-options", commit, *PACKAGE]
+            if subprocess.run(command, cwd=ROOT, capture_output=True).returncode:
+                raise ConfigError(f"git finds no commit '{commit}' of p2pfl in {ROOT}")
+            shutil.unpack_archive(archive, folder)
+        yield Tree(Path(folder), worker, results)
+
+
+def rows_of(case: str, ours: list[Figures], theirs: list[Figures]) -> Iterator[dict[str, Any]]:
+    """Yield a row for each figure; `theirs` is empty if the other side cannot run the case."""
+    for figure in (name for name in ours[0] if name != "cpu_s"):
+        here, there = ([run[figure] for run in runs] for runs in (ours, theirs))
+        gap, error = difference(here, there) if there else (None, None)
+        yield {
+            "case": case,
+            "figure": figure,
+            "this tree": fmean(here),
+            "other": fmean(there) if there else None,
+            "difference": None if gap is None or math.isnan(gap) else round(gap, 3),
+            "error": error and round(error, 3),
+            "clear": "*" if error is not None and abs(gap) > 2 * error else "",
+        }
+
+
+def compare(
+    ours: Tree, other: Tree, switch: Switch, cases: Sequence[str], seeds: Sequence[int]
+) -> tuple[list[dict[str, Any]], list[str]]:
+    """Return the rows of the board, and the notes below it."""
+    rows, notes, cpu_s = [], [], 0.0
+    for case in cases:
+        progress(case)
+        try:
+            theirs = [other.run(case, seed, switch) for seed in seeds]
+        except CannotRunError as lack:
+            theirs = []
+            notes.append(f"The other side cannot run {case}: {lack}.")
+        own = [ours.run(case, seed, Switch()) for seed in seeds]
+        rows += rows_of(case, own, theirs)
+        cpu_s += sum(run["cpu_s"] for run in own + theirs)
+    return rows, [*notes, f"These runs took {cpu_s:.0f} s of CPU."]
+
+
+def switches(options: argparse.Namespace) -> dict[str, Switch]:
+    """Return what is changed on the other side of each comparison, by its title."""
+    common = Switch(tuple(options.set), dict(map(parse_override, options.replace)))
+    title = ", ".join([options.against or "itself", *options.set, *options.replace])
+    found = {}
+    for rules in options.without:
+        if unknown := set(rules.split("+")) - RULES.keys():
+            raise ConfigError(f"no rule '{min(unknown)}', there are {', '.join(RULES)}")
+        found[f"{title} without {rules}"] = sum((RULES[one] for one in rules.split("+")), common)
+    return found or {title: common}
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add, many = parser.add_argument, {"nargs": "+", "action": "extend", "default": []}
+    cases = f"by default {', '.join(USUAL)}; besides {', '.join(RARE)}"
+    add("cases", nargs="*", metavar="CASE", default=list(USUAL), help=cases)
+    add("--against", metavar="COMMIT", help="the other side's code; by default this tree's")
+    add("--without", **many, metavar="RULE", help=", ".join(RULES))
+    add("--set", **many, metavar="KEY=VALUE", help="configure the other side's nodes")
+    add("--replace", **many, metavar="NAME=VALUE", help="a constant in the other side's code")
+    add("--seeds", nargs="+", type=int, default=SEEDS)
+    add("--results", type=Path, default=ROOT / "runs/board.jsonl", help="keeps finished runs")
+    add("--json", action="store_true", help="one JSON object as the last line")
+    options = parser.parse_args()
+    if unknown := set(options.cases) - CASES.keys():
+        parser.error(f"no case '{min(unknown)}', there are {', '.join(CASES)}")
+    if not (options.against or options.without or options.set or options.replace):
+        parser.error("name the other side with --against, --without, --set or --replace")
+    return options
+
+
+def main() -> None:
+    options, boards = parse(), {}
+    results, seeds = Results(options.results), sorted(set(options.seeds))
+    with ExitStack() as trees:
+        ours = other = trees.enter_context(checked_out(None, results))
+        if options.against:
+            other = trees.enter_context(checked_out(options.against, results))
+        for title, switch in switches(options).items():
+            boards[title], notes = compare(ours, other, switch, options.cases, seeds)
+            print(f"This tree against {title}; seeds", *seeds)
+            print(table(boards[title]), *notes, "", sep="\n", flush=True)
+    finish({"boards": boards}, as_json=options.json, packages=["numpy"])
+
+
+if __name__ == "__main__":
+    with resumable():
+        main()
