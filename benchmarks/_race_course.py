@@ -150,6 +150,12 @@ class Course:
         found = [judges[at % _TEST_PARTS].evaluate(x) for at, x in enumerate(models, turn)]
         return float(np.mean([one.accuracy for one in found]))
 
+    def accuracy_of_one(self, model: Vector, turn: int) -> float:
+        """Return one device's part of `accuracy`."""
+        if self.fleet.devices < _TEST_PARTS:
+            return self.accuracy([model], turn)
+        return self._judges[turn % _TEST_PARTS].evaluate(model).accuracy
+
 
 def _sleeps(fleet: Fleet, rng: np.random.Generator) -> list[tuple[float, float]]:
     """Draw exponential sessions and absences; the share `away` of devices begins asleep."""

@@ -6,25 +6,19 @@ The perceptron with plain SGD is a numpy loop with `swarm.mix`, and all else a t
 
 from __future__ import annotations
 
-import sys
+import time
 from collections.abc import Iterator
-from functools import partial
-from pathlib import Path
 from typing import Any
 
-import _race_swarm
 import numpy as np
-from _race_course import Course, Sample
+from _race_course import JITTER, Course, Sample
 from _race_work import Rows
 
-from p2pfl import Node, NodeConfig, Swarm, join
-from p2pfl.core.parameters import Vector
+from p2pfl import Swarm, join, testing
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.numpy_learner import MLP
-
-sys.path.append(str(Path(__file__).parents[1]))
-
-from tests.loop.simulated import run_program
+from p2pfl.scenario.checks import score_curves
+from p2pfl.scenario.spec.selectors import names
 
 NAME = "loops"
 _AS_SIMULATED_TASKS = {"status": {"enabled": False}, "seal": False}
@@ -32,17 +26,32 @@ _AS_SIMULATED_TASKS = {"status": {"enabled": False}, "seal": False}
 
 def run(course: Course, **options: Any) -> dict[str, list[Sample]]:
     """Return the curve of the nodes' results; the options are those of `join`."""
-    world = _race_swarm.world_of(course, NodeConfig())
-    programs = [
-        partial(run_program, world, host, _Program(course, host.place, options).train)
-        for host in world.hosts
+    devices = dict(zip(names(len(course.devices)), course.devices, strict=True))
+    lines = [
+        {"who": name, "up_bytes_per_s": one.bytes_per_s, "down_bytes_per_s": one.bytes_per_s}
+        for name, one in devices.items()
     ]
-    layout = course.devices[0].learner.layout
-
-    def results(nodes: list[Node]) -> list[Vector]:  # a loop's arrays are sorted by name
-        return [layout.flatten(node.layout.views(node.result().weights)) for node in nodes]
-
-    return _race_swarm.play(course, world, {NAME: results}, programs)
+    sleeps = [
+        {"at": begin, "until": end, "pause": name}
+        for name, one in devices.items()
+        for begin, end in one.sleeps
+    ]
+    steps_s = [one.step_s for one in course.devices]
+    nodes = testing.Swarm(
+        lambda rank, _: _Program(course, rank, options).train(),
+        nodes=len(devices),
+        seed=course.seed,
+        compute={"step_s": 1, "distribution": "factors", "factors": steps_s, "jitter": JITTER},
+        network={"latency_s": course.fleet.latency_s, "nodes": lines},
+        faults={"events": sleeps},
+        measure={"samples": len(course.moments)},
+    )
+    nodes.run(course.fleet.seconds)
+    trace = nodes.trace
+    rows = zip(
+        trace.times, trace.sent.sum(axis=1), score_curves(trace)["metrics.score"], strict=True
+    )
+    return {NAME: [Sample(*map(float, row)) for row in rows if not np.isnan(row[-1])]}
 
 
 class _Program:
@@ -50,6 +59,9 @@ class _Program:
 
     def __init__(self, course: Course, place: int, options: dict[str, Any]) -> None:
         device = course.devices[place]
+        self._course = course
+        self._place = place
+        self._scored = 0
         self._task = course.task
         self._rows = device.rows
         self._rng = np.random.default_rng(device.seed)
@@ -60,6 +72,22 @@ class _Program:
 
     def _join(self, *parts: Any) -> Swarm:
         return join("race", *parts, samples=len(self._rows[1]), quiet=True, **self._options)
+
+    def _score(self, swarm: Swarm) -> None:
+        """Report the node's result just before each of the race's moments.
+
+        No runner pays for its score or chooses a model by it. So this looks into the node, where
+        `swarm.mixed()` would wait for exchanges, and it reports a metric in place of an accuracy.
+        """
+        course = self._course
+        device = course.devices[self._place]
+        due = int(np.searchsorted(course.moments, time.monotonic() + 1.5 * device.step_s))
+        if due > self._scored:
+            self._scored = due
+            node = swarm._started().node
+            arrays = node.layout.views(node.result().weights)  # a loop's are sorted by name
+            result = device.learner.layout.flatten(arrays)
+            swarm.report(score=course.accuracy_of_one(result, due + self._place))
 
     def _batches(self) -> Iterator[Rows]:
         x, y = self._rows
@@ -76,6 +104,7 @@ class _Program:
             loss = self._model.gradient(weights, x, y, gradient)
             stepped = {name: weights[name] - self._task.rate * gradient[name] for name in weights}
             weights = swarm.mix(stepped, loss=loss)
+            self._score(swarm)
 
     def _train_module(self) -> None:
         import torch
@@ -92,3 +121,4 @@ class _Program:
             loss.backward()
             optimizer.step()
             swarm.step(loss)
+            self._score(swarm)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping
 
 import numpy as np
 from _race_course import JITTER, Course, Sample
@@ -54,30 +53,17 @@ def world_of(course: Course, config: NodeConfig) -> World:
     )
 
 
-def play(
-    course: Course,
-    world: World,
-    views: Views,
-    programs: Sequence[Callable[[], Coroutine[Any, Any, None]]] = (),
-) -> dict[str, list[Sample]]:
-    """Return a curve for each view; `programs` start the nodes in place of the world."""
+def play(course: Course, world: World, views: Views) -> dict[str, list[Sample]]:
+    """Return a curve for each view."""
     curves: dict[str, list[Sample]] = {name: [] for name in views}
 
     async def script() -> None:
         for host, device in zip(world.hosts, course.devices, strict=True):
             host.up_bytes_per_s = host.down_bytes_per_s = device.bytes_per_s
-            if not programs:
-                world.start(host)
+            world.start(host)
             for begin, end in device.sleeps:
                 world.loop.call_at(begin, world.pause, host)
                 world.loop.call_at(end, world.resume, host)
-        async with asyncio.TaskGroup() as group:
-            running = [group.create_task(program()) for program in programs]
-            await watch()
-            for task in running:
-                task.cancel()
-
-    async def watch() -> None:
         for turn, moment in enumerate(course.moments):
             await asyncio.sleep(moment - world.loop.time())
             sent = sum(host.node.transport.traffic.bytes_out for host in world.hosts)

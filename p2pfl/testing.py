@@ -1,4 +1,4 @@
-"""A pytest fixture that trains your task on a simulated swarm, with injected faults.
+"""A pytest fixture that runs your task or program on a simulated swarm, with injected faults.
 
     pytest_plugins = ["p2pfl.testing"]  # gives the fixture `swarm`
 
@@ -19,8 +19,9 @@ import logging
 import warnings
 from collections.abc import Callable, Mapping
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 import pytest
@@ -28,27 +29,33 @@ import pytest
 from p2pfl.errors import ConfigError
 from p2pfl.ports import State
 from p2pfl.scenario.checks import check_expectations, mean_accuracy, score_curves
+from p2pfl.scenario.engine.director import NEVER_S
+from p2pfl.scenario.engine.program import NO_REPORT
 from p2pfl.scenario.load import resolve_paths
 from p2pfl.scenario.own_code import validated
 from p2pfl.scenario.play import play
+from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.spec.measures import METRIC
+from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import STALENESS_EDGES, Trace
 
 log = logging.getLogger(__name__)
 
-_NEVER_S = 1e9
-"""End time of a pause that is never healed."""
+_Work: TypeAlias = str | Path | Mapping[str, Any] | Callable[..., Any]
 
 
 class Swarm:
     """Simulated nodes that learn a task together; they are called n1, n2, ...
 
     Args:
-        task: a built-in one, the path of a task file or a table, or the keys of `[task]`.
+        task: a built-in one, the path of a task file or a table, or the keys of `[task]`. Or a
+            program: a function of `(rank, world_size)` that calls `p2pfl.join`, or
+            "train.py:train". `arguments={"rate": 0.1}` gives it further ones.
         nodes: the number of nodes; all start at once.
         seed: seeds all randomness.
-        partition: how the training data are split between them; "iid" if there are no classes.
+        partition: how the training data are split between them; by default "dirichlet:0.1", or
+            "iid" if there are no classes.
         label: the column of a table to predict.
         tables: further tables of the scenario: `network={"loss_probability": 0.1}`. `duration`
             holds unless `run` is called. `expect` must hold whenever a figure is read, and when
@@ -60,16 +67,22 @@ class Swarm:
 
     def __init__(
         self,
-        task: str | Path | Mapping[str, Any],
+        task: _Work,
         nodes: int = 5,
         seed: int = 0,
-        partition: str = "dirichlet:0.1",
+        partition: str | None = None,
         *,
         label: str | None = None,
         **tables: Any,
     ) -> None:
         self.seconds = 0.0
-        spec: dict[str, Any] = {"partition": partition, **_task_keys(task)}
+        self._runs_to_end = False
+        self._program = task if _is_program(task) else None
+        if callable(task) and "arguments" in tables:  # they need not be plain values
+            self._program = partial(task, **tables.pop("arguments"))
+        spec = _task_keys(task)
+        if partition is not None:
+            spec.setdefault("partition", partition)
         if label is not None:
             spec["table"] = {**spec.get("table", {}), "label": label}
         defaults = {"name": "test", "measure": {"samples": 20}}
@@ -89,11 +102,21 @@ class Swarm:
 
     # --- actions ----------------------------------------------------------------------------------
 
-    def run(self, seconds: float) -> None:
-        """Advance virtual time."""
+    def run(self, seconds: float | None = None) -> None:
+        """Advance virtual time; by default until all programs or epochs have ended.
+
+        Nodes that are killed or paused, and not healed, are not waited for.
+        """
+        self._check_open()
         if self._values.pop("duration", None):
             warnings.warn("duration= does nothing once run() is called", stacklevel=2)
-        self.seconds += seconds
+        if seconds is not None:
+            self.seconds += seconds
+            return
+        if not self._scenario({**self._values, "duration": {"seconds": NEVER_S}}).may_end:
+            raise ConfigError("this task has no end; call run(seconds), or give it epochs")
+        self._runs_to_end = True
+        self.seconds = self.trace.seconds
 
     def kill(self, *who: str) -> None:
         """Crash nodes: "n2", "n3-n5" or "all". Their memory is lost, their checkpoints are not."""
@@ -102,7 +125,7 @@ class Swarm:
 
     def pause(self, *who: str) -> None:
         """Freeze nodes; what is sent to them waits."""
-        self._faults.append(self._add("faults", {"pause": who, "until": _NEVER_S}))
+        self._faults.append(self._add("faults", {"pause": who, "until": NEVER_S}))
 
     def cut(self, *who: str) -> None:
         """Partition these nodes from all others; they stay connected to each other."""
@@ -110,6 +133,7 @@ class Swarm:
 
     def heal(self) -> None:
         """End all pauses and partitions, and restart the killed nodes."""
+        self._check_open()
         for event in self._faults:
             event["until"] = self.seconds
         if self._killed:
@@ -117,32 +141,52 @@ class Swarm:
         self._faults, self._killed = [], []
 
     def _add(self, table: str, event: dict[str, Any]) -> dict[str, Any]:
+        self._check_open()
         event["at"] = self.seconds
         self._values.setdefault(table, {}).setdefault("events", []).append(event)
         return event
+
+    def _check_open(self) -> None:
+        if self._runs_to_end:
+            raise ConfigError("run() has run the nodes to their end; use run(seconds) before this")
 
     # --- figures ----------------------------------------------------------------------------------
 
     @property
     def accuracy(self) -> float:
         """Mean test accuracy of the nodes that are up; NaN if the task has no classes."""
-        return float(mean_accuracy(self.trace)[-1])
+        return float(mean_accuracy(self._scored())[-1])
 
     @property
     def loss(self) -> float:
         """Mean test loss of the nodes that are up; NaN if the task has no data."""
-        return float(score_curves(self.trace).get("mean_loss", [np.nan])[-1])
+        return float(score_curves(self._scored()).get("mean_loss", [np.nan])[-1])
 
     @property
     def metrics(self) -> dict[str, float]:
         """The same of the task's metrics, such as `r2`."""
-        curves = score_curves(self.trace)
+        curves = score_curves(self._scored())
         return {name: float(curves[METRIC + name][-1]) for name in self.trace.metrics}
 
     @property
     def models(self) -> Mapping[str, State]:
         """The model that each node would hand out, as numpy arrays by name."""
         return self.trace.models
+
+    @property
+    def results(self) -> Mapping[str, Any]:
+        """What each program that has ended returned."""
+        return self.trace.results
+
+    @property
+    def ended_s(self) -> Mapping[str, float]:
+        """When each node's program or epochs ended, if they have; it keeps its last scores."""
+        return self.trace.ended_s
+
+    @property
+    def sent_bytes(self) -> Mapping[str, float]:
+        """The bytes of all messages that each node has sent."""
+        return ByName(zip(self.trace.names, self.trace.sent[-1].tolist(), strict=True))
 
     @property
     def consensus_distance(self) -> float:
@@ -168,15 +212,17 @@ class Swarm:
         Raises:
             AssertionError: a node exited unexpectedly, or `expect` was missed; the text says why.
             ConfigError: the task cannot be used, or there is no such node.
+            ProgramError: a program raised.
         """
-        if not (self.seconds or "duration" in self._values):
+        if not (self.seconds or self._runs_to_end or "duration" in self._values):
             raise ConfigError("the nodes have not run yet; call run(seconds) first")
         values = self._scenario_values()
         if self._trace is None or self._played != values:
-            self._trace = play(validated(values, "swarm", allow_code=True))
+            self._trace = play(self._scenario(values))
             self._played = deepcopy(values)
             for note in self._trace.notes:
-                log.warning("swarm: %s", note)
+                if note != NO_REPORT:  # that matters only once a score is read
+                    log.warning("swarm: %s", note)
         for name, why in self._trace.deaths.items():
             raise AssertionError(f"{name} exited unexpectedly: {why}")
         for one in check_expectations(self._trace):
@@ -184,15 +230,29 @@ class Swarm:
                 raise AssertionError(f"{one.name} is {one.value}, expected {one.bound}: {self!r}")
         return self._trace
 
+    def _scored(self) -> Trace:
+        if NO_REPORT in self.trace.notes:
+            raise ConfigError(NO_REPORT)
+        return self.trace
+
+    def _scenario(self, values: Mapping[str, Any]) -> Scenario:
+        return validated({"program": self._program, **values}, "swarm", allow_code=True)
+
     def _scenario_values(self) -> dict[str, Any]:
-        return {"duration": {"seconds": self.seconds}, **self._values}
+        return {"duration": {} if self._runs_to_end else {"seconds": self.seconds}, **self._values}
 
     def _check_unread(self) -> None:
         if self._values.get("expect") and self._played != self._scenario_values():
             _ = self.trace
 
 
-def _task_keys(task: str | Path | Mapping[str, Any]) -> dict[str, Any]:
+def _is_program(task: _Work) -> bool:
+    return callable(task) or file_of_program(task) is not None
+
+
+def _task_keys(task: _Work) -> dict[str, Any]:
+    if _is_program(task):
+        return {}
     return deepcopy(dict(task)) if isinstance(task, Mapping) else {"name": str(task)}
 
 
@@ -200,10 +260,12 @@ def _task_keys(task: str | Path | Mapping[str, Any]) -> dict[str, Any]:
 def swarm(request: pytest.FixtureRequest) -> Callable[..., Swarm]:
     """Return a factory of `Swarm`s that looks for files beside the test first."""
 
-    def create(task: str | Path | Mapping[str, Any], *arguments: Any, **named: Any) -> Swarm:
-        values = {"task": _task_keys(task), **deepcopy(named)}
+    def create(task: _Work, *arguments: Any, **named: Any) -> Swarm:
+        kind, work = ("program", task) if _is_program(task) else ("task", _task_keys(task))
+        values = {key: one if key == "arguments" else deepcopy(one) for key, one in named.items()}
+        values[kind] = work
         resolve_paths(values, request.path.parent)
-        nodes = Swarm(values.pop("task"), *arguments, **values)
+        nodes = Swarm(values.pop(kind), *arguments, **values)
         request.addfinalizer(nodes._check_unread)
         return nodes
 

@@ -23,7 +23,7 @@ from p2pfl.cli.options import INTERRUPTED
 from p2pfl.cli.output import echo, prepare_streams
 from p2pfl.cli.secrets import check_arguments
 from p2pfl.compat.commands import old_command, with_old_options, without_page_value
-from p2pfl.errors import CodeError, P2pflError, ProtectionError, memory_errors
+from p2pfl.errors import CodeError, P2pflError, ProgramError, ProtectionError, memory_errors
 from p2pfl.errors.redaction import redacted
 from p2pfl.support import shell
 from p2pfl.support.system import gc_paused
@@ -201,7 +201,8 @@ def _fail(error: BaseException | str, args: list[str] | None = None) -> NoReturn
         text = str(error)
         if isinstance(error, ProtectionError) and error.options:  # the commands below say the rest
             text = error.reason
-        echo(f"p2pfl: {one_line(text)}", err=True)
+        text = printable(text, lines=True) if isinstance(error, ProgramError) else one_line(text)
+        echo(f"p2pfl: {text}", err=True)
         typed = sys.argv[1:] if args is None else args
         if isinstance(error, CodeError):
             echo(f"To run it:\n  {_with_allow_code(typed)}", err=True)

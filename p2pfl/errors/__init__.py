@@ -10,6 +10,7 @@
     ├── LearnerError           ours: training went wrong (non-finite loss or weights)
     ├── NetworkError           ours: no usable interface, port in use, multicast refused
     ├── LockstepError          the members of a lockstep have not come, or this one's node failed
+    ├── ProgramError           a scenario's program has raised; the text has its traceback
     ├── SumError               a question to the sites of a roster ends without a result
     └── PeerError              the peer's: recorded against the peer, never stops the node
         ├── PeerUnreachable    it could not be connected to: the request never left
@@ -92,6 +93,10 @@ class SumError(P2pflError):
 
 class LockstepError(P2pflError):
     """A loop that has joined with `members=` cannot go on."""
+
+
+class ProgramError(P2pflError):
+    """The program of a scenario or a test has raised; the text has the node and the traceback."""
 
 
 class PeerError(P2pflError):

@@ -1,4 +1,4 @@
-"""Where `join` runs its node: on this device, unless the calling program is a simulated one."""
+"""Where `join` runs its node: on this device, unless a scenario rehearses the calling program."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from p2pfl.build import Prepared, banner, run_node
+from p2pfl.build.assembly import TransportWrapper
+from p2pfl.config import DeviceConfig
 from p2pfl.errors import OutOfMemoryError, lack_of_memory
 from p2pfl.lan.worker import background
 from p2pfl.loop.timing import Timing
 from p2pfl.node import Node
+from p2pfl.ports import Evaluation
 from p2pfl.support import system
 
 log = logging.getLogger(__name__)
@@ -24,6 +27,9 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 Attend: TypeAlias = Callable[[Node], Coroutine[Any, Any, None]]
+Configure: TypeAlias = Callable[
+    [DeviceConfig, str | None, str | None], tuple[DeviceConfig, str | None, str | None]
+]
 
 
 class Runner(Protocol):
@@ -64,6 +70,7 @@ class ThreadRunner:
     Args:
         attend: runs beside the node, and is cancelled when that stops.
         on_end: is called when the node has stopped or failed.
+        wrap_transport: as for `build.assemble`.
 
     Raises:
         P2pflError: as `build.assemble`.
@@ -72,7 +79,14 @@ class ThreadRunner:
     node: Node
     banner: str
 
-    def __init__(self, ready: Prepared, attend: Attend, on_end: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        ready: Prepared,
+        attend: Attend,
+        on_end: Callable[[], None],
+        wrap_transport: TransportWrapper | None = None,
+    ) -> None:
+        self._wrap_transport = wrap_transport
         self.is_running = False
         self._lack: OutOfMemoryError | None = None
         self._ready = ready
@@ -123,7 +137,7 @@ class ThreadRunner:
     async def _run(self) -> None:
         self._loop = asyncio.get_running_loop()
         stop = asyncio.wrap_future(self._stop)
-        async with run_node(self._ready) as running:
+        async with run_node(self._ready, self._wrap_transport) as running:
             self.node = running.node
             self.banner = banner(running, self._ready)
             async with background(attend=self._attend(running.node)):
@@ -150,6 +164,9 @@ class Runtime:
         on_steps: is told of the loop's steps, which in a simulation take their time there.
         joined: the program's open `Swarm`s by state directory, so that a notebook cell can run
             again.
+        configure: returns the configuration, key and invitation to use in place of the program's.
+        on_report: is told of each `Swarm.report`, also after the node has stopped.
+        is_alone: the program is run as a baseline, so it waits for no other member.
     """
 
     timing: Timing = field(default_factory=Timing)
@@ -157,9 +174,12 @@ class Runtime:
     at_exit: Callable[[Callable[[], None]], object] = _at_exit
     on_steps: Callable[[int], None] = lambda steps: None
     joined: dict[Hashable, Any] = field(default_factory=dict)
+    configure: Configure = lambda config, key, invitation: (config, key, invitation)
+    on_report: Callable[[Evaluation], None] = lambda report: None
+    is_alone: bool = False
 
 
 _REAL = Runtime()
 
 RUNTIME = ContextVar("runtime", default=_REAL)
-"""Set only by simulations. It is no argument of `join`, so that programs run unchanged."""
+"""Set only by scenarios. It is no argument of `join`, so that programs run unchanged."""

@@ -147,7 +147,10 @@ def join(
                 f"join: optimizer is {kind}, expected that of a torch module, or None"
             )
     config = config_from_options({"swarm": swarm, **options}, _DEFAULTS, where="join")
+    config, key, join = RUNTIME.get().configure(config, key, join)
     members = config.stop.members if members is None else members
+    if members is not None and RUNTIME.get().is_alone:
+        members = 1
     share = share_of(members, steps, round_steps, add_updates, as_list(optimizer))
     if share is not None:
         config = lockstep_config(config, share, result)
@@ -437,6 +440,7 @@ class Swarm:
             raise ConfigError(f"swarm.report: accuracy is {share:g}, expected a share from 0 to 1")
         figures = {name: float(value) for name, value in metrics.items() if math.isfinite(value)}
         found = Evaluation(float(loss), share, max(int(test_rows), 0), figures)
+        self._runtime.on_report(found)
         self._started_loop().report(replace(found, chance=self._chance))
 
     def status(self) -> dict[str, Any]:

@@ -162,7 +162,8 @@ def recovery_s(trace: Trace) -> float | None:
 
 def _final_mask(trace: Trace) -> NDArray[np.bool_]:
     """(T,) mask of the samples that the final figures are averaged over."""
-    begin = trace.seconds * (1 - trace.scenario.measure.last_share)
+    share = 0.0 if trace.has_ended else trace.scenario.measure.last_share
+    begin = trace.seconds * (1 - share)
     late: NDArray[np.bool_] = trace.times >= begin
     if not late.any() and len(late):
         late[-1] = True

@@ -27,6 +27,7 @@ from p2pfl.learning.user_code import user_errors
 from p2pfl.node.config_checks import with_draws
 from p2pfl.scenario.own_code import registered, validated, with_names_of
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.scenario.spec.selectors import unpadded
 from p2pfl.scenario.spec.setting import names_table
 from p2pfl.support.files import read_bounded
@@ -98,6 +99,8 @@ def dump(scenario: Scenario) -> dict[str, Any]:
     `[node]` keeps every key that was given, because the engines have other defaults for some.
     """
     values = scenario.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+    if scenario.program is None:  # pydantic keeps the default of a field with its own serializer
+        values.pop("program", None)
     if node := scenario.node.model_dump(mode="json", exclude_unset=True, exclude_none=True):
         values["node"] = node
     return values
@@ -150,6 +153,11 @@ def common_config(scenario: Scenario) -> NodeConfig:
     if rule.links and "repair_topology" not in scenario.node.model_fields_set:
         changes["repair_topology"] = False
     return with_draws(scenario.node.model_copy(update=changes))
+
+
+def node_settings(scenario: Scenario) -> dict[str, Any]:
+    """The keys of `common_config` that the scenario sets, as plain values; raises as that."""
+    return common_config(scenario).model_dump(mode="json", exclude_unset=True, exclude_none=True)
 
 
 # --- files --------------------------------------------------------------------------------------
@@ -219,6 +227,8 @@ def resolve_paths(values: dict[str, Any], folder: Path) -> None:
         name = table.get(key) if isinstance(table, dict) else None
         if isinstance(table, dict) and isinstance(name, str) and name.lower().endswith(_FILES):
             table[key] = _beside(folder, name)
+    if file := file_of_program(values.get("program")):
+        values["program"] = _beside(folder, file) + values["program"].removeprefix(file)
     task = values.get("task")
     if isinstance(task, dict):
         _resolve_tables(task, folder)

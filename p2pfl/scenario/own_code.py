@@ -7,6 +7,7 @@ faults, so every process that plays the scenario has to run it.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from os.path import isfile
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -20,6 +21,7 @@ from p2pfl.learning.task import check_code, find_task, task_file
 from p2pfl.learning.task.modules import run_file
 from p2pfl.learning.task.set_values import forget_scripts, set_by
 from p2pfl.scenario.spec import FAULTS, Scenario
+from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.sim.attacks import ATTACKS
 
 T = TypeVar("T")
@@ -41,12 +43,16 @@ def validated(
     code, task = values.get("code"), values.get("task")
     name = str(task.get("name") if isinstance(task, Mapping) else task)
     allow_task |= allow_code
-    if isinstance(code, str):
-        if not allow_code:
+    program = file_of_program(values.get("program"))
+    if program is not None and not isfile(program):
+        raise ConfigError(f"{where}: program is '{values['program']}': no such file")
+    for file in (code, program):
+        if isinstance(file, str) and not allow_code:
             raise CodeError(
-                f"{code} is a program that {where} names; it was not run, because it could do "
+                f"{file} is a program that {where} names; it was not run, because it could do "
                 "anything that you can: look at it first"
             )
+    if isinstance(code, str):
         run_code(code)
     scenario = with_names_of(name, lambda: from_mapping(values, Scenario, where=where), allow_task)
     if not scenario.task.has_tables:
@@ -82,7 +88,8 @@ def with_names_of(task: str, check: Callable[[], T], allow_code: bool = True) ->
 
 def has_code(scenario: Scenario) -> bool:
     """Whether playing the scenario runs a user's file."""
-    return bool(scenario.code or (not scenario.task.has_tables and task_file(scenario.task.name)))
+    has_task_file = not scenario.task.has_tables and task_file(scenario.task.name)
+    return bool(scenario.code or scenario.program or has_task_file)
 
 
 def registered() -> list[dict[str, Any]]:

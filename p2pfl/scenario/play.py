@@ -48,7 +48,7 @@ def play(
     if engine == "virtual":
         from p2pfl.scenario.sim_engine.stage_sim import simulate
 
-        trace = simulate(scenario, show, events=events)
+        trace = simulate(scenario, show, events=events, folder=folder)
     else:
         from p2pfl.scenario.process_engine.stage import run_processes
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -87,6 +87,9 @@ class Trace:
         node_steps: local steps taken by each node.
         final_accuracy, latest_accuracy, records_read, epsilon: as in `spec.Expect`; None where they
             do not apply.
+        ended_s: when each node's program returned, or its epochs ended, by name. From then on it
+            is down, and keeps its last score.
+        results: what those programs returned; in the simulator only.
         wall_s: real seconds that the run took.
         notes: deviations from the scenario.
     """
@@ -132,6 +135,13 @@ class Trace:
     models: Mapping[str, State] = field(default_factory=dict)
     records_read: int | None = None
     epsilon: float | None = None
+    ended_s: Mapping[str, float] = field(default_factory=dict)
+    results: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the nodes have ended the run, and not its duration."""
+        return bool(self.ended_s) and not (self.presence[-1] == Presence.UP).any()
 
     @property
     def names(self) -> tuple[str, ...]:

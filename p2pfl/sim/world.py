@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 _PORT = 4000
-_EPOCH_S = 1.7e9
+EPOCH_S = 1.7e9
 """Unix time at which every world begins."""
 _KEPT_MODELS_BYTES = 4e6
 """In place of a device's 1 GB, since all disks share one memory."""
@@ -81,7 +81,8 @@ class World:
         names: the n host names.
         config: shared by all nodes, except for the name. Status gossip is off unless `status` is
             set: it costs time and memory, and the simulator can inspect nodes directly.
-        learner: (place, starts so far) -> the node's learner, or a whole `Program`.
+        learner: (place, starts so far) -> the node's learner, or a whole `Program`; None if
+            `start` is always given one.
         step_s: (n,) median seconds of a local step.
         jitter: sigma of its lognormal spread from job to job.
         conditions: of the network.
@@ -104,7 +105,7 @@ class World:
         seed: int,
         names: Sequence[str],
         config: NodeConfig,
-        learner: Callable[[int, int], Learner | Program],
+        learner: Callable[[int, int], Learner | Program] | None,
         step_s: Sequence[float] | NDArray[np.float64],
         jitter: float = 0.0,
         conditions: Conditions | None = None,
@@ -193,8 +194,10 @@ class World:
             return
         disk = host.disk
         disk.node = self.id_of(host)
-        given = program or self._learner(host.place, host.starts)
-        program = given if isinstance(given, Program) else Program(given)
+        if program is None:
+            assert self._learner is not None
+            given = self._learner(host.place, host.starts)
+            program = given if isinstance(given, Program) else Program(given)
         transport = self.network.attach(host.address, host.context)
         transport.latency_s = host.latency_s
         transport.loss_probability = host.loss_probability
@@ -253,7 +256,7 @@ class World:
             saved = convert_checkpoint(files, learner, program.follower)
         saved = saved or files.resume()
         models = KeptModels(
-            files, host.kept_models_bytes, lambda: _EPOCH_S + clock(), _KEPT_MODELS_BYTES
+            files, host.kept_models_bytes, lambda: EPOCH_S + clock(), _KEPT_MODELS_BYTES
         )
         if program.choose_start is not None:
             saved = program.choose_start(saved, models)

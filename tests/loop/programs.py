@@ -7,10 +7,10 @@ from functools import partial, wraps
 import p2pfl
 from p2pfl.config import NodeConfig
 from p2pfl.loop.runtime import RUNTIME
+from p2pfl.loop.simulated import runtime_of
+from p2pfl.sim.threads import in_thread, sleep
 from p2pfl.sim.world import World
-from tests.loop.simulated import run_program, runtime_of
 from tests.sim.sites import Events
-from tests.sim.threads import in_thread, sleep
 
 STEP_S = 0.02
 
@@ -80,8 +80,24 @@ class Loops:
         return join(*model, **options)
 
     async def run(self, name, program):
-        """Run a program to its end, and return what it returns."""
-        return await run_program(self.world, self.host(name), program)
+        """Run a program to its end, and return what it returns; None if its host was killed."""
+        world, host = self.world, self.host(name)
+
+        def main():
+            with ExitStack() as exits:
+                RUNTIME.set(runtime_of(world, host, exits, task.cancel))
+                return program()
+
+        task = world.loop.create_task(
+            in_thread(main), name=f"program of {name}", context=host.context.variables.copy()
+        )
+        try:
+            await asyncio.wait([task])
+        finally:
+            if not task.done():
+                world.kill(host)
+                task.cancel()
+        return None if task.cancelled() else task.result()
 
     def play(self, script):
         """Run a script; no node may die in it."""

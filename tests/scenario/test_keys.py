@@ -168,7 +168,7 @@ def test_every_key_is_tried():
         else:
             keys.add(name)
     tried = {".".join(change.partition("=")[0].split(".")[:2]) for change in EVERY_CHANGE}
-    assert keys - tried == {"name", "description", "node"}
+    assert keys - tried == {"name", "description", "node", "program"}  # see test_programs.py
 
 
 def test_name_and_description_change_nothing():

@@ -45,8 +45,10 @@ def caveats_of_run(trace: Trace) -> Iterator[str]:
             yield f"{what} at {at:g} s comes after the end, {trace.seconds:.3g} s"
     if churn.mode != "none" and not trace.done:
         yield f'churn.mode is "{churn.mode}", but no node came or went during the run'
+    source = "task" if scenario.program is None else "program"
     for name in sorted(scenario.expect.metrics.keys() - trace.metrics.keys()):
-        yield f"expect.metrics.{name}: the task's metrics are {', '.join(trace.metrics) or 'none'}"
+        known = ", ".join(trace.metrics) or "none"
+        yield f"expect.metrics.{name}: the {source}'s metrics are {known}"
     yield from idle_warnings(scenario.node, _idle_node_keys(trace))
     if trace.engine != "virtual":
         if scenario.lean:
@@ -111,7 +113,7 @@ def _idle_node_keys(trace: Trace) -> Iterator[tuple[str, str]]:
         of_seals = "stop.members stop.sites stop.wait_minutes stop.run_number stop.next_run"
         if scenario.lean:
             yield of_seals, "in a lean simulation"
-        elif "seal" not in node.model_fields_set and not node.stop.members:
+        elif not ("seal" in node.model_fields_set or node.stop.members or scenario.may_end):
             yield of_seals, "in the simulator without seal = true"
 
 

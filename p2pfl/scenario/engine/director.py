@@ -9,6 +9,7 @@ node's current state is skipped.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -21,7 +22,11 @@ from p2pfl.scenario.trace import Mark
 from p2pfl.sim.faults import Link
 from p2pfl.sim.world import rng_for
 
+NEVER_S = 1e9
+"""The end of a pause that lasts, since no run is longer."""
+
 _LISTED = 6
+_FIRST_HORIZON_S = 60.0
 
 
 class Director:
@@ -48,6 +53,10 @@ class Director:
         self._byzantine = frozenset(scenario.byzantine)
         self._churned: dict[int, Undo] = {}
         self._ever_started = set[int]()
+        self._is_random = scenario.churn.mode in ("on-off", "diurnal")
+        self._planned = Counter[int]()  # the actions of churn that each node has before it
+        self._starts_left = sum(event.start is not None for event in scenario.churn.events)
+        self._pauses_left = 0
 
     def connect(self) -> None:
         """Apply the scenario's per-node and per-link network settings."""
@@ -64,22 +73,40 @@ class Director:
             )
 
     def plan(self, horizon_s: float) -> None:
-        """Schedule all events, and random churn up to the horizon."""
+        """Schedule all events, and random churn up to the horizon, which may be infinite."""
         scenario = self._scenario
         at = self._stage.at
-        for action in schedule(scenario, horizon_s, rng_for(scenario.seed, "churn")):
-            if action.node in self._byzantine:
-                continue
-            if action.at == 0:  # it is away from the beginning
-                self._churned[action.node] = partial(self._stage.start, action.node)
-            else:
-                at(action.at, partial(self._apply_action, action))
+        if math.isinf(horizon_s) and self._is_random:
+            self._plan_on(0.0)
+        else:
+            self._plan_churn(0.0, horizon_s)
         if self._byzantine:
             at(scenario.adversary.begins_s, self._mark_attack)
         for churn in scenario.churn.events:
             at(churn.at, partial(self._apply_event, churn))
         for event in scenario.faults.events:
             at(event.at, partial(self._inject, event))
+
+    def _plan_on(self, since_s: float) -> None:
+        until_s = 2 * since_s + _FIRST_HORIZON_S
+        self._plan_churn(since_s, until_s)
+        self._stage.at(until_s, partial(self._plan_on, until_s))
+
+    def _plan_churn(self, since_s: float, until_s: float) -> None:
+        scenario = self._scenario
+        for action in schedule(scenario, until_s, rng_for(scenario.seed, "churn")):
+            if action.node in self._byzantine or action.at < since_s:
+                continue
+            if action.at == 0:  # it is away from the beginning
+                self._churned[action.node] = partial(self._stage.start, action.node)
+            else:
+                self._stage.at(action.at, partial(self._apply_action, action))
+                self._planned[action.node] += 1
+
+    def expects_return(self) -> bool:
+        """Whether a node that is away may still be started or resumed."""
+        is_churned = any(self._is_random or self._planned[index] for index in self._churned)
+        return is_churned or self._starts_left > 0 or self._pauses_left > 0
 
     def start_first(self) -> list[int]:
         """Start the initial nodes and return their indices."""
@@ -94,6 +121,7 @@ class Director:
         """Apply one action of random or traced churn."""
         stage = self._stage
         index = action.node
+        self._planned[index] -= 1
         if action.what in ("kill", "pause"):
             if not stage.is_up(index):
                 return
@@ -130,7 +158,9 @@ class Director:
             self.done[text] += len(affected)
         else:
             kind, text = "start", "started"
+            self._starts_left -= 1
             down = [index for index in self._all_nodes if not stage.is_alive(index)]
+            down = [index for index in down if index not in stage.ended]
             # named nodes may be up already; those are neither wiped nor restarted
             who = self._select(event.start, down)
             affected = [index for index in who if stage.start(index, wiped=event.lost_state)]
@@ -157,10 +187,12 @@ class Director:
             self.done["frozen"] += len(affected)
         undo = INJECTORS[event.kind](stage, event, *groups)
         self._mark(event.at, event.until, text, affected, event.kind)
-        if event.until is not None:
-            stage.at(event.until, partial(self._repair, undo, text))
+        if event.until is not None and event.until < NEVER_S:
+            self._pauses_left += event.kind == "pause"
+            stage.at(event.until, partial(self._repair, event, undo, text))
 
-    def _repair(self, undo: Undo, text: str) -> None:
+    def _repair(self, event: FaultEvent, undo: Undo, text: str) -> None:
+        self._pauses_left -= event.kind == "pause"
         undo()
         self._announce(f"over: {text}")
 

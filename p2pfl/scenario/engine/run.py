@@ -18,6 +18,7 @@ from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, topology_li
 from p2pfl.scenario.engine.stage import Stage
 from p2pfl.scenario.load import topology_rule
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import Floats, NodeProgress, Presence, Progress, Trace
 from p2pfl.sim.world import rng_for
 
@@ -27,6 +28,8 @@ OVERRUN_FACTOR = 20
 """A run measured in cycles is cut off after this multiple of its expected duration."""
 SETTLE_PATIENCE_S = 60.0
 """A run stops waiting for `duration.settle_steps` if no step is gained for so long."""
+
+_FIRST_SAMPLE_S = 0.02
 
 Show: TypeAlias = Callable[[Progress], None]
 
@@ -63,6 +66,8 @@ class Run:
         self._show = show
         duration = scenario.duration
         self._seconds = duration.seconds or expected_s(duration.cycles or 1, scenario.node, step_s)
+        if not (duration.seconds or duration.cycles):
+            self._seconds = math.inf
         self._last: Sample | None = None
         self._starting_at: dict[str, float] = {}  # when each node was last seen starting
         self._disturbed_at_age = 0.0  # of the oldest model, when a node last came or went
@@ -72,7 +77,52 @@ class Run:
             self.notes.append(f"node.privacy.hours is {privacy.hours:g}, longer than the run")
 
     async def play(self) -> None:
-        """Start the nodes and sample the swarm until the duration is over."""
+        """Start the nodes and sample the swarm until the duration is over or they have ended."""
+        if self._scenario.may_end:
+            await self._play_to_end()
+        else:
+            await self._play_for_duration()
+        measure = self._scenario.measure
+        if measure.pooled or measure.fedavg:
+            self.announce("training the baselines, for comparison ...")
+        elif measure.alone:
+            self.announce("training each node alone, for comparison ...")
+
+    async def _play_to_end(self) -> None:
+        """Sample a run of unknown length: whenever the samples are used up, keep every other."""
+        stage, duration = self._stage, self._scenario.duration
+        samples = self._scenario.measure.samples
+        every_s = max(stage.sample_s, _FIRST_SAMPLE_S)
+        limit_s = duration.seconds or math.inf
+        if duration.seconds:  # a run that lasts has the same samples as one of a task
+            samples = min(samples, max(int(limit_s / (stage.sample_s or 1e-9)), 2))
+            halvings = max(math.floor(math.log2(limit_s / samples / every_s)), 0)
+            every_s = limit_s / samples / 2**halvings
+        self.director.connect()
+        self.director.plan(math.inf)
+        await stage.begin(self.director.start_first(), self.announce)
+        self._has_begun = True
+        while True:
+            due_s = max(len(self.samples) * every_s, stage.now() + stage.sample_s / 2)
+            await self._sleep_until(min(due_s, limit_s))
+            self.samples.append(self._sample())
+            if self._is_over():
+                return
+            if due_s >= limit_s * (1 - 1e-9) or stage.cycles() >= (duration.cycles or math.inf):
+                break
+            if len(self.samples) > samples:
+                del self.samples[1::2]
+                every_s *= 2
+        await self._wait_for_steps(every_s)
+
+    def _is_over(self) -> bool:
+        """Whether all nodes have ended, but for those that are gone for good."""
+        stage, nodes = self._stage, self._scenario.nodes
+        if len(stage.ended) == nodes:
+            return True
+        return not (any(map(stage.is_busy, range(nodes))) or self.director.expects_return())
+
+    async def _play_for_duration(self) -> None:
         stage = self._stage
         samples = self._scenario.measure.samples
         wanted = self._scenario.duration.cycles
@@ -102,12 +152,7 @@ class Run:
                 break
         await self._wait_for_starting(every_s)
         await self._wait_for_steps(every_s)
-        measure = self._scenario.measure
-        if measure.pooled or measure.fedavg:
-            self.announce("training the baselines, for comparison ...")
-        elif measure.alone:
-            self.announce("training each node alone, for comparison ...")
-        asked = measure.samples
+        asked = self._scenario.measure.samples
         if max(samples, len(self.samples) - 1) < asked and wanted is None:
             self.notes.append(
                 f"{len(self.samples)} samples instead of {asked}: real nodes are sampled every "
@@ -144,6 +189,7 @@ class Run:
             marks=tuple(self.director.marks),
             done=dict(self.director.done),
             byzantine=scenario.byzantine,
+            ended_s=ByName({scenario.names[at]: s for at, s in sorted(self._stage.ended.items())}),
             **facts,
         )
         return replace(trace, notes=(*trace.notes, *caveats_of_run(trace)))
@@ -232,6 +278,7 @@ class Run:
         cycles = stage.cycles()
         wanted = self._scenario.duration.cycles
         done = stage.now() / self._seconds if wanted is None else cycles / wanted
+        done = max(done, len(stage.ended) / self._scenario.nodes)
         nodes: list[NodeProgress] = []
         if self._scenario.nodes <= NODES_SHOWN:
             rows = zip(self._scenario.names, last.accuracy, last.age, strict=True)

@@ -23,11 +23,13 @@ class Stage(Protocol):
         sample_s: the shortest useful interval between samples.
         refresh_s: the interval at which progress is refreshed between samples.
         page: URL of the swarm's dashboard, if it has one.
+        ended: when each node that has come to its own end did so; see `Scenario.may_end`.
     """
 
     sample_s: float = 0.0
     refresh_s: float = math.inf
     page: str = ""
+    ended: dict[int, float]
 
     # --- nodes ------------------------------------------------------------------------------------
 
@@ -38,6 +40,10 @@ class Stage(Protocol):
     def is_alive(self, index: int) -> bool:
         """Whether a node runs or is frozen, and was not asked to stop."""
         ...
+
+    def is_busy(self, index: int) -> bool:
+        """Whether a node is up, or will be without a further action."""
+        return self.is_up(index)
 
     def start(self, index: int, *, wiped: bool = False) -> bool:
         """Start a node from its disk, or from an empty one; return False if it is not down."""

@@ -186,6 +186,7 @@ class ProcessStage(Stage):
     ) -> None:
         self.deaths: dict[str, str] = {}
         self.notes: list[str] = []
+        self.ended = {}
         self.sample_s = SAMPLE_S if scenario.duration.cycles is None else STATUS_S
         self._scenario = scenario
         self._tasks = tasks

@@ -13,7 +13,9 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,37 +23,28 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import AUTO
-from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import Part
 from p2pfl.core.wire.messages import Flow
 from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.node import Node
-from p2pfl.ports import Evaluation
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.churn import scenario_step_times
-from p2pfl.scenario.engine.observe import Recorder, Sample, by_name
+from p2pfl.scenario.engine.observe import Recorder, Sample
 from p2pfl.scenario.engine.run import Run, Show, first_exception
-from p2pfl.scenario.engine.stage import Stage, Undo
 from p2pfl.scenario.load import common_config, topology_rule
 from p2pfl.scenario.replay import EventLog, LoggedEvent
+from p2pfl.scenario.sim_engine.hosts import HostStage
 from p2pfl.scenario.sim_engine.learners import Learners
-from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
+from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.spec.scenario import SWARM
 from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.sim.byzantine import Adversary
-from p2pfl.sim.faults import Conditions, Link
-from p2pfl.sim.host import Host, Presence
+from p2pfl.sim.faults import Conditions
+from p2pfl.sim.host import Host
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import World
-
-_STATES = {
-    Presence.ABSENT: "waiting",
-    Presence.UP: "training",
-    Presence.PAUSED: "frozen",
-    Presence.DOWN: "away",
-}
 
 
 def simulate(
@@ -60,6 +53,8 @@ def simulate(
     *,
     events: Path | None = None,
     recorded: Iterator[LoggedEvent] | None = None,
+    folder: Path | None = None,
+    is_alone: bool = False,
 ) -> Trace:
     """Run a scenario in virtual time.
 
@@ -68,31 +63,35 @@ def simulate(
         show: progress callback.
         events: file for the event log; None writes none.
         recorded: events of an earlier run of the same scenario, which these must equal.
+        folder, is_alone: for a program; see `ProgramStage`.
 
     Raises:
         ConfigError: the task or a file of the scenario cannot be used.
+        ProgramError: the program raised.
         Diverged: an event differs from the recorded one.
         Deadlock, Escape: see `p2pfl.sim`.
     """
     began, log = time.monotonic(), EventLog(events, recorded)
-    with one_thread(), _without_warnings(), closing(Learners(scenario)) as learners:
-        simulation = Simulation(scenario, learners, log, show)
+    with one_thread(), _without_warnings(), ExitStack() as files:
+        if scenario.program is None:
+            learners = files.enter_context(closing(Learners(scenario)))
+            simulation = Simulation(scenario, learners, log, show)
+        else:
+            from p2pfl.scenario.sim_engine.programs import ProgramStage  # tasks need no `join`
+
+            stage = partial(ProgramStage, files=files, folder=folder, is_alone=is_alone)
+            simulation = Simulation(scenario, stage, log, show)
         try:
             _run_outside_loop(lambda: simulation.world.play(simulation.script))
             log.close()
         except BaseExceptionGroup as group:
-            raise first_exception(group) from None
+            error = first_exception(group)
+            raise error from error.__cause__
         finally:
             log.close_file()
             if log.diverged is not None:
                 raise log.diverged from None  # it came through the task groups of a node
     return simulation.trace(time.monotonic() - began)
-
-
-def _count_peers(node: Node) -> int:
-    """The other members that a node takes for alive, first-hand or by a vouch."""
-    alive, indirect = node.members.alive(), node.peers.reachability.indirect
-    return len({*alive, *indirect} if indirect else alive) - 1
 
 
 @contextmanager
@@ -128,16 +127,19 @@ class Simulation:
 
     Args:
         scenario: the experiment.
-        learners: of its nodes.
+        learners: of its nodes; or what makes a stage whose programs bring their own.
         log: receives every event.
         show: progress callback.
     """
 
     def __init__(
-        self, scenario: Scenario, learners: Learners, log: EventLog, show: Show | None = None
+        self,
+        scenario: Scenario,
+        learners: Learners | Callable[[Scenario, World, Recorder], HostStage],
+        log: EventLog,
+        show: Show | None = None,
     ) -> None:
         self.scenario, self._log = scenario, log
-        self._learners = learners
         self._at_end: dict[str, Any] = {}
         step_s = scenario_step_times(scenario)
         self.recorder = Recorder(scenario.nodes, lambda: self.world.loop.now_ns, log)
@@ -145,7 +147,8 @@ class Simulation:
             seed=scenario.seed,
             names=scenario.names,
             config=_node_config(scenario),
-            learner=outside()(learners.create),  # loading a model may take threads
+            # loading a model may take threads
+            learner=None if callable(learners) else outside()(learners.create),
             step_s=step_s,
             jitter=scenario.compute.jitter,
             conditions=conditions(scenario),
@@ -154,48 +157,24 @@ class Simulation:
             is_lean=scenario.lean,
             has_ordered_ids=topology_rule(scenario).follows_ids,
         )
-        self._configure_hosts(learners)
-        self._stage = SimulatedStage(scenario, self.world, learners, self.recorder)
+        self.world.network.is_keyed = scenario.adversary.keyed
+        self._stage: HostStage
+        if callable(learners):
+            self._stage = learners(scenario, self.world, self.recorder)
+        else:
+            self._stage = SimulatedStage(scenario, self.world, learners, self.recorder)
         self.run = Run(scenario, self._stage, step_s, show and outside()(show))
-
-    def _configure_hosts(self, learners: Learners) -> None:
-        """Set up the adversary, and the hosts' bandwidths and disks."""
-        adversary, network = self.scenario.adversary, self.scenario.network
-        self.world.network.is_keyed = adversary.keyed
-        self._budgets, reads = learners.budgets, adversary.definition.reads
-        self._curious = learners.curious(self.world, self.scenario) if reads else None
-        if adversary.attack != "none" and not reads:
-            Adversary(
-                self.world,
-                adversary.attack,
-                self.scenario.byzantine,
-                strength=adversary.strength,
-                begins_s=adversary.begins_s,
-                ends_s=adversary.ends_s,
-                adaptive=adversary.adaptive,
-            )
-        sites = self.scenario.sites
-        for host in self.world.hosts:
-            host.site = sites.get(host.place, "")
-            host.up_bytes_per_s = network.up_bytes_per_s
-            host.down_bytes_per_s = network.down_bytes_per_s
-            host.disk.newest = learners.initial_checkpoint(host.place)
 
     async def script(self) -> None:
         """Run the scenario; this is the world's main coroutine."""
         async with asyncio.TaskGroup() as self._stage.stops:
-            await self.run.play()
-            self._measure_end()
-            self.recorder.end()
-
-    def _measure_end(self) -> None:
-        """Take what the trace needs of the nodes, which end with the script."""
-        learners, names, models = self._learners, self.scenario.names, self._stage.models()
-        self.run.notes += learners.notes(models)
-        self._at_end = {
-            "models": ByName({names[at]: learners.arrays(at, one) for at, one in models.items()}),
-            "latest_accuracy": self._stage.latest_accuracy(),
-        }
+            try:
+                await self.run.play()
+                self._at_end = self._stage.facts()
+                self.run.notes += self._at_end.pop("notes")
+                self.recorder.end()
+            finally:
+                self._stage.end()
 
     def trace(self, wall_s: float) -> Trace:
         """Return the trace of the finished run, which took `wall_s` real seconds."""
@@ -207,8 +186,6 @@ class Simulation:
             events=self._log.count,
             event_hash=self._log.digest(),
             wall_s=wall_s,
-            records_read=self._curious and self._curious.records_read,
-            epsilon=max((budget.spent for budget in self._budgets.values()), default=None),
             deaths=dict(self.world.deaths),
             notes=tuple(self.run.notes),
             **self._at_end,
@@ -240,149 +217,59 @@ def conditions(scenario: Scenario) -> Conditions:
     )
 
 
-class SimulatedStage(Stage):
-    """A `Stage` of simulated hosts.
-
-    Attributes:
-        stops: runs graceful shutdowns; must be set before the first `stop`.
-    """
-
-    stops: asyncio.TaskGroup
+class SimulatedStage(HostStage):
+    """A `Stage` of simulated hosts that learn a task."""
 
     def __init__(
         self, scenario: Scenario, world: World, learners: Learners, recorder: Recorder
     ) -> None:
-        self._world, self._learners, self._recorder = world, learners, recorder
-        self._silently = scenario.churn.silent
-        self._byzantine = frozenset(scenario.byzantine)
-
-    def is_up(self, index: int) -> bool:
-        """Whether a host runs."""
-        return self._world.hosts[index].presence is Presence.UP
-
-    def is_alive(self, index: int) -> bool:
-        """Whether a host has a process that is not shutting down."""
-        process = self._world.hosts[index].process
-        return process is not None and not process.is_stopping
-
-    def start(self, index: int, *, wiped: bool = False) -> bool:
-        """Start a host's process, unless it has one."""
-        host = self._world.hosts[index]
-        if host.process is not None:
-            return False
-        if wiped:
-            self._world.wipe(host)
-        self._world.start(host)
-        return True
-
-    def kill(self, index: int) -> None:
-        """Crash a host's process."""
-        self._world.kill(self._world.hosts[index], silently=self._silently)
-
-    def stop(self, index: int) -> None:
-        """Begin a graceful shutdown."""
-        host = self._world.hosts[index]
-        self.stops.create_task(self._world.stop(host), name=f"stop {host.name}")
-
-    def wipe(self, index: int) -> None:
-        """Empty its disk."""
-        self._world.wipe(self._world.hosts[index])
-
-    def pause(self, index: int, *, asleep: bool = False) -> Undo:
-        """Freeze a host, or put it to sleep."""
-        world, host = self._world, self._world.hosts[index]
-        process = host.process
-        (world.sleep if asleep else world.pause)(host)
-        return lambda: world.resume(host, process)
-
-    def damage(self, index: int, event: FaultEvent) -> Undo:
-        """Fill a host's disk, tear its next checkpoint, or advance its clock."""
-        host = self._world.hosts[index]
-        if event.kind == "disk_full":
-            host.disk.is_full = True
-            return lambda: setattr(host.disk, "is_full", False)
-        if event.kind == "torn":
-            host.disk.is_torn = True
-        else:
-            host.clock_ahead_s += event.by_s
-        return lambda: None
-
-    def connect(self, index: int, link: NodeLink) -> None:
-        """Override the settings of a host's connection."""
-        for key, value in link.model_dump(exclude={"who"}, exclude_none=True).items():
-            setattr(self._world.hosts[index], key, value)
-
-    def address(self, index: int) -> str:
-        """The host's address."""
-        return self._world.hosts[index].address
-
-    def change(self, link: Link) -> Undo:
-        """Add a link override to the simulated network."""
-        links = self._world.network.links
-        links.open(link)
-        return lambda: links.repair(link)
-
-    def now(self) -> float:
-        """Virtual time."""
-        return self._world.loop.time()
-
-    def at(self, seconds: float, do: Callable[[], None]) -> object:
-        """Schedule a call in virtual time."""
-        return self._world.loop.call_at(seconds, do)
-
-    async def begin(self, first: Sequence[int], announce: Callable[[str], None]) -> None:
-        """Return at once: virtual time starts with the nodes."""
-
-    def cycles(self) -> float:
-        """Mean training cycles, over all incarnations."""
-        return float(self._recorder.cycles.mean())
-
-    def state(self, index: int) -> str:
-        """The label of the host's presence."""
-        return _STATES[self._world.hosts[index].presence]
-
-    # --- samples --------------------------------------------------------------------------------
+        super().__init__(scenario, world, recorder)
+        self._learners = learners
+        adversary = scenario.adversary
+        reads = adversary.definition.reads
+        self._curious = learners.curious(world, scenario) if reads else None
+        if adversary.attack != "none" and not reads:
+            Adversary(
+                world,
+                adversary.attack,
+                scenario.byzantine,
+                strength=adversary.strength,
+                begins_s=adversary.begins_s,
+                ends_s=adversary.ends_s,
+                adaptive=adversary.adaptive,
+            )
+        for host in world.hosts:
+            host.disk.newest = learners.initial_checkpoint(host.place)
 
     def sample(self) -> Sample:
         """Take an exact sample of the honest nodes."""
-        hosts = self._world.hosts
-        nodes = [None if h.place in self._byzantine else h.node for h in hosts]
         up = self._honest_up()
-        models = _stacked([node.state.x for node in up.values()])
-        handed_out = _stacked([node.result(sealed=False).weights for node in up.values()])
-        scored = dict(zip(up, self._learners.evaluate_all(handed_out, list(up)), strict=False))
-        scores = [scored.get(host.place) for host in hosts]
-        optimum = self._learners.optimum
-        known = optimum is not None and len(up) > 0
-        off = models.mean(axis=0, dtype=np.float64) - optimum if known else np.nan
-        pending = (
-            sum(one.unresolved for one in node.state.open_exchanges) for node in nodes if node
-        )
-        return Sample(
-            times=self._world.loop.time(),
-            presence=np.array([h.presence for h in hosts], np.int8),
-            accuracy=np.array([one and one.accuracy for one in scores], np.float64),
-            loss=np.array([one and _loss(one) for one in scores], np.float64),
-            metrics=by_name([one.metrics if one else {} for one in scores]),
-            cycles=self._honest(self._recorder.cycles),
-            age=np.array([np.nan if node is None else node.state.age for node in nodes]),
-            peers=np.array([np.nan if node is None else _count_peers(node) for node in nodes]),
-            sent=self._honest(
-                [
-                    h.bytes_out + (h.process.transport.traffic.bytes_out if h.process else 0)
-                    for h in hosts
-                ]
-            ),
-            messages=self._honest(
-                [h.messages + (h.process.transport.messages if h.process else 0) for h in hosts]
-            ),
-            distance=consensus_distance(models) if len(up) > 1 else np.nan,
-            pending=float(max(pending, default=0)),
+        results = {at: node.result(sealed=False).weights for at, node in up.items()}
+        results |= {at: final.weights for at, final in self._final.items()}
+        handed_out = _stacked(list(results.values()))
+        scores = self._learners.evaluate_all(handed_out, list(results))
+        off = np.nan
+        if self._learners.optimum is not None and up:
+            mean = _stacked([node.state.x for node in up.values()]).mean(axis=0, dtype=np.float64)
+            off = float(np.linalg.norm(mean - self._learners.optimum))
+        return replace(
+            self._sample(dict(zip(results, scores, strict=False))),
             drift=self._drift(),
-            optimum=float(np.linalg.norm(off)) if known else np.nan,
+            optimum=off,
             backdoor=self._learners.backdoor_success(handed_out),
             suspended=self._suspended() if self._byzantine else None,
         )
+
+    def facts(self) -> dict[str, Any]:
+        """See `HostStage`."""
+        learners, names, models = self._learners, self._scenario.names, self.models()
+        return {
+            "notes": learners.notes(models),
+            "models": ByName({names[at]: learners.arrays(at, one) for at, one in models.items()}),
+            "latest_accuracy": self.latest_accuracy(),
+            "records_read": self._curious and self._curious.records_read,
+            "epsilon": max((budget.spent for budget in learners.budgets.values()), default=None),
+        }
 
     def latest_accuracy(self) -> float | None:
         """Mean accuracy of the own models of the honest nodes that are up."""
@@ -394,7 +281,9 @@ class SimulatedStage(Stage):
         """The model that each honest node would hand out now, if it has one."""
         found = {}
         for host in self._world.hosts:
-            if host.node is not None:
+            if host.place in self._final:
+                found[host.place] = self._final[host.place].weights
+            elif host.node is not None:
                 found[host.place] = host.node.result(sealed=False).weights
             elif (listing := host.disk.listing()).models:
                 name = listing.choose(sealed=False).name
@@ -402,16 +291,6 @@ class SimulatedStage(Stage):
             elif initial := host.disk.newest:
                 found[host.place] = initial.weights
         return {at: model for at, model in found.items() if at not in self._byzantine}
-
-    def _honest_up(self) -> dict[int, Node]:
-        hosts = (host for host in self._world.hosts if host.place not in self._byzantine)
-        return {host.place: host.node for host in hosts if host.node and self.is_up(host.place)}
-
-    def _honest(self, values: Sequence[int] | np.ndarray) -> Floats:
-        """(n,) values with NaN for byzantine nodes."""
-        found = np.array(values, np.float64)
-        found[list(self._byzantine)] = np.nan
-        return found
 
     def _suspended(self) -> float:
         """The mean share of byzantine nodes that an honest node has suspended or banned."""
@@ -443,11 +322,6 @@ class SimulatedStage(Stage):
 
 def _stacked(models: Sequence[Vector]) -> Vector:
     return np.stack(models) if models else np.empty((0, 1), np.float32)
-
-
-def _loss(found: Evaluation) -> float:
-    """The test loss; infinite for a model that has diverged, since NaN means unknown."""
-    return np.inf if found.samples and np.isnan(found.loss) else found.loss
 
 
 def _weights(host: Host, initial: Vector) -> Vector:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 import math
+from collections.abc import Callable
 from typing import Any
 
 from pydantic import (
     Field,
+    field_serializer,
     field_validator,
     model_validator,
 )
@@ -27,6 +30,7 @@ from p2pfl.scenario.spec.selectors import (
 )
 from p2pfl.scenario.spec.setting import (
     MODELLED,
+    Arguments,
     Compute,
     Duration,
     NetworkSpec,
@@ -39,6 +43,12 @@ FORMAT = 1
 SWARM = "scenario"
 """Name of every simulated swarm. It seeds the weights and travels in each message, so a scenario's
 own name would change its results."""
+
+
+def file_of_program(program: object) -> str | None:
+    """The file of "train.py:train"; None for anything of another form."""
+    file, _, name = program.rpartition(":") if isinstance(program, str) else ("", "", "")
+    return file if file.endswith(".py") and name.isidentifier() else None
 
 
 class Scenario(Table):
@@ -60,7 +70,13 @@ class Scenario(Table):
         "documents, which saves time and memory in very large swarms",
     )
     task: TaskSpec = TaskSpec()
-    duration: Duration
+    program: str | Callable[..., Any] | None = Field(
+        None,
+        description="in place of a task, FILE.py:FUNCTION that takes (rank, world_size) and calls "
+        "`p2pfl.join`",
+    )
+    arguments: Arguments = Field(Arguments(), description="table of its further keyword arguments")
+    duration: Duration = Duration()
     node: NodeConfig = NodeConfig()
     compute: Compute = Compute()
     network: NetworkSpec = NetworkSpec()
@@ -84,6 +100,19 @@ class Scenario(Table):
         """`task = "digits"` is short for a table with that name."""
         return {"name": value} if isinstance(value, str) else value
 
+    @field_validator("program", mode="before")
+    @classmethod
+    def _check_program(cls, value: Any) -> Any:
+        if not (value is None or callable(value) or file_of_program(value)):
+            raise ValueError('expected a file and a function at its top, as in "train.py:train"')
+        return value
+
+    @field_serializer("program", when_used="json")
+    def _name_program(self, program: Any) -> str | None:
+        if inspect.isfunction(function := inspect.unwrap(program)):
+            return f"{inspect.getfile(function)}:{function.__qualname__}"
+        return f"a {type(program).__name__}" if callable(program) else program
+
     @field_validator("node")
     @classmethod
     def _check_node_keys(cls, node: NodeConfig) -> NodeConfig:
@@ -94,7 +123,30 @@ class Scenario(Table):
         return node
 
     @model_validator(mode="after")
+    def _check_keys_of_program(self) -> Scenario:
+        if self.program is None:
+            if dict(self.arguments):
+                raise ValueError('[arguments] needs a program, as in program = "train.py:train"')
+            return self
+        own_data = "which chooses its own model, and its data by its rank"
+        obstacles = {f"task.{key}": own_data for key in sorted(self.task.model_fields_set)}
+        for key in ("pooled", "fedavg"):
+            if getattr(self.measure, key):
+                obstacles[f"measure.{key}"] = "whose only baseline is measure.alone"
+        if self.adversary.attack != "none":
+            obstacles["adversary.attack"] = "since attacks are simulated on tasks only"
+        if self.lean:
+            obstacles["lean"] = "whose result needs the kept models"
+        for key, why in obstacles.items():
+            raise ValueError(f"{key} cannot apply to a program, {why}; leave it out")
+        return self
+
+    @model_validator(mode="after")
     def _check_consistency(self) -> Scenario:
+        if not (self.duration.cycles or self.duration.seconds or self.may_end):
+            raise ValueError(
+                "'duration' is missing: exactly one of 'cycles' and 'seconds' is needed"
+            )
         for who in self._selectors():
             if isinstance(who, tuple):
                 resolve_names(who, self.nodes)
@@ -143,6 +195,16 @@ class Scenario(Table):
         for link in self.network.links:
             found += [link.from_, link.to]
         return found
+
+    @property
+    def may_end(self) -> bool:
+        """Whether the nodes have an end of their own, with which the run ends too."""
+        return self.program is not None
+
+    @property
+    def program_file(self) -> str | None:
+        """The file that `program` names, if it is a text."""
+        return file_of_program(self.program)
 
     @property
     def names(self) -> tuple[str, ...]:

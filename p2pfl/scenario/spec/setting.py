@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Literal
 
 from pydantic import (
+    ConfigDict,
     Field,
     model_validator,
 )
@@ -117,8 +118,14 @@ class TaskSpec(Table):
         return self
 
 
+class Arguments(Table):
+    """Keyword arguments of the program, under any names."""
+
+    model_config = ConfigDict(extra="allow")
+
+
 class Duration(Table):
-    """The length of the run: exactly one of `cycles` and `seconds`."""
+    """The length of the run, in `cycles` or `seconds`; optional for a program or epochs."""
 
     cycles: Count | None = Field(
         None, description="until the nodes have done so many training cycles on average"
@@ -134,7 +141,7 @@ class Duration(Table):
 
     @model_validator(mode="after")
     def _check_exclusive(self) -> Duration:
-        if (self.cycles is None) == (self.seconds is None):
+        if self.cycles is not None and self.seconds is not None:
             raise ValueError("exactly one of 'cycles' and 'seconds' is needed")
         return self
 

@@ -26,7 +26,8 @@ def scenario_digest(scenario: Scenario) -> str:
     """Hash a scenario and the files that it names, without its seed and description."""
     named = (scenario.task.name, scenario.topology, scenario.compute.trace, scenario.churn.trace)
     tables = (*scenario.task.tables, scenario.task.table.spec)
-    paths = [Path(name) for name in (*named, *tables) if name is not None and isfile(name)]
+    every = (*named, *tables, scenario.program_file)
+    paths = [Path(name) for name in every if name is not None and isfile(name)]
     files = [hashlib.sha256(path.read_bytes()).hexdigest() for path in paths]
     values = settings(scenario, defaults_of_0_2())
     return digest([values, dump(scenario).get("node"), files, _SCHEME])

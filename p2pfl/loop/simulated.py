@@ -1,6 +1,4 @@
-"""Runs a program that calls `p2pfl.join` on a simulated host, unchanged and in virtual time.
-
-    await run_program(world, host, train)  # train() joins, calls swarm.step(), and returns
+"""The `Runtime` in which a program calls `p2pfl.join` on a simulated host, in virtual time.
 
 Each step takes the host's `step_s`, and a hand-over is taken to cost one pass over the model. The
 node uses the host's address and disk, whatever the program says of peers and directories.
@@ -17,12 +15,12 @@ from typing import Any, TypeVar
 
 from p2pfl.build import Prepared
 from p2pfl.errors import StateError
-from p2pfl.loop.runtime import RUNTIME, Attend, Runtime
+from p2pfl.loop.runtime import Attend, Runtime
 from p2pfl.loop.timing import Timing
 from p2pfl.sim.host import Host, Process
 from p2pfl.sim.program import Program
+from p2pfl.sim.threads import VirtualQueue, in_thread, sleep, wait
 from p2pfl.sim.world import World
-from tests.sim.threads import VirtualQueue, in_thread, sleep, wait
 
 T = TypeVar("T")
 
@@ -30,35 +28,10 @@ _PASS_S = 1e-4
 _PASS_S_PER_VALUE = 3e-9
 
 
-async def run_program(world: World, host: Host, program: Callable[[], T]) -> T | None:
-    """Run a program until it ends; None if its host was killed while it was joined.
-
-    It may let further time pass with `tests.sim.threads.sleep`. Its exception is raised here.
-    """
-    task: asyncio.Task[T] = world.loop.create_task(
-        in_thread(_main, world, host, program, lambda: task.cancel()),
-        name=f"program of {host.name}",
-        context=host.context.variables.copy(),
-    )
-    try:
-        await asyncio.wait([task])
-    finally:
-        if not task.done():
-            world.kill(host)
-            task.cancel()
-    return None if task.cancelled() else task.result()
-
-
-def _main(world: World, host: Host, program: Callable[[], T], kill: Callable[[], object]) -> T:
-    with ExitStack() as exits:
-        RUNTIME.set(runtime_of(world, host, exits, kill))
-        return program()
-
-
 def runtime_of(
     world: World, host: Host, exits: ExitStack, kill: Callable[[], object] = lambda: None
 ) -> Runtime:
-    """What `join` uses on a host, in a thread of `tests.sim.threads`.
+    """What `join` uses on a host, in a thread of `sim/threads.py`.
 
     Args:
         exits: is closed when the program ends.

@@ -1,0 +1,258 @@
+"""The stage on which each simulated host runs the scenario's program, which starts its node.
+
+A program lives before it joins and after it has left, so it counts as up until it returns. From
+then on it keeps its last score, and is not started again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
+from contextvars import copy_context
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, TextIO
+
+from p2pfl.build import Prepared
+from p2pfl.core.privacy.budget import Budget
+from p2pfl.errors import ConfigError
+from p2pfl.learning.torch_threads import set_torch_threads
+from p2pfl.loop.runtime import RUNTIME, Attend, Runner
+from p2pfl.loop.simulated import runtime_of
+from p2pfl.ports import Evaluation, State
+from p2pfl.scenario.engine.observe import Recorder, Sample, named_arrays
+from p2pfl.scenario.engine.program import Call, Reports, Stopped, score_of
+from p2pfl.scenario.engine.stage import Undo
+from p2pfl.scenario.load import node_settings
+from p2pfl.scenario.sim_engine.hosts import HostStage
+from p2pfl.scenario.sim_engine.surroundings import Surroundings
+from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.spec.scenario import SWARM
+from p2pfl.scenario.spec.selectors import ByName
+from p2pfl.sim.host import Host, Presence
+from p2pfl.sim.threads import Turns
+from p2pfl.sim.world import World
+
+
+@dataclass(slots=True, eq=False)
+class _Running:
+    """A program that has not ended; `pauses` counts those that began while it had no node."""
+
+    call: Call
+    turns: Turns
+    task: asyncio.Task[None] = field(init=False)
+    pauses: int = 0
+    is_stopping: bool = False
+
+
+class ProgramStage(HostStage):
+    """A `Stage` of simulated programs.
+
+    Args:
+        files: closes what the stage opens.
+        folder: what each program prints goes to a file there; None lets it through.
+        is_alone: see `Runtime`.
+    """
+
+    def __init__(
+        self,
+        scenario: Scenario,
+        world: World,
+        recorder: Recorder,
+        *,
+        files: ExitStack,
+        folder: Path | None,
+        is_alone: bool,
+    ) -> None:
+        super().__init__(scenario, world, recorder)
+        self._files = files
+        self._folder = folder
+        self._is_alone = is_alone
+        self._scratch = Path(files.enter_context(TemporaryDirectory(prefix="p2pfl-")))
+        self._settings = node_settings(scenario) | {"swarm": SWARM}
+        self._reports = Reports(scenario.names)
+        self._running: dict[int, _Running] = {}
+        self._starts = Counter[int]()
+        self._logs: dict[str, TextIO] = {}
+        self._results: dict[int, Any] = {}
+        self._budgets: dict[int, Budget] = {}
+        self._caller = copy_context()  # knows how to give torch its threads back
+
+    # --- nodes ------------------------------------------------------------------------------------
+
+    def is_alive(self, index: int) -> bool:
+        """Whether a program runs or is frozen, and was not asked to stop."""
+        return index in self._running and not self._running[index].is_stopping
+
+    def start(self, index: int, *, wiped: bool = False) -> bool:
+        """Call the program, unless it runs or has returned."""
+        if index in self._running or index in self.ended:
+            return False
+        scenario, host = self._scenario, self._world.hosts[index]
+        assert scenario.program is not None
+        if wiped:
+            self.wipe(index)
+        call = Call(
+            scenario.program,
+            index,
+            scenario.nodes,
+            deepcopy(dict(scenario.arguments)),
+            self._settings | {"name": host.name, "state_dir": str(self._scratch / host.name)},
+            str(self._scratch / f"{host.name}.privacy"),
+            partial(self._on_join, index),
+        )
+        surroundings = Surroundings(
+            call.generators(scenario.seed, self._starts[index]),
+            self._world.clock(host),
+            scenario.program_file or sys.argv[0],
+            self._log(host.name),
+        )
+        self._starts[index] += 1
+        self._reports.latest.pop(index, None)
+        running = self._running[index] = _Running(call, Turns(surroundings.turn))
+        running.task = self.stops.create_task(
+            self._run(host, running),
+            name=f"program of {host.name}",
+            context=host.context.variables.copy(),
+        )
+        return True
+
+    def kill(self, index: int) -> None:
+        """End a program and its node at once."""
+        super().kill(index)
+        self._world.loop.resume(self._world.hosts[index].context)
+        if running := self._running.pop(index, None):
+            running.task.cancel()
+
+    def stop(self, index: int) -> None:
+        """Interrupt a program, even a frozen one."""
+        host, running = self._world.hosts[index], self._running[index]
+        running.is_stopping = True
+        running.turns.interruption = Stopped()
+        while host.presence is Presence.PAUSED:
+            self._world.resume(host)
+        self._world.loop.resume(host.context)
+
+    def pause(self, index: int, *, asleep: bool = False) -> Undo:
+        """Freeze a program, with its node if it has one."""
+        host, running, loop = self._world.hosts[index], self._running[index], self._world.loop
+        if host.process is not None:
+            return super().pause(index, asleep=asleep)
+        running.pauses += 1
+        loop.pause(host.context)
+
+        def resume() -> None:
+            running.pauses -= 1
+            if not running.pauses and self._running.get(index) is running:
+                loop.resume(host.context)
+
+        return resume
+
+    def end(self) -> None:
+        """Kill the programs that are left."""
+        for index in list(self._running):
+            self.kill(index)
+
+    def _presence(self, host: Host) -> Presence:
+        if host.place in self._running:
+            return Presence.PAUSED if host.context.is_paused else Presence.UP
+        return Presence.DOWN if self._starts[host.place] else Presence.ABSENT
+
+    # --- one program ------------------------------------------------------------------------------
+
+    async def _run(self, host: Host, running: _Running) -> None:
+        result = await running.turns.run(self._main, host, running)
+        del self._running[host.place]
+        self._world.kill(host)  # an interruption may have left its node running
+        if not running.is_stopping:
+            self._results[host.place] = result
+            self._on_end(host)
+
+    def _main(self, host: Host, running: _Running) -> Any:
+        """Run a program in its thread. Once it is killed, nothing that it does counts."""
+        index = host.place
+
+        def kill() -> None:
+            if self._running.get(index) is running:
+                self.kill(index)
+
+        def on_report(report: Evaluation) -> None:
+            if self._running.get(index) is running:
+                self._reports.latest[index] = score_of(report)
+
+        def start(ready: Prepared, attend: Attend, on_end: Callable[[], None]) -> Runner:
+            if ready.budget is not None:
+                self._budgets[index] = ready.budget.budget
+                self._files.callback(ready.budget.close)
+            return runtime.start(ready, attend, on_end)
+
+        try:
+            with ExitStack() as exits:
+                runtime = runtime_of(self._world, host, exits, kill)
+                RUNTIME.set(
+                    replace(
+                        runtime,
+                        start=start,
+                        configure=running.call.configure,
+                        on_report=on_report,
+                        is_alone=self._is_alone,
+                    )
+                )
+                return running.call.run()
+        except Stopped:
+            return None
+
+    def _on_join(self, index: int, swarm: str, aside: list[str]) -> None:
+        if "torch" in sys.modules:  # the order of sums depends on the threads
+            self._caller.run(set_torch_threads, 1)
+        try:
+            self._reports.on_join(index, swarm, aside)
+        except ConfigError as error:
+            self._world.loop.failure = error
+
+    def _log(self, name: str) -> TextIO | None:
+        if self._folder is not None and name not in self._logs:
+            self._folder.mkdir(parents=True, exist_ok=True)
+            file = (self._folder / f"{name}.log").open("w", buffering=1, encoding="utf-8")
+            self._logs[name] = self._files.enter_context(file)
+        return self._logs.get(name)
+
+    # --- samples ----------------------------------------------------------------------------------
+
+    def sample(self) -> Sample:
+        """Take a sample, with the last report of each program that is up or has returned."""
+        latest = self._reports.latest
+        return self._sample({index: latest[index] for index in self._scored() if index in latest})
+
+    def facts(self) -> dict[str, Any]:
+        """See `HostStage`."""
+        names = self._scenario.names
+        notes = self._reports.notes(self._scored())
+        if self._budgets:
+            notes.append("a private program draws secret noise, so its figures vary between runs")
+        models = {host.name: _result_of(host) for host in self._world.hosts}
+        return {
+            "notes": notes,
+            "models": ByName({name: model for name, model in models.items() if model}),
+            "results": ByName({names[at]: self._results[at] for at in sorted(self._results)}),
+            "epsilon": max((budget.spent for budget in self._budgets.values()), default=None),
+        }
+
+    def _scored(self) -> list[int]:
+        return sorted([*filter(self.is_up, self._running), *self.ended])
+
+
+def _result_of(host: Host) -> State:
+    """The arrays that an export would give now; none if the host has no model."""
+    if (node := host.node) is not None:
+        return named_arrays(node.layout, node.result().weights, node.learner.state())
+    if not host.disk.listing().models:
+        return {}
+    stored = host.disk.choose()
+    return named_arrays(stored.layout, stored.saved.weights, stored.saved.learner)

@@ -1,0 +1,149 @@
+"""Runs blocking code in virtual time, such as a user's training loop.
+
+The code gets a real thread that takes turns with the event loop: while one of them runs, the other
+waits. So a run stays deterministic, and the code takes virtual time only where it calls `wait`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextvars import copy_context
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, Generic, TypeVar
+
+from p2pfl.sim.isolation import outside
+from p2pfl.sim.loop import Escape
+
+T = TypeVar("T")
+
+_here = threading.local()
+"""Holds the `turns` of a thread that `Turns.run` has started."""
+
+
+class Killed(BaseException):
+    """Raised in a thread whose task was cancelled, by this and every later `wait`."""
+
+
+class Turns:
+    """A thread that takes turns with the event loop.
+
+    Args:
+        turn: makes a context that the thread is in while it runs, and leaves while it waits.
+
+    Attributes:
+        interruption: is raised in the thread, once, in place of its next wait.
+    """
+
+    def __init__(self, turn: Callable[[], AbstractContextManager[object]] = nullcontext) -> None:
+        self.interruption: BaseException | None = None
+        self._turn = turn
+        self._in_turn = ExitStack()
+        self._requests = SimpleQueue[Callable[[], Awaitable[Any]] | None]()  # None: it has ended
+        self._outcomes = SimpleQueue[Future[Any]]()
+
+    async def run(self, function: Callable[..., T], /, *args: Any) -> T:
+        """Run a function that may call `wait`; its exception is raised here."""
+        result = Future[T]()
+
+        def main() -> None:
+            _here.turns = self
+            try:
+                with self._in_turn:
+                    self._in_turn.enter_context(self._turn())
+                    result.set_result(function(*args))
+            except BaseException as error:
+                result.set_exception(error)
+            self._requests.put(None)
+
+        with outside():
+            threading.Thread(target=copy_context().run, args=(main,), daemon=True).start()
+        while (request := self._requests.get()) is not None:
+            outcome = Future[Any]()
+            try:
+                outcome.set_result(await request())
+            except Exception as error:
+                outcome.set_exception(error)
+            except BaseException:
+                self._kill()
+                raise
+            self._outcomes.put(outcome)
+        return result.result()
+
+    def wait(self, request: Callable[[], Awaitable[T]]) -> T:
+        """See the function `wait`."""
+        interruption, self.interruption = self.interruption, None
+        if interruption is not None:
+            raise interruption
+        self._in_turn.close()
+        self._requests.put(request)
+        outcome: Future[T] = self._outcomes.get()
+        self._in_turn.enter_context(self._turn())
+        return outcome.result()
+
+    def _kill(self) -> None:
+        while True:
+            outcome = Future[Any]()
+            outcome.set_exception(Killed())
+            self._outcomes.put(outcome)
+            if self._requests.get() is None:
+                return
+
+
+async def in_thread(function: Callable[..., T], /, *args: Any) -> T:
+    """The `Executor` of functions that may call `wait`."""
+    return await Turns().run(function, *args)
+
+
+def wait(request: Callable[[], Awaitable[T]]) -> T:
+    """Block this thread while the event loop awaits `request()`; return or raise its outcome.
+
+    Raises:
+        Killed: the thread's task was cancelled.
+        Escape: the simulation has not started this thread.
+    """
+    turns: Turns | None = getattr(_here, "turns", None)
+    if turns is None:
+        raise Escape("a simulated program can use its swarm only in the thread that it began in")
+    return turns.wait(request)
+
+
+def sleep(seconds: float) -> None:
+    """Let virtual time pass; raises as `wait`."""
+    wait(partial(asyncio.sleep, seconds))
+
+
+class VirtualQueue(Generic[T]):
+    """A `queue.SimpleQueue` whose `get` waits in virtual time."""
+
+    def __init__(self) -> None:
+        self._items = asyncio.Queue[T]()
+
+    def put(self, item: T) -> None:
+        """Add an item."""
+        self._items.put_nowait(item)
+
+    def empty(self) -> bool:
+        """Whether there is no item."""
+        return self._items.empty()
+
+    def get(self, *, timeout: float | None = None) -> T:
+        """Take the oldest item; raises as `wait`.
+
+        Raises:
+            Empty: none has come within `timeout` seconds.
+        """
+        if not self.empty():
+            return self._items.get_nowait()
+        return wait(partial(self._get, timeout))
+
+    async def _get(self, timeout_s: float | None) -> T:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._items.get()
+        except TimeoutError:
+            raise Empty from None
