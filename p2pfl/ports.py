@@ -24,6 +24,7 @@ from p2pfl.core.events import Event
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.settings import Settings
+from p2pfl.core.plan import Plan
 from p2pfl.core.results.listing import Listed, Listing
 from p2pfl.core.results.provenance import LATEST, UNKNOWN, Provenance
 from p2pfl.core.update.base import Movement
@@ -206,6 +207,7 @@ class Learner(Protocol):
             them, both have to wait for the end of `step`.
         moments: shares the second moments of its optimizer, if that has some.
         schedule: is told its learning rates, if its updates do not state their true mean.
+        plan: its epochs, if the run is to end with them.
         examiner: of models that are sealed; without one they are only evaluated.
         samples: size of the training data; 0 if it is not known.
         training_bytes: of the CPU's memory that its steps will take besides; 0 if not known.
@@ -229,6 +231,7 @@ class Learner(Protocol):
     cues: Cues | None = None
     moments: SharedMoments | None = None
     schedule: SharedSchedule | None = None
+    plan: Plan | None = None
     examiner: Examiner | None = None
     samples: int = 0
     training_bytes: int = 0

@@ -339,13 +339,19 @@ def _disk_services(
         ),
         "exports": partial(serve, path / state_files.REQUEST, node.prepare_export),
     }
-    if node.sealer is not None:
+    if node.sealer is not None or node.learner.is_loop:
         request = path / state_files.FINISH_REQUEST
         request.unlink(missing_ok=True)  # of an earlier start, and so maybe of an earlier run
-        services["finish"] = partial(serve, request, node.sealer.finish)
+        services["finish"] = partial(_serve_finish, node, request)
     if node.throttle.plan is not None:
         services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
     return services
+
+
+async def _serve_finish(node: Node, request: Path) -> None:
+    await node.has_sealer.wait()
+    assert node.sealer is not None
+    await state_files.serve_requests(request, node.sealer.finish)
 
 
 def _open_transport(

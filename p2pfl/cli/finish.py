@@ -53,8 +53,8 @@ def finish(state_dir: Path, quiet: bool) -> None:
     if not is_taken:
         raise StateError(
             f"the node of {state_dir} takes no part in sealing, as with an earlier p2pfl, a "
-            "training loop, a roster, --no-seal or kept_models_bytes = 0; give another, or use "
-            "Ctrl-C"
+            "training loop without swarm.epochs, a roster, --no-seal or kept_models_bytes = 0; "
+            "give another, or use Ctrl-C"
         )
     if not quiet:
         echo("the sites are sealing their last model; Ctrl-C does not stop that")

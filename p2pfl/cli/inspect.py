@@ -240,7 +240,7 @@ def format_status(status: Mapping[str, Any]) -> str:
 
 
 def _lines(status: Mapping[str, Any]) -> Iterator[str]:
-    from p2pfl.dashboard.wording import result_text, run_text
+    from p2pfl.dashboard.wording import result_text, run_line
     from p2pfl.lan.credentials.keys import group_digits
 
     initiated, answered = status["exchanges"]["initiator"], status["exchanges"]["responder"]
@@ -255,7 +255,7 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         f"{status['version']}, up {status['uptime_s']:.0f} s, "
         f"incarnation {status['incarnation']}"
     )
-    if run := run_text(status):
+    if run := run_line(status):
         yield f"run        {run}"
     if result := result_text(status):
         yield f"result     {result}"

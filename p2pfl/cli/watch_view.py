@@ -25,7 +25,7 @@ from p2pfl.dashboard.view import (
     format_value,
     number,
 )
-from p2pfl.dashboard.wording import result_text, run_text
+from p2pfl.dashboard.wording import result_text, run_line
 from p2pfl.support.text import printable
 
 POINTS_MAX = 800
@@ -123,7 +123,7 @@ class View:
         )
         self._incompatible = [f"{address}: {why}" for address, why in raw["incompatible"].items()]
         self.notices = [printable(text) for text in (*raw["warnings"], *raw["throttled"])]
-        self.progress = [text for text in (run_text(raw), result_text(raw)) if text]
+        self.progress = [text for text in (run_line(raw), result_text(raw)) if text]
         self.at = _time(raw["at"])
         self.events = [
             (_time(one["at"]), printable(f"{self.label(one['node'])} {one['kind']}{detail}"))

@@ -114,6 +114,13 @@ def run_text(status: Mapping[str, Any]) -> str:
     return printable((progress_of(status) or {}).get("text") or "")
 
 
+def run_line(status: Mapping[str, Any]) -> str:
+    """As `run_text`, with the epoch and the time left in a run by epochs."""
+    progress = progress_of(status) or {}
+    outlook = progress.get("outlook") if progress.get("epochs") else ""
+    return printable(f"{run_text(status)}; {outlook}") if outlook else run_text(status)
+
+
 def result_text(status: Mapping[str, Any]) -> str:
     """Describe the result in a status or a view; empty if there is none."""
     result = (progress_of(status) or {}).get("result")

@@ -11,6 +11,7 @@
     ├── NetworkError           ours: no usable interface, port in use, multicast refused
     ├── LockstepError          the members of a lockstep have not come, or this one's node failed
     ├── ProgramError           a scenario's program has raised; the text has its traceback
+    ├── RunError               the members of a run by epochs have not come, or its node failed
     ├── SumError               a question to the sites of a roster ends without a result
     └── PeerError              the peer's: recorded against the peer, never stops the node
         ├── PeerUnreachable    it could not be connected to: the request never left
@@ -89,6 +90,10 @@ class NetworkError(P2pflError):
 
 class SumError(P2pflError):
     """A question to the sites of a roster cannot be asked, or ends without a result."""
+
+
+class RunError(P2pflError):
+    """A loop that trains by `Swarm.epochs` cannot go on."""
 
 
 class LockstepError(P2pflError):

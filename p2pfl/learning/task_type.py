@@ -33,7 +33,9 @@ class Task:
         loss: (outputs, targets) -> a scalar tensor.
         step: (model, batch) -> a scalar tensor; replaces the forward pass and `loss`.
         optimizer: (parameters) or (model) -> a torch optimizer; or "sgd" or "adamw".
-        scheduler: (optimizer) -> a schedule, which advances with every local step.
+        scheduler: (optimizer) -> a schedule, which advances with every local step. With `epochs` it
+            follows the swarm's progress, and a second argument gets this node's planned steps.
+        epochs: the run ends when the swarm has gone through its data so often, >= 1.
         clip_norm: largest l2 norm of the gradient, > 0.
         shared: (name) -> whether that parameter or buffer travels.
         buffers: which travel: "statistics" of norm layers, all ("average") or none ("local").
@@ -70,7 +72,8 @@ class Task:
     loss: Callable[[Any, Any], Any] | None = None
     step: Callable[[Any, Any], Any] | None = None
     optimizer: Callable[[Any], Any] | str | None = None
-    scheduler: Callable[[Any], Any] | None = None
+    scheduler: Callable[..., Any] | None = None
+    epochs: int | None = None
     clip_norm: float | None = None
     shared: Callable[[str], bool] | None = None
     buffers: str = "statistics"
@@ -104,7 +107,7 @@ class Task:
                 if not (is_unset or holds(value)):
                     raise TaskError(f"{self.name}: {name} is {brief_repr(value)}, {bound}")
 
-        sizes = "batch_size", "eval_batch_size"
+        sizes = "batch_size", "eval_batch_size", "epochs"
         positive = "learning_rate", "clip_norm", "reload_every_s"
         optimizers = 'expected a function, "sgd" or "adamw"'
         require((*REQUIRED, *_FUNCTIONS), callable, "expected a function")

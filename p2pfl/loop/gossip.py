@@ -51,7 +51,7 @@ class GossipLoop:
         self._thread = thread
         self._learner = learner
         self._on_steps = on_steps
-        self._choice = choice
+        self.choice = choice
         self._weights = learner.weights
         self._state = thread.state
         self._keeper = thread.keeper
@@ -72,7 +72,7 @@ class GossipLoop:
     @property
     def has_shared_result(self) -> bool:
         """See `Loop`."""
-        is_kept = (self._choice or self._thread.node.result().name) not in (MEAN, LATEST)
+        is_kept = (self.choice or self._thread.node.result().name) not in (MEAN, LATEST)
         return is_kept or self._keeper.latest().is_shared
 
     def begin(self) -> None:
@@ -132,9 +132,9 @@ class GossipLoop:
         return self._write(kept)
 
     def _name_of_result(self) -> str:
-        if self._choice is None:
+        if self.choice is None:
             return self._thread.node.result().name
-        return self._choice if self._keeper.has(self._choice) else LATEST
+        return self.choice if self._keeper.has(self.choice) else LATEST
 
     async def _frozen_model(self, name: str | None) -> Checkpoint | None:
         await self._keeper.shared.copy_if_shared()
@@ -147,7 +147,7 @@ class GossipLoop:
         self._weights.write(kept.weights)
         if not kept.provenance.has_mean:  # an earlier model fits only the local values of its time
             self._weights.restore(kept.learner)
-        return self._held()
+        return self.held()
 
     def show_to_trainer(self) -> None:
         """Show the mean until `put_back`, which keeps what the trainer's hooks write meanwhile."""
@@ -213,7 +213,7 @@ class GossipLoop:
         """Hand over, exchange, and return the node's own model; edits are set aside."""
         thread, self._last_shown = self._thread, None
         if not thread.is_running:
-            return self._held()
+            return self.held()
         self.put_back()
         edits = self._learner.edits()
         if self._learner.flush(self._state, SYNC_TIMEOUT_S):
@@ -224,14 +224,14 @@ class GossipLoop:
             if edits or not self._learner.is_current(self._state):
                 self._learner.load(self._state)
                 self._edits = edits
-        return self._held()
+        return self.held()
 
     def _redo_edits(self) -> None:
         if self._edits and not isinstance(self._weights, ArrayWeights):
             self._weights.redo(self._edits)
             self._edits = {}
 
-    def _held(self) -> Any:
+    def held(self) -> Any:
         """Return the program's model, in the form in which it has joined."""
         return self._weights.tree() if isinstance(self._weights, ArrayWeights) else self._model
 
@@ -241,7 +241,7 @@ class GossipLoop:
 
     def _explain(self, result: Checkpoint | None) -> None:
         """Warn if the node has chosen a model that the program may not expect."""
-        if self._choice is not None:
+        if self.choice is not None:
             return
         if result is None:
             self._tell_of_outdated()

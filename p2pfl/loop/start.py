@@ -141,6 +141,11 @@ class LoopStart:
                 contributors=last.provenance.contributors,
                 steps_apart=max(last.provenance.steps_apart, 1) if had_parted else 0,
             )
+        if saved is not None and saved.provenance.progress and is_related and provenance.age:
+            of_run = saved.provenance
+            provenance = replace(
+                provenance, run=of_run.run, trained_by=of_run.trained_by, progress=of_run.progress
+            )
         start = Checkpoint(own, None, None, provenance.age, 0, 0, provenance=provenance)
         if start.age:
             start = replace(start, rates=self._rates_so_far(saved))

@@ -42,6 +42,7 @@ from p2pfl.loop.thread import WATCH_S, NodeThread
 from p2pfl.ports import Evaluation
 
 if TYPE_CHECKING:
+    from p2pfl.loop.epochs import Epoch, Epochs
     from p2pfl.loop.private import PrivateLoop
 
 log = logging.getLogger(__name__)
@@ -259,6 +260,8 @@ class Swarm:
         self._identity = identity
         self._thread: NodeThread | None = None
         self._loop: Loop
+        self._epochs: Epochs | None = None
+        self._has_stepped = False
         self._is_closed = False
         self._harmless_errors: tuple[object, ...]
         self._note_harmless_errors()
@@ -287,8 +290,79 @@ class Swarm:
 
     @property
     def is_over(self) -> bool:
-        """Whether a lockstep has had its last round; never without `members`."""
+        """Whether a lockstep or the `epochs` take no further steps; never without either."""
         return self._thread is not None and self._loop.is_over
+
+    @property
+    def progress(self) -> float:
+        """How far the swarm is through its `epochs`, from 0 to 1; it never falls.
+
+        Raises:
+            ConfigError: the loop trains without `epochs`.
+        """
+        if self._epochs is None and self._has_stepped:
+            raise ConfigError("swarm.progress needs a loop over swarm.epochs(count, loader)")
+        return 0.0 if self._epochs is None else self._epochs.progress
+
+    def epochs(
+        self,
+        count: int,
+        loader: Iterable[Any],
+        *,
+        each_step: Any = None,
+        each_epoch: Any = None,
+        wait_for: int | None = None,
+    ) -> Iterator[Epoch]:
+        """Train for so many epochs of the whole swarm, and end with the same model at all members.
+
+            for epoch in swarm.epochs(10, loader, each_step=scheduler):
+                for x, y in epoch:
+                    ...
+                    optimizer.step()
+                    swarm.step(loss)
+
+        Epochs, schedule and end follow the work of all members, so a fast device takes more steps
+        than it would alone, and a slow one fewer. After the last batch the model holds the run's
+        result, which `close` seals. A `break` ends the run for all.
+
+        Args:
+            loader: gives this member's batches, and has a length.
+            each_step, each_epoch: a scheduler, or a list of them, which the swarm steps in place of
+                the program. Build it as for training alone.
+            wait_for: how many members, this one included, must be there before training begins.
+
+        Returns:
+            The epochs. Each is its number, from 0, and iterating over it gives its batches.
+
+        Raises:
+            ConfigError: an argument cannot be used, or a setting of `join` rules such a run out.
+            RunError: the members have not come within `wait_minutes`, or the node has failed.
+        """
+        from p2pfl.loop.epochs import Epochs
+        from p2pfl.loop.planned import PlannedLoop
+        from p2pfl.loop.planning import begin_run
+        from p2pfl.loop.schedulers import Scheduler
+
+        thread, gossip, learner = self._started(), self._loop, self._learner
+        if self._epochs is not None:
+            raise ConfigError(
+                "swarm.epochs was called before; call p2pfl.join again for a next run"
+            )
+        if not isinstance(gossip, GossipLoop):
+            raise ConfigError("swarm.epochs is not for a lockstep; give it wait_for= for members=")
+        if self._choice is not None:
+            raise ConfigError("swarm.epochs has one result, the sealed model; leave out result=")
+        by_step = [Scheduler(one, "each_step") for one in as_list(each_step)]
+        by_epoch = [Scheduler(one, "each_epoch") for one in as_list(each_epoch)]
+        run = begin_run(thread, learner, count, loader, wait_for)
+        self._loop = loop = PlannedLoop(
+            gossip, thread, learner, run, self._checked, quiet=self._quiet
+        )
+        self._epochs = Epochs(loop, loader, by_step, by_epoch)
+        if learner.contract is not None:
+            learner.contract.steps.listeners.append(self._epochs)
+        loop.begin()
+        return iter(self._epochs)
 
     @memory_errors()
     def step(self, loss: Any = None) -> None:
@@ -311,7 +385,7 @@ class Swarm:
             self._note_harmless_errors()
             with self._checked(is_step=True) as loop:
                 loop.step(loss)
-            self._close_if_finished()
+            self._after_steps(1)
 
     def private_backward(self) -> bool:
         """Wait until a private step is due and set the model's gradients; False once all is spent.
@@ -367,7 +441,7 @@ class Swarm:
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
         self._note_harmless_errors()
         if cast(GossipLoop, self._started_loop()).take_arrays(weights, int(steps), loss):
-            self._close_if_finished()
+            self._after_steps(int(steps))
         return self._weights.tree()
 
     @memory_errors()
@@ -450,8 +524,8 @@ class Swarm:
     def close(self, *, sync: bool = True) -> None:
         """Save a checkpoint and leave the swarm; the model gets its `result`, unless not `sync`.
 
-        In a lockstep it first waits for the sealed model. It does not after Ctrl-C, or if an
-        exception has ended the loop before its last step.
+        In a lockstep or with `epochs` it first waits for the sealed model. It does not after
+        Ctrl-C, or if an exception has ended the loop before its last step.
         """
         error = self._new_error()
         self._close("exception" if isinstance(error, Exception) else _cause_of(error), sync=sync)
@@ -502,7 +576,10 @@ class Swarm:
         error = sys.exception() or (_uncaught_error() if is_at_exit else None)
         return None if any(error is known for known in self._harmless_errors) else error
 
-    def _close_if_finished(self) -> None:
+    def _after_steps(self, steps: int) -> None:
+        self._has_stepped = True
+        if self._epochs is not None:
+            self._epochs.on_steps(steps)
         if self.is_running and self._started().is_finished:
             self.close()
 

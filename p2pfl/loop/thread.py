@@ -45,6 +45,7 @@ class NodeThread:
     Attributes:
         node: the node; only its own thread may change it.
         banner: describes it to the user.
+        until: the program's stop conditions, which the node itself does not get.
         is_finished: a stop condition holds; the loop then closes the node, with its last steps.
         pid: of the process that it runs in.
 
@@ -66,8 +67,8 @@ class NodeThread:
         self.pid = os.getpid()
         self.is_finished = False
         self._learner = learner
-        self._until = ready.config.stop
-        if not self._until.members:  # a lockstep has no other condition
+        self.until = ready.config.stop
+        if not self.until.members:  # a lockstep has no other condition
             ready = replace(ready, config=ready.config.model_copy(update={"stop": StopConfig()}))
         self._runner = runtime.start(ready, self._attend, learner.close)
         self.node = self._runner.node
@@ -153,7 +154,7 @@ class NodeThread:
                 _tell(attendance.changes(member_status.rows(node), node.clock()))
             self._learner.has_peers = node.peers.has_partner()
             self._learner.has_met_peers |= self._learner.has_peers or node.state.mixes > 0
-            self.is_finished |= _is_met(self._until, node)
+            self.is_finished |= _is_met(self.until, node)
             try:
                 await asyncio.sleep(WATCH_S)
             finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator
 
 from p2pfl.compat.notice import deprecated
@@ -11,9 +12,12 @@ from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
 from p2pfl.core.exchange import weighting
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parts import PART_VALUES
+from p2pfl.core.plan import obstacle
 from p2pfl.core.topology import parse_rule
 from p2pfl.errors import ConfigError
 from p2pfl.ports import DeviceMonitor, Learner
+
+log = logging.getLogger(__name__), Learner
 
 
 def check_config(config: NodeConfig) -> None:
@@ -34,6 +38,17 @@ def check_config(config: NodeConfig) -> None:
             f"gossip.mixing_rule does nothing with robust.rule = '{config.robust.rule}', which "
             "aggregates many models at once; remove one of them"
         )
+
+
+def drop_unusable_plan(config: NodeConfig, learner: Learner, *, keeps_models: bool) -> None:
+    """Take a task's plan away, with a warning, if the node's settings rule it out.
+
+    It is no error, since task files of earlier releases may use the name `epochs` for themselves.
+    """
+    plan = learner.plan
+    if plan is not None and (why := obstacle(config, keeps_models=keeps_models)):
+        log.warning("the task's epochs = %d do not end this run: %s", plan.epochs, why)
+        learner.plan = None
 
 
 def with_draws(config: NodeConfig) -> NodeConfig:

@@ -23,15 +23,17 @@ if TYPE_CHECKING:
     from p2pfl.lockstep.member import Member
     from p2pfl.lockstep.mode import LockstepMode
     from p2pfl.results.keeper import Keeper
+    from p2pfl.results.planned_run import PlannedRun
     from p2pfl.results.sealed_run import SealedRun
     from p2pfl.results.sealer import Sealer
 
-__all__ = ["Keeper", "LockstepMode", "Member", "SealedRun", "Sealer"]
+__all__ = ["Keeper", "LockstepMode", "Member", "PlannedRun", "SealedRun", "Sealer"]
 
 _MODULES = {
     "Keeper": "p2pfl.results.keeper",
     "LockstepMode": "p2pfl.lockstep.mode",
     "Member": "p2pfl.lockstep.member",
+    "PlannedRun": "p2pfl.results.planned_run",
     "SealedRun": "p2pfl.results.sealed_run",
     "Sealer": "p2pfl.results.sealer",
 }

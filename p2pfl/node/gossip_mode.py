@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfl.core.results.provenance import Provenance
+from p2pfl.core.results.provenance import UNKNOWN, Provenance
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
@@ -29,6 +30,7 @@ class GossipMode:
         node: all its components exist already, but for `mode`, `peering` and `responder`.
         executor: runs the learner.
         queued_s: returns how long the calling thread has waited for a processor so far.
+        resumed: describes the checkpoint that the node starts from.
 
     Attributes:
         trainer: takes the cycles.
@@ -44,7 +46,9 @@ class GossipMode:
         rng: np.random.Generator,
         spawn: Spawn,
         queued_s: Clock,
+        resumed: Provenance = UNKNOWN,
     ) -> None:
+        self._resumed = resumed
         self._node = node
         self._executor = executor
         self.trainer = self._make_trainer(rng, spawn, queued_s)
@@ -99,15 +103,25 @@ class GossipMode:
             after_cycle=lambda met: spawn(initiator.after_cycle(met), name="exchanges"),
             before_update=self._before_update,
             is_halted=self._is_halted,
+            steps_left=self._steps_left,
             before_pause=node.checkpointer.save_if_due,
         )
 
-    def _before_update(self) -> None:
-        if self._run is not None and self._run.is_early():
+    def _before_update(self, steps: int) -> None:
+        if self._run is None:
+            return
+        self._run.on_update(steps)
+        if self._run.is_early():
             self._node.progress.cycles_of_run = 0  # or it might end before the others have trained
 
     def _is_halted(self) -> bool:
-        return self._run is not None and self._run.halts_training()
+        """A loop waits by itself, and its node must be ready for whatever it hands over."""
+        is_task = not self._node.learner.is_loop
+        return is_task and self._run is not None and self._run.halts_training()
+
+    def _steps_left(self) -> int:
+        is_task = not self._node.learner.is_loop
+        return self._run.steps_left() if is_task and self._run is not None else sys.maxsize
 
     async def train(self) -> None:
         """Take cycles until a stop condition holds."""
@@ -125,9 +139,11 @@ class GossipMode:
         """Tell who has trained the model, and when they last did so together."""
         keeper = self._node.keeper
         provenance = await keeper.before_checkpoint() if keeper else self._node.result().provenance
-        if self._run is None:
-            return provenance
-        return replace(provenance, trained_by=self._run.trained_by())
+        if self._run is not None:
+            return self._run.provenance(provenance)
+        if (resumed := self._resumed).progress:  # a loop may not have called `epochs` again yet
+            return replace(provenance, progress=resumed.progress, trained_by=resumed.trained_by)
+        return provenance
 
     def describe(self) -> dict[str, Any] | None:
         """Tell the state of the run; a node that does not seal has none."""

@@ -45,6 +45,12 @@ class Run(Service, Protocol):
     def halts_training(self) -> bool:
         """Return whether the node is to mix without training."""
 
+    def steps_left(self) -> int:
+        """Return the most steps that a task's next cycle may take."""
+
+    def on_update(self, steps: int) -> None:
+        """Take note that an update of so many steps is about to be added."""
+
     def has_ended(self) -> bool:
         """Return whether the run has its final model."""
 
@@ -62,6 +68,9 @@ class Run(Service, Protocol):
 
     def trained_by(self) -> dict[str, str]:
         """Return the names, by id, of those who have trained the node's weights."""
+
+    def provenance(self, of_model: Provenance) -> Provenance:
+        """Add to a checkpoint's description what a restart must know of the run."""
 
     def describe(self) -> dict[str, Any]:
         """Return the entry `progress` of the status."""

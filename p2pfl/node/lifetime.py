@@ -141,7 +141,7 @@ class Lifetime:
                     group.create_task(self._until_stop(self._deadline), name="deadline")
                     for name, loop in node.mode.loops.items():
                         group.create_task(loop(), name=name)
-                    if node.documents.is_active:
+                    if node.documents.is_active or node.learner.is_loop:
                         group.create_task(node.documents.run(), name="documents")
                     if self.monitor is not None:
                         group.create_task(self._sample_device(self.monitor), name="device")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pfl.config import NodeConfig
+from p2pfl.config import NodeConfig, StopConfig
 from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import MassTable
@@ -23,7 +25,7 @@ from p2pfl.core.update.rule import choose_rule
 from p2pfl.core.wire.messages import AGE_MAX, SwapMoments
 from p2pfl.errors import ConfigError
 from p2pfl.node import features
-from p2pfl.node.config_checks import check_config, check_throttle, with_draws
+from p2pfl.node.config_checks import check_config, check_throttle, drop_unusable_plan, with_draws
 from p2pfl.node.exchange.calls import Calls
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
@@ -108,6 +110,7 @@ class Node:
         current_run: gives the gossip an end; None if the node trains until it is stopped.
         sealer: has all sites sign one model from time to time, and ends the run with one. It is
             None in a lockstep, and if the node does not seal.
+        has_sealer: is set once there is one; a loop's node gets it with its plan.
         lockstep: the node's side of a lockstep's rounds; None in gossip.
 
     Args:
@@ -192,6 +195,9 @@ class Node:
         if config.stop.members and models is None:
             raise ConfigError("stop.members needs a node that keeps models")
         check_throttle(config, learner.layout, monitor)
+        self.keeps_models = models is not None and models.is_enabled
+        self.has_sealer = asyncio.Event()
+        drop_unusable_plan(config, learner, keeps_models=self.keeps_models)
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
         self.transport, self.learner = transport, learner
@@ -215,7 +221,7 @@ class Node:
         self._build_peers(saved, signer, revocations, first_seq, home)
         self._build_exchanges(lambda: cpu_clock() + queued_s())
         self._build_storage(saved, pace, store, models)
-        self._choose_mode(saved, models, queued_s)
+        self._choose_mode(saved, queued_s)
         self._build_what_calls_the_mode()
         self._lifetime = Lifetime(
             node=self,
@@ -269,8 +275,9 @@ class Node:
         self.throttle = Throttle(
             config.throttle, self.transport.traffic, self.recorder, clock, plan
         )
-        # a run of so many cycles, and a loop that this node cannot pause, go on at full speed
-        may_rest = config.stop.cycles is None and learner.has_data and not learner.is_loop
+        # a run of a given length, and a loop that this node cannot pause, go on at full speed
+        has_length = config.stop.cycles is not None or learner.plan is not None
+        may_rest = not has_length and learner.has_data and not learner.is_loop
         self.rest = Rest(config.train.rest_s if may_rest else 0.0, clock())
 
     def _build_peers(
@@ -457,7 +464,7 @@ class Node:
             provenance=lambda: self.mode.provenance(),
         )
 
-    def _choose_mode(self, saved: Checkpoint, models: ModelStore | None, queued_s: Clock) -> None:
+    def _choose_mode(self, saved: Checkpoint, queued_s: Clock) -> None:
         if self.config.stop.members and self.learner.is_loop:
             assert self.keeper is not None
             self.mode = lockstep = features.LockstepMode(
@@ -465,20 +472,30 @@ class Node:
             )
             self.trainer, self.lockstep = self.progress, lockstep.member
         else:
-            keeps_models = models is not None and models.is_enabled
-            can_seal = self.config.seal and keeps_models and not self.learner.is_loop
+            can_seal = self.config.seal and self.keeps_models
             self._build_gossip(saved, queued_s, can_seal=can_seal)
         self.rpc.announced |= self.mode.capabilities
 
     def _build_gossip(self, saved: Checkpoint, queued_s: Clock, *, can_seal: bool) -> None:
-        serial = Serial(self._learner_executor)
+        self._serial = serial = Serial(self._learner_executor)
+        no_arrays = Checkpoint(np.empty(0, np.float32), None, None, 0, 0, 0)
+        self._resumed = replace(no_arrays, is_last=saved.is_last, provenance=saved.provenance)
         self.mode = gossip = GossipMode(
-            self, executor=serial, rng=self._rng, spawn=self._spawn, queued_s=queued_s
+            self,
+            executor=serial,
+            rng=self._rng,
+            spawn=self._spawn,
+            queued_s=queued_s,
+            resumed=saved.provenance,
         )
         self.trainer = gossip.trainer
         if not self.learner.has_data:  # it may be the host through which a lockstep's members meet
             gossip.attach("rounds", features.RelayOnDemand(self, self._spawn))
-        if can_seal and self.keeper is not None:
+        if self.learner.is_loop:  # `_attach` replaces this, unless the node has started by then
+            gossip.loops = {**gossip.loops, "sealer": self._run_once_planned}
+        elif can_seal and self.learner.plan is not None:
+            self._attach(self._planned_run(self.config.stop))
+        elif can_seal and self.keeper is not None:
             run = features.SealedRun(
                 self,
                 keeper=self.keeper,
@@ -487,10 +504,31 @@ class Node:
                 finished=gossip.trainer.finished,
                 spawn=self._spawn,
             )
-            gossip.attach("sealer", run)
-            self.current_run, self.sealer = run, run.sealer
-            self.rpc.attach(run.rider, run.keeps_apart)
-            self.documents.activate()
+            self._attach(run)
+
+    def _planned_run(self, stop: StopConfig) -> features.PlannedRun:
+        assert self.keeper is not None
+        return features.PlannedRun(
+            self,
+            stop=stop,
+            keeper=self.keeper,
+            saved=self._resumed,
+            serial=self._serial,
+            spawn=self._spawn,
+        )
+
+    async def _run_once_planned(self) -> None:
+        await self.has_sealer.wait()
+        assert self.current_run is not None
+        await self.current_run.run()
+
+    def _attach(self, run: features.SealedRun) -> None:
+        assert isinstance(self.mode, GossipMode)
+        self.mode.attach("sealer", run)
+        self.current_run, self.sealer = run, run.sealer
+        self.has_sealer.set()
+        self.rpc.attach(run.rider, run.keeps_apart)
+        self.documents.activate()
 
     def _build_what_calls_the_mode(self) -> None:
         self.peering = Peering(
@@ -541,6 +579,14 @@ class Node:
             NetworkError: the address cannot be bound.
         """
         return await self._lifetime.run()
+
+    def begin_planned_run(self, stop: StopConfig) -> features.PlannedRun:
+        """Begin a run by epochs while the node runs, since a loop states its plan after joining."""
+        run = self._planned_run(stop)
+        self._attach(run)
+        self.rpc.announced |= run.capabilities
+        self.responder.handlers |= run.handlers
+        return run
 
     def result(self, *, sealed: bool = True) -> Result:
         """Return the model that users get now, with its name, age and score, and the reason.

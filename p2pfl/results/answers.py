@@ -113,6 +113,15 @@ class Answers:
         found = self._examine(candidate, weights)
         return replace(answer, receipt=self.receipt(candidate, found, facts)), found.evaluation
 
+    def answer_with(
+        self, candidate: Candidate, reported: Evaluation | None, facts: Sequence[Fact]
+    ) -> Answer:
+        """Sign a model with the score that a training loop has reported of it, if any."""
+        found = Examination(reported) if reported and self.config.shares_stats else _UNSCORED
+        return Answer(
+            candidate.digest, candidate.number, receipt=self.receipt(candidate, found, facts)
+        )
+
     def _examine(self, candidate: Candidate, weights: Vector) -> Examination:
         learner, config = self.learner, self.config
         if config.hides_test_results or not config.shares_stats:

@@ -118,8 +118,12 @@ class Departure:
         crashed = (node for node in signers if not self._peers.has_left(node))
         return {node: signers[node] for node in crashed if node in statements}
 
-    def reason(self, received_values: int, now: float) -> str:
-        """Why the node ends now; empty while it stays."""
+    def reason(self, received_values: int, now: float, *, is_heard: bool = False) -> str:
+        """Why the node ends now; empty while it stays.
+
+        Args:
+            is_heard: its last statement is known to have spread.
+        """
         if received_values != self._received:
             self._received = received_values
             self._received_at = now
@@ -133,7 +137,7 @@ class Departure:
             self._ended_at = math.inf
             reason = self._after_stop(now)
         self._leaves_at = min(self._leaves_at, now + _PARTING_S) if reason else math.inf
-        return reason if now >= self._leaves_at else ""
+        return reason if is_heard or now >= self._leaves_at else ""
 
     def _after_stop(self, now: float) -> str:
         sealing, result = self._sealing, self._sealing.ledger.result

@@ -147,7 +147,8 @@ class Keeper:
     def choose(self, *, sealed: bool = True) -> Result:
         """Return the node's result; see `Node.result`."""
         is_lockstep = self._learner.is_loop and bool(self._config.stop.members)
-        shared = self.shared.described() if self._store.is_enabled and not is_lockstep else None
+        has_own_end = is_lockstep or self._learner.plan is not None
+        shared = self.shared.described() if self._store.is_enabled and not has_own_end else None
         stored = self._stored_seals() if sealed else Listing([])
         choice = stored.choose(Unsealed(self.latest(), shared, self._best))
         return Result(*choice, partial(self._weights, choice.name))
@@ -165,7 +166,9 @@ class Keeper:
             result = self.choose(sealed=False)
             if result.name == SHARED and result.provenance.run == self.shared.run_number:
                 return result
-        latest = self.latest() if mean_has_all else self.latest().of_model(LATEST)
+        # members with plans have mixed until they agree, and the estimate would only lag behind
+        takes_mean = mean_has_all and self._learner.plan is None
+        latest = self.latest() if takes_mean else self.latest().of_model(LATEST)
         choice = Listing([]).choose(Unsealed(latest))
         return Result(*choice, partial(self._weights, choice.name))
 

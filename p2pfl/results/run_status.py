@@ -98,7 +98,7 @@ def _state(sealer: Sealer) -> tuple[str, str]:
     if sealing.attendance.doubled:
         return "waiting", _doubled(sealer)
     if sealing.phase is Phase.GATHERING:
-        return "waiting", _gathering(sealer) + _other_run(sealer)
+        return "waiting", _gathering(sealer) + other_run_text(sealer)
     if roster.missing and sealing.members:
         return "waiting", _awaiting(sealer)
     if roster.missing and own.is_asking:
@@ -111,7 +111,7 @@ def _state(sealer: Sealer) -> tuple[str, str]:
         until = "no gain" if sealer.learner.budget is None else "half have spent their budgets"
         return "training", f"training at {count_text(len(roster.sites), 'site')} until {until}"
     text = "training until stopped; --members or `p2pfl finish` gives the run an end"
-    return "training", text + _other_run(sealer)
+    return "training", text + other_run_text(sealer)
 
 
 def _outlook(sealer: Sealer, uptime_s: float) -> str:
@@ -123,9 +123,9 @@ def _outlook(sealer: Sealer, uptime_s: float) -> str:
     expected_s, condition = _expected_end(sealer)
     parts = []
     if expected_s < most_s:
-        parts.append(f"about {_rough_time(expected_s)}, {condition}")
+        parts.append(f"about {rough_time(expected_s)}, {condition}")
     if most_s < math.inf:
-        parts.append(f"at most {_rough_time(most_s)}, by the time limit")
+        parts.append(f"at most {rough_time(most_s)}, by the time limit")
     return f"time left: {'; '.join(parts)}" if parts else ""
 
 
@@ -143,7 +143,8 @@ def _expected_end(sealer: Sealer) -> tuple[float, str]:
     return math.inf, ""
 
 
-def _rough_time(seconds: float) -> str:
+def rough_time(seconds: float) -> str:
+    """Round a time that is left up to minutes or hours."""
     minutes = max(math.ceil(seconds / 60), 1)
     return f"{minutes} min" if minutes <= 120 else f"{math.ceil(minutes / 60)} hours"
 
@@ -190,7 +191,7 @@ def _awaiting(sealer: Sealer) -> str:
     return text
 
 
-def _other_run(sealer: Sealer) -> str:
+def other_run_text(sealer: Sealer) -> str:
     """Tell a site that has come too late why the others have no part in its run."""
     ledger = sealer.sealing.ledger
     if not (ledger.other_ends and ledger.own.has_data) or len(sealer.sealing.roster.sites) > 1:

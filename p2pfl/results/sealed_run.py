@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
+from p2pfl.config import NodeConfig
+from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import CopyModel
 from p2pfl.node.components import Components
@@ -27,6 +31,7 @@ class SealedRun:
         saved: the checkpoint that the node starts from.
         serial: runs the learner between its steps.
         finished: returns why the node has nothing more to learn; empty if it has.
+        config: takes the place of the node's.
     """
 
     def __init__(
@@ -38,6 +43,7 @@ class SealedRun:
         serial: Serial,
         finished: Callable[[], str],
         spawn: Spawn,
+        config: NodeConfig | None = None,
     ) -> None:
         copies = Copies(
             layout=node.layout,
@@ -56,7 +62,7 @@ class SealedRun:
         )
         self.sealer = Sealer(
             me=node.id,
-            config=node.config,
+            config=config or node.config,
             state=node.state,
             learner=node.learner,
             peers=node.peers,
@@ -98,6 +104,13 @@ class SealedRun:
         """Return whether the node only stays for the last seal, or saves its privacy budget."""
         return self.sealer.departure.halts_training or self.sealer.saves_budget
 
+    def steps_left(self) -> int:
+        """Return no bound, since the run does not end by a count of steps."""
+        return sys.maxsize
+
+    def on_update(self, steps: int) -> None:
+        """Do nothing; the sealer reads the node's own count."""
+
     def has_ended(self) -> bool:
         """Return whether the run has its final seal."""
         return self.sealer.final is not None
@@ -121,6 +134,10 @@ class SealedRun:
     def trained_by(self) -> dict[str, str]:
         """Return the names, by id, of those who have trained the node's weights."""
         return self.sealer.trained_by()
+
+    def provenance(self, of_model: Provenance) -> Provenance:
+        """Add who has trained the node's weights."""
+        return replace(of_model, trained_by=self.trained_by())
 
     def describe(self) -> dict[str, Any]:
         """Tell the state of the run, and its result."""

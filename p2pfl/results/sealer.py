@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -21,7 +21,7 @@ from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite, squared
 from p2pfl.core.replication.documents import DocumentStore
 from p2pfl.core.replication.reader import Reader
 from p2pfl.core.results.provenance import SHARED, decode_seal
-from p2pfl.core.results.seal import SITES_MAX, Seal, pack
+from p2pfl.core.results.seal import SITES_MAX, Candidate, Fact, Seal, pack
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, WireError
 from p2pfl.node.result import Result
@@ -39,7 +39,7 @@ from p2pfl.results.rules.ends import ENDS, Ends
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.proposer import Proposer, Step
-from p2pfl.results.rules.sealing import Sealing, Situation, Terms
+from p2pfl.results.rules.sealing import Planned, Sealing, Situation, Terms
 from p2pfl.results.rules.statement import STATEMENT, Proposal, Statement, shifted
 from p2pfl.support.pages import page_out
 from p2pfl.support.text import printable
@@ -77,6 +77,8 @@ class Sealer:
         hosting: None unless the node is a member without data.
         is_alone_since_start: no other site has been here since the node was started.
         departure: decides when the node may leave.
+        planned: see `Situation`.
+        reported: a loop's scores by the digests of their models; None while it may still report.
     """
 
     me: str
@@ -105,6 +107,8 @@ class Sealer:
     sealing: Sealing = field(init=False)
     hosting: Hosting | None = None
     is_alone_since_start: bool = True
+    planned: Planned | None = None
+    reported: Mapping[bytes, Evaluation] | None = None
     _ends: Reader[Ends] = field(default_factory=lambda: Reader(ENDS))
     departure: Departure = field(init=False)
     _proposer: Proposer = field(init=False)
@@ -268,24 +272,32 @@ class Sealer:
             Finished: the run has ended, and this node may leave.
         """
         sealing = self.sealing
-        before = self._statements.read(self.documents).get(self.me)
-        sealing.resume(before, has_crashed=self.has_crashed)
-        ends = self._ends.read(self.documents).get(self.me)
-        if self.hosting is not None and self.hosting.resume(ends, self.clock()):
-            sealing.state(result=None)
+        self.resume()
         while True:
-            self._observe()
-            if sealing.situation.is_crowded:
-                self._withdraw()
-            self._move_models()
-            await self._adopt()
-            await self._propose()
-            await self._answer()
-            self._publish()
+            await self.tick()
             if reason := self.departure.reason(self.copies.received_values, self.clock()):
                 raise Finished(reason)
             is_busy = sealing.phase is Phase.ENDING or self._is_leaving() or sealing.open_proposal()
             await asyncio.sleep(_TICK_S if is_busy else _IDLE_TICK_S)
+
+    def resume(self) -> None:
+        """Take up what this node had published before a restart."""
+        before = self._statements.read(self.documents).get(self.me)
+        self.sealing.resume(before, has_crashed=self.has_crashed)
+        ends = self._ends.read(self.documents).get(self.me)
+        if self.hosting is not None and self.hosting.resume(ends, self.clock()):
+            self.sealing.state(result=None)
+
+    async def tick(self) -> None:
+        """Read the members' statements, and do what they call for."""
+        self._observe()
+        if self.sealing.situation.is_crowded:
+            self._withdraw()
+        self._move_models()
+        await self._adopt()
+        await self._propose()
+        await self._answer()
+        self._publish()
 
     # --- statements ------------------------------------------------------------------------------
 
@@ -320,6 +332,7 @@ class Sealer:
             is_crowded=len(self.peers.trainers()) >= SITES_MAX,
             now=self.clock(),
             today=self.results.today(),
+            planned=self.planned,
         )
 
     def _publish(self) -> None:
@@ -465,6 +478,9 @@ class Sealer:
         weights = self._weights_of(proposal)
         if weights is None or not self._is_near(proposal, weights):
             return
+        if self.learner.is_loop:
+            self._answer_for_loop(candidate, facts)
+            return
         self._publish()  # the others need not wait for this node's tally of its own draft
         async with self.serial.turn() as executor:
             began = self.clock()
@@ -473,6 +489,15 @@ class Sealer:
             page_out(weights)
         self._evaluated = candidate.model, evaluation
         self.sealing.on_answer(candidate, answer)
+
+    def _answer_for_loop(self, candidate: Candidate, facts: tuple[Fact, ...]) -> None:
+        """A loop scores the model itself, so its node signs the end only once that is done."""
+        if candidate.ending and self.reported is None:
+            return
+        found = (self.reported or {}).get(candidate.model)
+        if found is not None:
+            self._evaluated = candidate.model, found
+        self.sealing.on_answer(candidate, self._answers.answer_with(candidate, found, facts))
 
     def _is_near(self, proposal: Proposal, weights: Vector) -> bool:
         """In robust mode a site signs only a model near its own, or one that it has signed before.

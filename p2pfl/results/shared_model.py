@@ -181,7 +181,8 @@ class SharedModel:
             run=self.run_number,
             has_mean=has_mean,
             own_score=self.scores[LATEST] if has_mean else None,
-            is_of_gossip_loop=self._learner.is_loop and not self._config.stop.members,
+            is_of_gossip_loop=self._learner.is_loop
+            and not (self._config.stop.members or self._learner.plan),
         )
 
     def _has_mean(self) -> bool:

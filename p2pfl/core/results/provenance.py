@@ -152,6 +152,7 @@ class Provenance:
             is then that of the estimate, and `own_score` that of the node's own model.
         is_churning: written only by p2pfl 0.6, where the missing members were not waited for.
         is_of_gossip_loop: a loop that gossips has trained it, so no seal of it will follow.
+        progress: in a checkpoint of a run by epochs, the members' packed counts in base64.
     """
 
     at: float
@@ -166,6 +167,7 @@ class Provenance:
     own_score: Score | None = None
     is_churning: bool = False
     is_of_gossip_loop: bool = False
+    progress: str = ""
 
     @property
     def present(self) -> str:

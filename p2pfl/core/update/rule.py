@@ -27,6 +27,7 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.halves import Estimate, Halves, lent
+from p2pfl.core.plan import Plan
 from p2pfl.core.update.base import Base, Delta
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
@@ -51,8 +52,9 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
     is_shared, limit = config.shares_schedule, config.limits.max_peers
 
     def beta_among(members: int) -> float:
-        would_circle = learner.is_game and not config.is_momentum_set
-        return 0.0 if would_circle else config.momentum_among(members)
+        has_own = learner.plan is not None and learner.plan.has_momentum
+        is_left_out = (has_own or learner.is_game) and not config.is_momentum_set
+        return 0.0 if is_left_out else config.momentum_among(members)
 
     return UpdateRule(
         # share: without masses, a node with few samples applies less of its update
@@ -235,6 +237,7 @@ class LearnerTraits(Protocol):
     is_game: bool
     is_plain_sgd: bool
     samples: int
+    plan: Plan | None
     moments: SharedMoments | None
     schedule: SharedSchedule | None
 

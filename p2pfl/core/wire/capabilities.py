@@ -37,6 +37,8 @@ class Capability(IntFlag):
     """Learns its drift correction more slowly in a larger swarm."""
     HANDS_OVER = 1 << 1
     """May hold an exchange for its latest steps; announced if its learner can end a cycle early."""
+    PLANS = 1 << 13
+    """Reads the map of the members' progress; announced by a node in a run by epochs."""
     MASSES = 1 << 2
     """Takes its share of a flow by the ratio of masses; announced as `train.weighting` says."""
     MASS_BY_ROWS = 1 << 7
@@ -55,6 +57,7 @@ _OF_SOME = (
     | Capability.NO_DATA
     | Capability.ROBUST
     | Capability.SEALS
+    | Capability.PLANS
     | Capability.LOCKSTEP
 )
 ALL = sum(Capability) - _OF_SOME.value

@@ -46,7 +46,9 @@ export class Overview {
     this.members();
     if (view.roster) return this.roster();
     const is_over = finalOf(view) && this.swarm.stopped_at !== null;
-    setText(byId("progress"), is_over ? "" : view.progress?.text || (ACTIVITY[nodes.get(view.node)?.state] ?? ""));
+    const { text, epochs, outlook } = view.progress ?? {};
+    const run = epochs && outlook ? `${text}; ${outlook}` : text;
+    setText(byId("progress"), is_over ? "" : run || (ACTIVITY[nodes.get(view.node)?.state] ?? ""));
     this.purpose();
     this.headline();
   }

@@ -100,6 +100,18 @@ class Loader:
         own = self._source.batch_size if isinstance(self._source, DataLoader) else None
         return own or default
 
+    def batches(self, batch_size: int) -> int:
+        """How many batches an `epoch` has; 0 for a stream that does not tell."""
+        if not self.makes_batches:
+            return -(-self.samples // batch_size)
+        source = self._source
+        try:
+            return len(
+                DataLoader(source, batch_size) if isinstance(source, IterableDataset) else source
+            )
+        except TypeError:
+            return 0
+
     def epoch(self, batch_size: int) -> Iterator[Any]:
         """Yield all batches once; `batch_size` applies unless the source makes its own.
 

@@ -12,6 +12,7 @@ Weights come in and deltas go out as numpy vectors. Its parts are:
 
 from __future__ import annotations
 
+import logging
 import math
 import statistics
 import time
@@ -31,6 +32,7 @@ from torch import Tensor, nn
 from p2pfl.core.cycle.cues import Cues
 from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.core.parameters.parts import PART_VALUES
+from p2pfl.core.plan import Plan
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data
@@ -42,10 +44,11 @@ from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
-from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, training_bytes
+from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, has_momentum, training_bytes
 from p2pfl.learning.pytorch.second_moments import shared_moments
 from p2pfl.learning.pytorch.tensors import abbreviated
 from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
+from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import checked_update
 from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
@@ -54,6 +57,8 @@ from p2pfl.support.pages import trim_heap
 if TYPE_CHECKING:
     from p2pfl.learning.private.private import Mechanism
     from p2pfl.learning.pytorch.private import PrivateBackward
+
+log = logging.getLogger(__name__)
 
 EVALUATION_VALUES = 1 << 15
 """Evaluation batches exceed those of training only while inputs and outputs are this small."""
@@ -121,11 +126,14 @@ class TorchLearner(Learner):
         self.has_private = self._weights.has_private
         self.summary = f"{self._weights.summary}{self._describe_modes()}; on {self._device}"
         self._forward = Forward(task, module)
+        self.plan = self._plan = _plan_of(task, train)
         with (
             user_errors("optimizer() or scheduler()", task.path),
             self._device.allocating(*_MOMENTS),
         ):
-            self._optimizer = Optimizer(task, module, self._device.scaler)
+            self._optimizer = Optimizer(task, module, self._device.scaler, self._plan)
+        if self._plan is not None:
+            self._plan.has_momentum = has_momentum(self._optimizer.inner)
         self.training_bytes = training_bytes(self._optimizer.inner)
         self.moments = shared_moments(lambda: [self._optimizer.inner], self._weights)
         self._rng = np.random.default_rng((seed, 1))
@@ -226,6 +234,7 @@ class TorchLearner(Learner):
                 self._device.allocating(*_MOMENTS),
             ):
                 for done in range(1, steps + 1):
+                    optimizer.follow_plan(done - 1)
                     rates.append(optimizer.rate(shared))
                     backward = self._closure(f"local step {done} of {steps}")
                     losses.append(optimizer.step(backward))
@@ -314,7 +323,7 @@ class TorchLearner(Learner):
 
     def _renew_optimizer(self) -> None:
         """Drop the moments, and go back in the schedule to the latest finished cycle."""
-        self._optimizer = Optimizer(self._task, self._module, self._device.scaler)
+        self._optimizer = Optimizer(self._task, self._module, self._device.scaler, self._plan)
         self._optimizer.resume(self._captured[1]["optimizer"])
         self._moments.capture(self._optimizer.inner)
 
@@ -428,6 +437,16 @@ class TorchLearner(Learner):
         if not fixed:
             return ""
         return f"; in eval mode: {abbreviated(fixed, others) if others else 'all layers'}"
+
+
+def _plan_of(task: Task, train: Data) -> Plan | None:
+    if task.epochs is None:
+        return None
+    loader = Loader(train, tuple, "train_data()") if isinstance(train, tuple) else train
+    if batches := loader.batches(task.batch_size):
+        return Plan(task.epochs, batches, has_momentum=True)
+    log.warning("the task's epochs = %d do not end this run: its data have no length", task.epochs)
+    return None
 
 
 def _read_losses(losses: list[Loss]) -> NDArray[np.float64]:

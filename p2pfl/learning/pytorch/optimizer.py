@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pfl.core.plan import Plan
 from p2pfl.errors import TaskError
 from p2pfl.learning.pytorch.moments import decode, encode
 from p2pfl.learning.validation import describe
@@ -42,6 +43,7 @@ class Optimizer:
         task: has the optimizer, the schedule and the clipping norm.
         module: on its device.
         scaler: of the loss.
+        plan: of a task with `epochs`.
 
     Attributes:
         inner: the torch optimizer.
@@ -50,12 +52,15 @@ class Optimizer:
         TaskError: `optimizer()` or `scheduler()` gives something that cannot be used.
     """
 
-    def __init__(self, task: Task, module: nn.Module, scaler: torch.GradScaler) -> None:
+    def __init__(
+        self, task: Task, module: nn.Module, scaler: torch.GradScaler, plan: Plan | None = None
+    ) -> None:
+        self._plan = plan
         self._parameters = [p for p in module.parameters() if p.requires_grad]
         self._scaler, self._steps = scaler, 0
         self.inner = _new_optimizer(task, module, self._parameters)
         self._clip_norm = task.clip_norm or (CLIP_NORM if task.optimizer == "adamw" else None)
-        self._scheduler = _new_scheduler(task, self.inner)
+        self._scheduler = _new_scheduler(task, self.inner, plan)
         self._schedule_at_start = self._schedule()
         has_extras = self._clip_norm is not None or scaler.is_enabled()
         self._is_plain = isinstance(self.inner, PlainSGD) and not has_extras
@@ -91,13 +96,24 @@ class Optimizer:
             if self._has_gradients():
                 self._scaler.step(self.inner)
                 self._scaler.update()
+        if self._plan is None or self._plan.position is None:
+            self._advance()
+        return losses[0]
+
+    def follow_plan(self, taken: int) -> None:
+        """Move the schedule to the swarm's progress, after so many steps of this cycle."""
+        plan = self._plan
+        if plan is not None and plan.position is not None and self._scheduler is not None:
+            for _ in range(self._steps, min(plan.position(taken), plan.batches - 1)):
+                self._advance()
+
+    def _advance(self) -> None:
         self._steps += 1
         if hasattr(self._scheduler, "step_update"):  # timm
             self._scheduler.step_update(self._steps)
         elif self._scheduler and self._steps < getattr(self._scheduler, "total_steps", np.inf):
             self.inner._opt_called = True  # or torch warns if the scaler skipped the first step
             self._scheduler.step()
-        return losses[0]
 
     def rate(self, shared: Container[int]) -> float:
         """The next step's `mean_rate` over the parameters with these ids."""
@@ -143,6 +159,13 @@ def learning_rate(optimizer: Any) -> float:
     """The largest learning rate of an optimizer's parameter groups; 1 if it chooses them itself."""
     rates = (group.get("lr") for group in optimizer.param_groups)
     return max(1.0 if rate is None else float(rate) for rate in rates)
+
+
+def has_momentum(optimizer: Any) -> bool:
+    """False only for an optimizer that is known to have none, such as plain SGD."""
+    return not isinstance(optimizer, PlainSGD) and any(
+        "betas" in group or group.get("momentum", True) for group in optimizer.param_groups
+    )
 
 
 def unwrapped(optimizer: Any) -> Any:
@@ -242,13 +265,22 @@ def _new_optimizer(task: Task, module: nn.Module, parameters: list[nn.Parameter]
     return optimizer
 
 
-def _new_scheduler(task: Task, optimizer: Any) -> Any:
+def _new_scheduler(task: Task, optimizer: Any, plan: Plan | None) -> Any:
     schedules = torch.optim.lr_scheduler
     if task.scheduler is None:
         if task.optimizer != "adamw":
             return None
         return schedules.LambdaLR(optimizer, lambda step: min((step + 1) / WARM_UP_STEPS, 1.0))
-    scheduler = task.scheduler(optimizer)
+    try:
+        inspect.signature(task.scheduler).bind(optimizer)
+        steps = []
+    except TypeError:
+        if plan is None:
+            raise TaskError(
+                "scheduler(optimizer, steps) needs epochs, as in `epochs = 10`"
+            ) from None
+        steps = [plan.batches]
+    scheduler = task.scheduler(optimizer, *steps)
     if isinstance(scheduler, schedules.ReduceLROnPlateau) or not hasattr(scheduler, "state_dict"):
         raise TaskError(
             f"scheduler() gives {describe(scheduler)}, expected a schedule that advances with "

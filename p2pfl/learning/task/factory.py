@@ -5,6 +5,7 @@ torch is imported only by tasks that use it.
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable
 from copy import copy
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 
 from p2pfl.core.parameters import Layout
+from p2pfl.core.plan import Plan
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import swarm_seed
 from p2pfl.learning.data.data import Data, as_arrays, count, digest_of, subset
@@ -136,11 +138,17 @@ class Prepared(LoadedTask):
                 from p2pfl.learning.sklearn_learner import SklearnLearner
 
                 learner = SklearnLearner(self, train, seed, model)
+                learner.plan = self._plan(train, has_momentum=True)
             else:
                 learner = NumpyLearner(self, train, seed, mechanism)
+                learner.plan = self._plan(train, has_momentum=False)
         if task.path is None:
             return learner
         return cast(Learner, UserLearner(learner, task.path, self.swarm_seed, seed))
+
+    def _plan(self, train: Data, *, has_momentum: bool) -> Plan | None:
+        batches = math.ceil(count(train) / self.task.batch_size)
+        return Plan(self.task.epochs, batches, has_momentum) if self.task.epochs else None
 
     def _check_private(self, model: Any) -> None:
         task = self.task
@@ -174,6 +182,7 @@ class Prepared(LoadedTask):
         learner = cast(Learner, UserLearner(inner, task.path, self.swarm_seed, seed))
         learner.layout = Layout(inner.layout.entries, {**self.facts, **inner.layout.facts})
         learner.samples = count(train)
+        learner.plan = self._plan(train, has_momentum=not learner.is_plain_sgd)
         return learner
 
 

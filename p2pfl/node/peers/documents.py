@@ -81,6 +81,7 @@ class DocumentGossip:
     """Address of a peer with another layout -> whether it announced the capability."""
     _changes_of_hosts: dict[str, bytes] = field(default_factory=dict)
     _failures: dict[str, int] = field(default_factory=dict)
+    _activated: asyncio.Event = field(default_factory=asyncio.Event)
     _spread_changes: int = 0
     _idle_since: float = -math.inf
 
@@ -104,6 +105,7 @@ class DocumentGossip:
         if saved is not None:
             self.store.restore(saved)
         self.is_active = True
+        self._activated.set()
 
     def hurry(self, every_s: float) -> None:
         """Sync at least this often, since news are awaited; infinity ends that."""
@@ -114,14 +116,30 @@ class DocumentGossip:
         self.incompatible.expects_other_layouts = are_expected
 
     async def run(self) -> None:
-        """Start syncs until cancelled."""
+        """Start syncs until cancelled, from `activate` on."""
+        if not self.is_active:
+            await self._activated.wait()
         while True:
             await asyncio.sleep(_TICK_S)
             self.store.tick(self.clock())
-            if len(self._syncing) >= _FANOUT:
-                continue
+            self._start_syncs(_PAUSE_S)
+
+    def spread_now(self) -> None:
+        """Start the syncs that are due at once, since the members wait for each other's news."""
+        self._start_syncs(0.0)
+
+    @property
+    def is_spread(self) -> bool:
+        """Whether peers have been given every change here, or there is none to give it to."""
+        is_told = self.store.changes == self._spread_changes and not self._failures
+        return not self.peers.has_partner() or (is_told and not self._syncing)
+
+    def _start_syncs(self, first_pause_s: float) -> None:
+        if len(self._syncing) < _FANOUT:
             for address, member in self._due_peers():
-                self.spawn(self._sync(address, member), name=f"documents {address}")
+                self._contacted.add(address)
+                self._syncing.add(address)
+                self.spawn(self._sync(address, member, first_pause_s), name=f"documents {address}")
 
     def on_request(self, sender: str, request: Sync) -> Synced:
         """Take a request's pieces, and reply with what its sender lacks."""
@@ -198,10 +216,8 @@ class DocumentGossip:
                 peers[address] = member
         return peers
 
-    async def _sync(self, address: str, member: str | None) -> None:
+    async def _sync(self, address: str, member: str | None, pause_s: float = _PAUSE_S) -> None:
         """Exchange pieces with one peer until neither has any for the other."""
-        self._contacted.add(address)
-        self._syncing.add(address)
         try:
             if member is None and not await self._ask_for_capability(address):
                 return
@@ -217,7 +233,8 @@ class DocumentGossip:
                 if reply.digest == request.digest or before == (request.inventory, reply.inventory):
                     return
                 before = request.inventory, reply.inventory
-                await asyncio.sleep(_PAUSE_S)
+                await asyncio.sleep(pause_s)
+                pause_s = _PAUSE_S
         finally:
             self._syncing.discard(address)
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -65,7 +66,8 @@ class Trainer:
         neighbours: returns the peers with which the node exchanges.
         after_cycle: starts exchanges; it gets the peers that are mixing with the node already.
         queued_s: returns how long the calling thread has waited for a processor so far.
-        before_update: called before each update is added.
+        before_update: called with the steps of each update, before that is added.
+        steps_left: returns the most steps that the next cycle may take.
         is_halted: returns whether the node is to mix without training, as at the end of a run.
         before_pause: awaited before training pauses, to write a checkpoint.
         progress: where cycles and evaluations are recorded.
@@ -89,10 +91,11 @@ class Trainer:
     calls: Calls
     after_cycle: Callable[[frozenset[str]], None]
     queued_s: Clock
-    before_update: Callable[[], None]
+    before_update: Callable[[int], None]
     is_halted: Callable[[], bool]
     before_pause: Callable[[], Awaitable[None]]
     progress: Progress
+    steps_left: Callable[[], int] = lambda: sys.maxsize
     keeper: Keeping | None = None
     spending: Spending | None = None
     scratch: Scratch = in_memory
@@ -167,7 +170,7 @@ class Trainer:
         steps = self.pace.begin_cycle(self.clock(), was_called=bool(self._callers))
         self.calls.begin_cycle()
         try:
-            await self._train(1 if self.spending else steps)
+            await self._train(1 if self.spending else min(steps, self.steps_left()))
         except LearnerError as error:
             self._callers = self.calls.end_cycle()
             await self._rollback.recover(error)
@@ -233,7 +236,7 @@ class Trainer:
         rule.on_update(update.steps, update.learning_rate, update.pushed)
         swarm = SwarmView(self.peers.trainers(), self.masses.are_in_force)
         delta = rule.scale(update.movement or update.delta, swarm)
-        self.before_update()
+        self.before_update(update.steps)
         if self.keeper is not None:
             await self.keeper.before_update()
         learning_rate = rule.factors.rate * update.learning_rate
@@ -282,10 +285,10 @@ class Trainer:
         least_s = max(self.config.train.cycle_min_s, _IDLE_MIN_S)
         pause_s = max(min((self.clock() - self.progress.last_cycle_at) / 2, _IDLE_MAX_S), least_s)
         pause_s *= self.rng.uniform(0.5, 1.5)  # nodes in lockstep would find each other busy
-        while self.spending and self.is_halted() and pause_s > _WAKE_S:
+        while (self.spending or self.learner.plan) and self.is_halted() and pause_s > _WAKE_S:
             await asyncio.sleep(_WAKE_S)
             pause_s -= _WAKE_S
-            if not self.is_halted():  # or the others would spend their budgets ahead of it
+            if not self.is_halted():  # or the others would spend their budgets or epochs first
                 return
         await asyncio.sleep(min(pause_s, wait_s))
         if pause_s < wait_s:

@@ -11,7 +11,7 @@ A run without an end consists of the sites of its newest seal, and drops one aft
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import DAY_S
@@ -60,8 +60,10 @@ class RunAttendance:
         self._result_at = result_at
         self._trained_together_at = math.inf
 
-    def observe(self, best: Seal | None, now: float, today: float) -> None:
-        """Call the roll, given the best seal of the run."""
+    def observe(
+        self, best: Seal | None, now: float, today: float, sites: Mapping[str, str] | None = None
+    ) -> None:
+        """Call the roll, given the best seal of the run, and its sites if they have plans."""
         ledger = self._ledger
         self._now = now
         if self._trained_together_at == math.inf and self._result_at < math.inf:
@@ -70,7 +72,9 @@ class RunAttendance:
         if not ledger.is_robust:  # a site that has forgotten --members keeps the run's end
             stated = max(one.members for one in ledger.present().values())
             self.members = stated or (best.candidate.members if best else 0)
-        self.sites = self._fixed_sites(best) if self.members else self._recent_sites(best)
+        if sites is None:
+            sites = self._fixed_sites(best) if self.members else self._recent_sites(best)
+        self.sites = dict(sites)
         others = self._peers.trainers()
         apart = {n for n in others if ledger.is_of_other_run(n) or not ledger.is_member(n)}
         behind = {node for node, one in ledger.statements.items() if one.run < ledger.own.run}

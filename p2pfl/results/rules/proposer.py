@@ -54,6 +54,8 @@ class Proposer:
                 return Step.NEXT_DRAFT if proposal.drafts and is_answered else None
             self._timeout_s *= 2
         if sealing.phase is Phase.ENDING:
+            if sealing.unfinished():
+                return None
             if sealing.seals.better() and sealing.seconds_in_phase < _FIRST_TIMEOUT_S:
                 return None  # its model is on the way
             return Step.FRESH if sealing.last_seal() is None else Step.FINAL

@@ -38,6 +38,19 @@ _SILENT_MIN_S = 300.0
 
 
 @dataclass(frozen=True, slots=True)
+class Planned:
+    """The sites of a run by epochs, which seals only its last model.
+
+    Attributes:
+        sites: names by id of all that have a plan.
+        present: the ids of those that are here.
+    """
+
+    sites: Mapping[str, str]
+    present: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
 class Situation:
     """What a node knows of itself.
 
@@ -48,6 +61,7 @@ class Situation:
         has_outgrown_result: its result is from before most of the learning.
         is_crowded: its swarm has more sites than a seal can name.
         now, today: monotonic seconds, and Unix seconds.
+        planned: None unless it trains by epochs.
     """
 
     age: int
@@ -60,6 +74,7 @@ class Situation:
     is_crowded: bool
     now: float
     today: float
+    planned: Planned | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +177,9 @@ class Sealing:
         own = self.ledger.own
         if self.final is None and not (own.is_urgent and own.is_asking):
             wants = self.ledger.next_number()
+            if self.situation.planned:  # all its sites ask, and for the same seal
+                asking = (one for one in self._of_run().values() if one.is_asking and one.is_urgent)
+                wants = max((one.wants for one in asking), default=wants)
             self.state(ending=printable(reason)[:200], is_urgent=True, wants=wants)
 
     def ask_for_seal(self) -> bool:
@@ -221,7 +239,8 @@ class Sealing:
     def _follow_sites(self) -> None:
         attendance, situation = self.attendance, self.situation
         company = self.roster.company
-        attendance.observe(self.seals.best, situation.now, situation.today)
+        sites = situation.planned.sites if situation.planned else None
+        attendance.observe(self.seals.best, situation.now, situation.today, sites)
         met = tuple(Site(node, name, 0) for node, name in attendance.met().items())
         if met != self.ledger.own.met and self.ledger.own.has_data:
             self.state(met=met)
@@ -231,7 +250,7 @@ class Sealing:
     def _ask_if_done(self) -> None:
         ledger, attendance, situation = self.ledger, self.attendance, self.situation
         roster = attendance.roster
-        if not (self.members and ledger.own.has_data and attendance.has_met):
+        if situation.planned or not (self.members and ledger.own.has_data and attendance.has_met):
             return
         if attendance.waiting_left_s <= 0:
             names = list_text(sorted(roster.missing.values()))
@@ -290,10 +309,18 @@ class Sealing:
         is_late = self.phase is Phase.ENDING and self.seconds_in_phase > _USUAL_END_S
         return self._unanswered() if is_late else {}
 
+    def unfinished(self) -> dict[str, str]:
+        """Names by id, of the sites with a plan whose last steps have not been mixed in yet."""
+        if (planned := self.situation.planned) is None:
+            return {}
+        finished = {node for node, one in self.ledger.of_epoch().items() if one.is_finished}
+        late = planned.present - finished - self.attendance.silent
+        return {node: planned.sites[node] for node in sorted(late)}
+
     def _unanswered(self) -> dict[str, str]:
         """Names by id, of those on whom the next seal waits."""
         if (opened := self.open_proposal()) is None:
-            return {site.node: site.name for site in self.signers()[:1]}
+            return self.unfinished() or {site.node: site.name for site in self.signers()[:1]}
         proposer, proposal = opened
         answers = self.ledger.answers(proposal.candidate)
         sites = {site.node: site.name for site in proposal.candidate.sites}
@@ -352,7 +379,7 @@ class Sealing:
         if base is None or not self._able_to_sign(base):
             return None
         is_owed = not attendance.is_complete and bool(base.signers.keys() & self.roster.awaited)
-        is_owed = is_owed and not self.misses_only_visitors()
+        is_owed = is_owed and not (self.misses_only_visitors() or self.situation.planned)
         is_settled = is_owed or ledger.has_final_proposal(after=self.seals.number)
         return base if is_settled or not self.is_wanted() else None
 
@@ -379,7 +406,8 @@ class Sealing:
 
     def can_seal(self) -> bool:
         """Whether a seal can be made while the run goes on."""
-        if self.phase not in SIGNS or (self.terms.is_costly and not self.members):
+        is_too_costly = self.terms.is_costly and not self.members
+        if self.phase not in SIGNS or is_too_costly or self.situation.planned:
             return False
         has_company = len(self.roster.sites) >= (1 if self.members == 1 else 2)
         return has_company and self.attendance.may_seal

@@ -1,0 +1,46 @@
+"""A member's *plan*: the training that its script or task would do alone."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from p2pfl.config import NodeConfig
+
+BATCHES_MAX = 2**40
+
+
+@dataclass(slots=True)
+class Plan:
+    """So many epochs of so many batches.
+
+    Attributes:
+        has_momentum: the optimizer has momentum of its own, or may have. The swarm then adds none,
+            since that would multiply a rate which was tuned on one machine.
+        position: set by the node. Given the batches of the present cycle so far, it returns how
+            many of the plan's batches the swarm's progress stands for. Schedules follow it.
+    """
+
+    epochs: int
+    epoch_batches: int
+    has_momentum: bool
+    position: Callable[[int], int] | None = None
+
+    @property
+    def batches(self) -> int:
+        """Those of all epochs."""
+        return self.epochs * self.epoch_batches
+
+
+def obstacle(config: NodeConfig, *, keeps_models: bool, reveals_rows: bool = True) -> str:
+    """Say why a node with these settings cannot train by epochs; empty if it can."""
+    if config.privacy.is_on:
+        return "with privacy, the budget decides how long a site trains"
+    if config.fault_model == "byzantine":
+        return "in robust mode, one member could end the run with a false count of steps"
+    if not (config.seal and keeps_models):
+        return "such a run ends with a sealed model, which needs seal = true and kept models"
+    if reveals_rows and not (config.tells_samples and config.shares_stats):
+        setting = 'train.weighting = "equal"' if config.shares_stats else "--no-share-stats"
+        return f"the length of an epoch would tell peers the rows, which {setting} withholds"
+    return ""

@@ -1,0 +1,84 @@
+"""Turns the arguments of `Swarm.epochs` into a plan, and has the loop's node begin its run."""
+
+from __future__ import annotations
+
+from collections.abc import Sized
+from numbers import Integral
+from typing import Any
+
+from p2pfl.core.plan import BATCHES_MAX, Plan, obstacle
+from p2pfl.core.results.seal import SITES_MAX
+from p2pfl.errors import ConfigError, RunError
+from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.thread import NodeThread
+from p2pfl.results.planned_run import PlannedRun
+
+
+def begin_run(
+    thread: NodeThread, learner: LoopLearner, count: Any, loader: Any, wait_for: Any
+) -> PlannedRun:
+    """Check the arguments of `Swarm.epochs`, and begin the run.
+
+    Raises:
+        ConfigError: an argument cannot be used, or a setting of the node rules such a run out.
+        RunError: the node has stopped.
+    """
+    node, plan = thread.node, _plan_of(count, loader, learner)
+    if wait_for is not None and not (_is_count(wait_for) and wait_for <= SITES_MAX):
+        raise ConfigError(
+            f"swarm.epochs: wait_for is {wait_for!r}, expected 1 to {SITES_MAX} members, this one "
+            "included"
+        )
+    if why := obstacle(node.config, keeps_models=node.keeps_models, reveals_rows=False):
+        raise ConfigError(f"swarm.epochs cannot be used: {why}; loop over your own epochs instead")
+    if (why := obstacle(node.config, keeps_models=True)) and not isinstance(loader, range):
+        raise ConfigError(
+            f"swarm.epochs: {why}; give all members the same range(batches) in place of the "
+            "loader, and draw the batches yourself"
+        )
+    stop = thread.until.model_copy(update={"members": int(wait_for or 1), "minutes": None})
+    rows = learner.samples or _rows_of(loader)
+
+    async def begin() -> PlannedRun:
+        learner.plan, learner.samples = plan, rows
+        return node.begin_planned_run(stop)
+
+    if (run := thread.call(begin)) is None:
+        raise RunError("swarm.epochs: the node has stopped; call p2pfl.join again")
+    return run
+
+
+def _is_count(value: Any) -> bool:
+    return isinstance(value, Integral) and not isinstance(value, bool) and int(value) >= 1
+
+
+def _plan_of(count: Any, loader: Any, learner: LoopLearner) -> Plan:
+    if not _is_count(count):
+        raise ConfigError(f"swarm.epochs: count is {count!r}, expected a number of epochs >= 1")
+    try:
+        batches = len(loader)
+    except TypeError:
+        raise ConfigError(
+            f"swarm.epochs: this {type(loader).__name__} has no length; give range(batches) in its "
+            "place, and draw the batches yourself"
+        ) from None
+    plan = Plan(int(count), batches, has_momentum=True)
+    if not 0 < plan.batches <= BATCHES_MAX:
+        raise ConfigError(
+            f"swarm.epochs: the epochs have {plan.batches:,} batches, expected 1 to {BATCHES_MAX:,}"
+        )
+    if learner.contract is not None and (optimizers := learner.contract.optimizers()):
+        from p2pfl.learning.pytorch.optimizer import has_momentum
+
+        plan.has_momentum = any(map(has_momentum, optimizers))
+    return plan
+
+
+def _rows_of(loader: Any) -> int:
+    """The rows of one pass through a `DataLoader`, whose sampler may take only some; else 0."""
+    loader = getattr(loader, "iterable", loader)  # inside a progress bar of tqdm
+    sampler = getattr(loader, "batch_sampler", None)
+    if sampler is None:  # a `BatchSampler` may take the sampler's place
+        sampler = getattr(loader, "sampler", None)
+    sources = getattr(sampler, "sampler", None), getattr(loader, "dataset", None)
+    return next((len(one) for one in sources if isinstance(one, Sized)), 0)

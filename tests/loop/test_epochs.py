@@ -1,0 +1,225 @@
+"""The course of a run by epochs: its start, absences, restarts and its end."""
+
+import asyncio
+
+import numpy as np
+import pytest
+
+from p2pfl.errors import ConfigError, RunError
+from tests.loop.epochs import Script, have_one_result, play
+from tests.loop.programs import Loops, join
+from tests.sim.threads import sleep
+
+
+def trio(**given):
+    return [Script(name, wait_for=3, **given) for name in "abc"]
+
+
+@pytest.mark.parametrize("signs", [False, True])
+def test_a_fast_member_takes_the_steps_that_a_slow_one_lacks(signs):
+    loops = Loops(signs=signs)
+    loops.host("b", 0.06)
+    fast, slow = Script("a", 40, wait_for=2), Script("b", 40, wait_for=2)
+    seconds = play(loops, fast, slow)
+    assert have_one_result(fast, slow)
+    assert fast.epochs == slow.epochs == [0, 1, 2, 3, 4]
+    assert (len(fast.seen), len(slow.seen)) == pytest.approx((300, 100), abs=8)
+    assert slow.seen == [step % 40 for step in range(len(slow.seen))]
+    assert seconds < 300 * 0.02 + 1
+
+
+def test_the_sealed_model_is_the_mean_of_all_steps(loops):
+    plain = {"train": {"momentum": 0}, "gossip": {"catch_up_ratio": 0, "codec": "float32"}}
+    scripts = trio(options=plain)
+    play(loops, *scripts)
+    assert scripts[0].result[:3] == pytest.approx([len(one.seen) / 3 for one in scripts], abs=0.2)
+
+
+def test_tiny_fast_members_do_not_use_up_the_run_of_a_large_one(loops):
+    loops.host("a", 0.04)
+    large, tiny = Script("a", 30, wait_for=2), Script("b", 1, wait_for=2)
+    play(loops, large, tiny)
+    assert len(large.seen) >= 0.9 * 150
+
+
+def test_wait_for_holds_the_start_of_all(loops, caplog):
+    a, b, c = Script("a", wait_for=3), Script("b", wait_for=3), Script("c")
+    play(loops, a, b, c, starts={"c": 20})
+    assert have_one_result(a, b, c)
+    assert len(c.seen) == pytest.approx(100, abs=15)
+    assert "waiting for 1 more member; here: a, b" in caplog.text
+
+
+def test_members_that_do_not_come_are_an_error(loops):
+    def program():
+        with pytest.raises(RunError, match=r"not begun after 0\.1 min of waiting for 1 more"):
+            Script("a", wait_for=2, options={"wait_minutes": 0.1})()
+
+    loops.together(a=program)
+
+
+def test_a_late_member_joins_the_schedule_and_is_told_what_is_left(loops, caplog):
+    a, b = Script("a", 40), Script("b", 40)
+    play(loops, a, b, starts={"b": 2})
+    assert have_one_result(a, b)
+    assert b.progress[25] > 0.45
+    assert caplog.text.count("of the run is left; with swarm.epochs(wait_for=2)") == 1
+
+
+def test_a_long_validation_skips_epochs_but_never_the_last(loops):
+    a = Script("a", wait_for=2)
+    b = Script("b", wait_for=2, after_epoch=lambda swarm, epoch: sleep(10))
+    play(loops, a, b)
+    assert have_one_result(a, b)
+    assert b.epochs == [0, 4]
+
+
+def test_a_break_ends_the_run_for_all(loops):
+    a, b, c = trio()
+    b.after_epoch = lambda swarm, epoch: epoch == 1
+    play(loops, a, b, c)
+    assert have_one_result(a, b, c)
+    assert max(a.progress) < 0.6
+
+
+def test_a_time_limit_ends_the_run_for_all(loops):
+    a, b, c = trio(batches=1000)
+    a.options = {"minutes": 0.03}
+    assert play(loops, a, b, c) < 4
+    assert have_one_result(a, b, c)
+
+
+def test_an_exception_is_an_absence_and_the_end_is_partial(loops, capsys):
+    a, b, c = trio()
+    c.after_epoch = lambda swarm, epoch: 1 / 0
+
+    async def failing():
+        with pytest.raises(ZeroDivisionError):
+            await loops.run("c", c)
+
+    assert play(loops, a, b, meanwhile=failing) < 6
+    assert have_one_result(a, b, is_partial=True)
+    assert len(a.seen) == pytest.approx(140, abs=10)
+    assert "the result is partial, as c did not sign it" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("loses_state", [False, True])
+def test_the_others_pause_until_a_large_member_is_back(loops, caplog, loses_state):
+    options = {"checkpoint_every_s": 1.0}
+    large, small = Script("a", 60, 5, 2, options), Script("b", 5, 5, 2)
+
+    async def crash():
+        await asyncio.sleep(2.5)
+        loops.world.kill(loops.host("a"))
+        if loses_state:
+            loops.world.wipe(loops.host("a"))
+        await asyncio.sleep(60)
+        await loops.run("a", large)
+
+    play(loops, large, small, meanwhile=crash)
+    assert have_one_result(large, small)
+    assert "paused until a is back" in caplog.text
+    assert len(small.seen) < 1000
+    assert 50 < len(large.seen) < 230
+
+
+def test_the_others_give_up_on_a_large_member(loops):
+    large, small = Script("a", 60, 5, 2), Script("b", 5, 5, 2, {"wait_minutes": 0.2})
+    loops.world.loop.call_at(1, loops.world.kill, loops.host("a"))
+    play(loops, large, small)
+    assert have_one_result(small, is_partial=True)
+    assert small.end["share"] < 0.5
+
+
+def again(loops, *rounds):
+    """Run groups of scripts one after another."""
+
+    async def in_turn():
+        for scripts in rounds:
+            await asyncio.gather(*(loops.run(one.name, one) for one in scripts))
+
+    return play(loops, meanwhile=in_turn)
+
+
+def test_scripts_that_run_again_begin_the_next_run(loops, caplog):
+    first, second = [Script(name, wait_for=2) for name in "ab"], trio()
+    again(loops, first, second)
+    assert have_one_result(*second)
+    assert [one.end["run"] for one in second] == [2, 2, 2]
+    assert second[0].epochs == [0, 1, 2, 3, 4]
+    assert "run 2 begins, and trains on from the model so far" in caplog.text
+
+
+def test_a_partial_end_is_completed_when_all_start_again(loops):
+    first, second = trio(), trio()
+    loops.world.loop.call_at(1, loops.world.kill, loops.host("c"))
+    again(loops, first, second)
+    assert have_one_result(*first[:2], is_partial=True)
+    assert have_one_result(*second)
+    assert (second[0].end["run"], second[0].epochs) == (1, [4])
+
+
+@pytest.mark.parametrize("options", [{"next_run": True}, {"resume": False}])
+def test_a_partial_end_can_be_left_behind(loops, options):
+    second = [Script(name, wait_for=2, options=options) for name in "ab"]
+    loops.world.loop.call_at(1, loops.world.kill, loops.host("c"))
+    again(loops, trio(), second)
+    assert have_one_result(*second)
+    assert (second[0].end["run"], second[0].epochs) == (2, [0, 1, 2, 3, 4])
+
+
+def test_a_loop_without_epochs_is_named_and_holds_nobody_up(loops, caplog):
+    loops.host("a", 0.4), loops.host("b", 0.4)
+    a = Script("a")
+
+    def plain():
+        weights = np.zeros(5, np.float32)
+        with join(weights, name="b") as swarm:
+            for _ in range(120):
+                weights = swarm.mix(weights + 1)
+
+    play(loops, a, meanwhile=lambda: loops.run("b", plain))
+    assert have_one_result(a)
+    assert len(a.seen) == 100
+    assert "b trains without epochs" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "arguments", "sentence"),
+    [
+        ({}, {"count": 0}, "count is 0, expected a number of epochs"),
+        ({}, {"count": 2.5}, "count is 2.5"),
+        ({}, {"loader": iter([1])}, "has no length; give range"),
+        ({}, {"loader": []}, "have 0 batches"),
+        ({}, {"wait_for": 51}, "expected 1 to 50 members"),
+        ({}, {"each_step": 0.1}, "each_step is float, expected a scheduler"),
+        ({"result": "best"}, {}, "leave out result="),
+        ({"seal": False}, {}, "needs seal = true"),
+        ({"fault_model": "byzantine"}, {}, "in robust mode"),
+        ({"train": {"weighting": "equal"}}, {}, "give all members the same range"),
+    ],
+)
+def test_what_cannot_work_gets_one_sentence(loops, options, arguments, sentence):
+    def program():
+        with join(np.zeros(2), **options) as swarm, pytest.raises(ConfigError, match=sentence):
+            swarm.epochs(**{"count": 2, "loader": [1, 2]} | arguments)
+
+    loops.together(a=program)
+
+
+def test_progress_without_epochs_is_no_silent_zero(loops):
+    def program():
+        with join(np.zeros(2)) as swarm:
+            assert swarm.progress == 0  # a `LambdaLR` asks when it is built
+            swarm.mix(np.ones(2))
+            with pytest.raises(ConfigError, match=r"needs a loop over swarm\.epochs"):
+                _ = swarm.progress
+
+    loops.together(a=program)
+
+
+def test_the_status_tells_the_epoch_and_the_time_left(loops):
+    told = []
+    a = Script("a", 100, after_epoch=lambda swarm, _: told.append(swarm.status()["progress"]))
+    play(loops, a)
+    assert told[1]["outlook"] in ("epoch 3 of 5, about 6 s left", "epoch 3 of 5, about 7 s left")

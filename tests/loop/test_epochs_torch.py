@@ -1,0 +1,180 @@
+"""`swarm.epochs` with torch's own loaders and schedulers."""
+
+import io
+from contextlib import nullcontext
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler as schedulers
+from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
+
+from p2pfl.errors import ConfigError
+from tests.loop.programs import join
+
+EPOCHS, BATCHES = 4, 6
+
+
+def parts(rows=4 * BATCHES - 2, momentum=0.9):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Dropout(0.2), nn.Linear(4, 1))
+    data = TensorDataset(torch.randn(rows, 3), torch.randn(rows, 1))
+    loader = DataLoader(data, 4, shuffle=True, generator=torch.Generator().manual_seed(1))
+    return model, torch.optim.SGD(model.parameters(), 0.01, momentum), loader
+
+
+def one_cycle(optimizer, steps=EPOCHS * BATCHES):
+    return schedulers.OneCycleLR(optimizer, 0.01, total_steps=steps)
+
+
+def chained(optimizer):
+    both = [schedulers.LinearLR(optimizer), schedulers.ExponentialLR(optimizer, 0.9)]
+    return schedulers.ChainedScheduler(both)
+
+
+def train(schedule, when, *, is_joined=True, every=1, most=None, fails_at=None, **given):
+    """Return the weights at the end, and the rate of each step."""
+    model, optimizer, loader = parts()
+    scheduler, rates = schedule(optimizer), []
+    with join(model, optimizer) if is_joined else nullcontext() as swarm:
+        given[when] = scheduler
+        for epoch in swarm.epochs(EPOCHS, loader, **given) if swarm else range(EPOCHS):
+            if epoch == fails_at:
+                raise OSError
+            for at, (x, y) in enumerate(epoch if swarm else loader, 1):
+                nn.functional.mse_loss(model(x), y).backward()
+                if at % every == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    rates.append(optimizer.param_groups[0]["lr"])
+                    if swarm:
+                        swarm.step()
+                    elif when == "each_step":
+                        scheduler.step()
+                if at == most:
+                    break
+            if swarm:
+                with swarm.mixed():
+                    swarm.report(accuracy=0.5)
+            elif when == "each_epoch":
+                scheduler.step()
+    return [one.tolist() for one in model.state_dict().values() if one.is_floating_point()], rates
+
+
+@pytest.mark.parametrize(
+    ("schedule", "when", "habits"),
+    [
+        (one_cycle, "each_step", {}),
+        (chained, "each_step", {}),
+        (partial(schedulers.CosineAnnealingLR, T_max=5), "each_step", {"every": 2}),
+        (one_cycle, "each_step", {"every": 4}),
+        (one_cycle, "each_step", {"most": 4}),
+        (partial(schedulers.StepLR, step_size=2), "each_epoch", {}),
+    ],
+)
+def test_alone_it_is_the_plain_script_bit_for_bit(loops, schedule, when, habits):
+    script = partial(train, schedule, when, **habits)
+    assert loops.together(a=script) == [script(is_joined=False)]
+
+
+@pytest.mark.parametrize("every", [1, 2])
+def test_unequal_members_go_through_the_whole_schedule_and_end_alike(loops, every):
+    loops.host("a", 0.2), loops.host("b", 0.6)
+    cosine = partial(schedulers.CosineAnnealingLR, T_max=EPOCHS * BATCHES // every)
+    script = partial(train, cosine, "each_step", every=every, wait_for=2)
+    (ours, fast), (theirs, slow) = loops.together(a=script, b=script)
+    assert ours == theirs
+    assert len(fast) > 2 * len(slow)
+    for rates in fast, slow:
+        assert rates == sorted(rates, reverse=True)
+        assert rates[-1] < 0.2 * rates[0]
+
+
+@pytest.mark.parametrize("when", ["each_step", "each_epoch"])
+def test_a_restart_goes_on_in_the_schedule(loops, when):
+    def program():
+        with pytest.raises(OSError):  # noqa: PT011
+            train(one_cycle, when, fails_at=2)
+        return train(one_cycle, when)[1]
+
+    plain = train(one_cycle, when, is_joined=False)[1]
+    assert loops.together(a=program) == [plain[2 * BATCHES :]]
+
+
+def steps(swarm, model, optimizer, epoch):
+    for x, y in epoch:
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(x), y).backward()
+        optimizer.step()
+        swarm.step()
+
+
+def test_the_seal_has_the_rows_of_each_loader_and_the_last_scores(loops):
+    def program(rows):
+        model, optimizer, loader = parts(80)
+        loader = DataLoader(loader.dataset, 4, sampler=SubsetRandomSampler(range(rows)))
+        with join(model, optimizer) as swarm:
+            for epoch in swarm.epochs(2, loader, wait_for=2):
+                steps(swarm, model, optimizer, epoch)
+                swarm.report(loss=rows + epoch, test_rows=7)
+        return swarm.provenance.sealed.seal
+
+    seal, same = loops.together(a=partial(program, 80), b=partial(program, 40))
+    assert seal == same
+    assert seal.is_complete
+    assert sorted((one.rows, one.loss) for one in seal.receipts) == [(40, 41), (80, 81)]
+
+
+@pytest.mark.parametrize(
+    ("own", "settings", "is_added"),
+    [(0.9, {}, False), (0.9, {"momentum": 0.5}, True), (0, {}, True)],
+)
+def test_the_swarm_adds_no_momentum_to_an_optimizers_own(loops, own, settings, is_added):
+    def program():
+        model, optimizer, loader = parts(momentum=own)
+        with join(model, optimizer, train=settings) as swarm:
+            swarm.epochs(1, loader)
+            return loops.host("a").node.state.rule.names
+
+    (stages,) = loops.together(a=program)
+    assert ("momentum" in stages) == is_added
+    assert "correction" in stages
+
+
+@pytest.mark.parametrize(
+    ("mistake", "sentence"),
+    [
+        ("plateau", "ReduceLROnPlateau cannot follow the swarm"),
+        ("steps twice", "remove your own call of its step"),
+        ("own loader", "write `for batch in epoch:`"),
+        ("saves the epoch", r"save int\(epoch\)"),
+        ("second call", "join again for a next run"),
+    ],
+)
+def test_a_mistake_gets_one_sentence(loops, mistake, sentence):
+    def program():
+        model, optimizer, loader = parts()
+        scheduler = (schedulers.ReduceLROnPlateau if mistake == "plateau" else chained)(optimizer)
+        with join(model, optimizer) as swarm:
+            for epoch in swarm.epochs(2, loader, each_epoch=scheduler):
+                steps(swarm, model, optimizer, loader if mistake == "own loader" else epoch)
+                if mistake == "steps twice":
+                    scheduler.step()
+                if mistake == "saves the epoch":
+                    torch.save({"epoch": epoch}, io.BytesIO())
+            swarm.epochs(2, loader)
+
+    loops.together(a=lambda: pytest.raises(ConfigError, program).match(sentence))
+
+
+def test_a_scheduler_that_was_not_given_is_named(loops, caplog):
+    def program():
+        model, optimizer, loader = parts()
+        one_cycle(optimizer)
+        with join(model, optimizer) as swarm:
+            for epoch in swarm.epochs(2, loader):
+                steps(swarm, model, optimizer, epoch)
+
+    loops.together(a=program)
+    assert caplog.text.count("a scheduler that does not follow the swarm") == 1
