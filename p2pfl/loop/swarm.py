@@ -354,7 +354,7 @@ class Swarm:
             raise ConfigError("swarm.epochs has one result, the sealed model; leave out result=")
         by_step = [Scheduler(one, "each_step") for one in as_list(each_step)]
         by_epoch = [Scheduler(one, "each_epoch") for one in as_list(each_epoch)]
-        run = begin_run(thread, learner, count, loader, wait_for)
+        run = begin_run(thread, learner, count, loader, 1 if self._runtime.is_alone else wait_for)
         self._loop = loop = PlannedLoop(
             gossip, thread, learner, run, self._checked, quiet=self._quiet
         )

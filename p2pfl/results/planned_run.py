@@ -24,7 +24,7 @@ from p2pfl.config import StopConfig
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Copied, Packet, Sync, Synced
+from p2pfl.core.wire.messages import Exchange, Flow, Packet
 from p2pfl.node.components import Components
 from p2pfl.node.training.stop import Finished
 from p2pfl.node.work import Serial, Spawn
@@ -191,7 +191,7 @@ class PlannedRun(SealedRun):
 
     def _on_packet(self, packet: Packet) -> None:
         """All members stand idle at the start and at the end, so no news waits for a tick then."""
-        if self.halts_training() and isinstance(packet.body, Sync | Synced | Copied):
+        if self.halts_training() and not isinstance(packet.body, Exchange | Flow):
             self._woken.set()
 
     async def _tick(self) -> str:

@@ -112,8 +112,9 @@ class Partners:
         return peers[bisect_left(sums, self.rng.random() * sums[-1])]
 
     def sample_neighbours(self, count: int) -> list[str]:
-        """Return up to `count` random unsuspected neighbours, including busy ones."""
-        peers = [peer for peer in self.unsuspected() if not self.rpc.trust.is_banned(peer)]
+        """Return up to `count` random unsuspected neighbours, also busy ones and those apart."""
+        alive = filter(self.rpc.peers.is_alive, self.neighbours())
+        peers = [peer for peer in alive if not self.rpc.trust.is_banned(peer)]
         peers = [peer for peer in peers if peer not in self.rpc.peers.reachability.outbound_only]
         return [peers[at] for at in self.rng.permutation(len(peers))[:count]]
 

@@ -82,6 +82,8 @@ class DocumentGossip:
     _changes_of_hosts: dict[str, bytes] = field(default_factory=dict)
     _failures: dict[str, int] = field(default_factory=dict)
     _activated: asyncio.Event = field(default_factory=asyncio.Event)
+    _equal_at: dict[str, int] = field(default_factory=dict)
+    """Peer -> `store.changes` when it last held the same documents."""
     _spread_changes: int = 0
     _idle_since: float = -math.inf
 
@@ -130,9 +132,9 @@ class DocumentGossip:
 
     @property
     def is_spread(self) -> bool:
-        """Whether peers have been given every change here, or there is none to give it to."""
-        is_told = self.store.changes == self._spread_changes and not self._failures
-        return not self.peers.has_partner() or (is_told and not self._syncing)
+        """Whether every member that this node has met was seen to hold what it holds."""
+        members = (one for one in self.members.verified() if one != self.me)
+        return all(self._equal_at.get(one) == self.store.changes for one in members)
 
     def _start_syncs(self, first_pause_s: float) -> None:
         if len(self._syncing) < _FANOUT:
@@ -276,6 +278,8 @@ class DocumentGossip:
                 # no penalty: an earlier piece may have come from another peer
                 self.rpc.recorder.counters.count_peer_fault(sender, "forged document")
                 return
+        if message.digest == self.store.digest():
+            put_bounded(self._equal_at, sender, self.store.changes, self.config.limits.max_peers)
 
     def _on_copy(self, document: Document) -> None:
         how = f"the swarm holds a '{document.name}' under this node's id that it has not published"
