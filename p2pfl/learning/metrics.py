@@ -8,7 +8,8 @@ The targets decide what is reported besides the loss:
     floating 0 and 1      accuracy, if the task has a loss of its own; of masks also `iou`
     other numbers         `rmse`, and `r2`: the share of their variance that is explained
 
-Labels that are no class of the model, such as -100 or 255, count nowhere.
+Labels that are no class of the model, such as -100 or 255, count nowhere. If the task has a loss of
+its own, `loss_probe.py` tells whether these figures apply, and which targets are padding.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from p2pfl.learning.validation import IGNORED, checked_metrics
 from p2pfl.ports import Evaluation
 
 if TYPE_CHECKING:
+    from p2pfl.learning.loss_probe import Gradient, LossProbe
     from p2pfl.learning.task_type import Task
 
 BLOCK_BYTES = 64 << 20
@@ -36,10 +38,17 @@ _FAIR_SHARE = 0.5
 
 
 class Scores:
-    """Accumulates one evaluation of a task."""
+    """Accumulates one evaluation of a task.
 
-    def __init__(self, task: Task) -> None:
-        self._task = task
+    Args:
+        probe: of the task's own loss, if it has one.
+        ignored: the label that the loss is known to leave out.
+    """
+
+    def __init__(self, task: Task, probe: LossProbe | None = None, ignored: int = IGNORED) -> None:
+        self._task, self._probe, self._ignored = task, probe, ignored
+        if probe is not None:
+            probe.begin()
         self._has_own_loss = bool(task.loss or task.step)
         self._sums: defaultdict[str, Any] = defaultdict(float)
         self._target_dimensions = 0
@@ -55,6 +64,7 @@ class Scores:
         outputs: NDArray[Any] | None = None,
         targets: NDArray[Any] | None = None,
         class_axis: int = 1,
+        gradient: Gradient | None = None,
     ) -> None:
         """Add a batch.
 
@@ -63,54 +73,70 @@ class Scores:
             rows: n, its samples.
             outputs, targets: (n, ...) each; None where only the loss is known.
             class_axis: of the outputs, if they are scores of classes.
+            gradient: of its loss, while the probe needs it.
         """
         weight = rows
         if outputs is not None and targets is not None:
             if outputs.shape == targets.shape and self._is_one_hot(targets):
-                self._add_classes(outputs.argmax(1), targets.argmax(1), outputs.shape[1])
+                self._add_classes(outputs, targets.argmax(1), 1, gradient)
             elif outputs.size == targets.size:
-                self._add_numbers(outputs.reshape(len(targets), -1), targets)
-            elif targets.dtype.kind in "iu" and outputs.ndim > 1:
-                found = outputs.argmax(class_axis)
-                if found.shape == targets.shape:
-                    weight = self._add_classes(found, targets, outputs.shape[class_axis])
+                counted = self._add_numbers(outputs.reshape(targets.shape), targets, gradient)
+                weight = rows if counted or not math.isnan(loss) else 0
+            elif _has_a_label_each(outputs, targets, class_axis):
+                weight = self._add_classes(outputs, targets, class_axis, gradient)
             if self._task.metrics is not None:
                 self._keep(outputs, targets)
         self._count(rows=rows, weight=weight, loss=loss * weight if weight else 0.0)
+        if weight or not math.isnan(loss):  # the mean over no label is NaN
+            self._count(rows_with_loss=rows, loss_by_rows=loss * rows)
 
     def result(self) -> Evaluation:
         """Return the figures of all batches; a failure of the task's `metrics` is its `fault`."""
         self._call_metrics()
-        sums, figures = self._sums, {}
+        sums = self._sums
         loss = sums["loss"] / sums["weight"] if sums["weight"] else math.nan
-        if sums["labels"] and not sums["values"]:
-            figures["accuracy"] = sums["right"] / sums["labels"]
-            if self._target_dimensions > 2:
-                seen = sums["union"] > 0
-                figures["mean_iou"] = np.mean(sums["intersection"][seen] / sums["union"][seen])
-            elif self._target_dimensions == 2 and not self._has_own_loss:
-                figures["perplexity"] = math.exp(min(loss, 700))
-        elif sums["values"] and self._has_own_loss and not sums["not_binary"]:
-            wrong, both = sums["as_logits" if sums["not_probable"] else "as_probabilities"]
-            figures["accuracy"] = 1 - wrong / sums["values"]
-            if self._target_dimensions > 2 and wrong + both:
-                figures["iou"] = both / (wrong + both)
-        elif sums["values"]:
-            figures["rmse"] = math.sqrt(sums["error"] / sums["values"])
-            spread = sums["squares"] - np.sum(sums["total"] ** 2) / sums["totalled"]
-            if spread > 0:
-                figures["r2"] = 1 - sums["error"] / spread
+        figures = self._figures(loss)
+        shares = self._class_shares() if figures else None
+        if self._probe is not None and self._target_dimensions:
+            if not figures and sums["rows_with_loss"]:  # the labels say nothing of its weights
+                loss = sums["loss_by_rows"] / sums["rows_with_loss"]
+            if math.isfinite(loss):
+                self._probe.end(has_scores=bool(figures), has_metrics=bool(self._task.metrics))
         for name, blocks in () if self._fault else self._custom.items():
             rows = sum(count for _, count in blocks)
             figures[name] = sum(value * (count / rows) for value, count in blocks)
         finite = {name: float(value) for name, value in figures.items() if math.isfinite(value)}
         accuracy = finite.pop("accuracy", None)
         found = Evaluation(loss, accuracy, int(sums["rows"]), finite, self._fault)
-        shares = self._class_shares()
         if accuracy is None or shares is None:
             return found
         is_fair = bool(shares.min() >= _FAIR_SHARE / len(shares))
         return replace(found, chance=float(shares.max()), has_all_classes=is_fair)
+
+    def _figures(self, loss: float) -> dict[str, Any]:
+        """The usual figures that apply to these outputs and targets."""
+        sums, probe = self._sums, self._probe
+        figures: dict[str, Any] = {}
+        has_classes = probe is None or probe.trains_classes
+        if has_classes and sums["labels"] and not sums["values"]:
+            figures["accuracy"] = sums["right"] / sums["labels"]
+            if self._target_dimensions > 2:
+                seen = sums["union"] > 0
+                figures["mean_iou"] = np.mean(sums["intersection"][seen] / sums["union"][seen])
+            elif self._target_dimensions == 2 and not self._has_own_loss:
+                figures["perplexity"] = math.exp(min(loss, 700))
+        elif has_classes and sums["values"] and self._has_own_loss and not sums["not_binary"]:
+            are_logits = sums["not_probable"] and not (probe and probe.rules_out_logits)
+            wrong, both = sums["as_logits" if are_logits else "as_probabilities"]
+            figures["accuracy"] = 1 - wrong / sums["answers"]
+            if self._target_dimensions > 2 and wrong + both:
+                figures["iou"] = both / (wrong + both)
+        elif sums["values"] and (probe is None or probe.trains_estimates):
+            figures["rmse"] = math.sqrt(sums["error"] / sums["values"])
+            spread = sums["squares"] - np.sum(sums["total"] ** 2 / np.maximum(sums["totalled"], 1))
+            if spread > 0:
+                figures["r2"] = 1 - sums["error"] / spread
+        return figures
 
     def _class_shares(self) -> NDArray[Any] | None:
         """The share of each class in the test data, if a sample has one label."""
@@ -130,11 +156,15 @@ class Scores:
         has_columns = self._has_own_loss and targets.ndim > 1 and targets.shape[1] > 1
         return has_columns and targets.min() >= 0 and np.allclose(targets.sum(1), 1)
 
-    def _add_classes(self, found: NDArray[Any], targets: NDArray[Any], classes: int) -> int:
+    def _add_classes(
+        self, outputs: NDArray[Any], targets: NDArray[Any], axis: int, gradient: Gradient | None
+    ) -> int:
         """Count the right answers; return the number of labels."""
         self._target_dimensions = targets.ndim
-        ignored = getattr(self._task.loss, "ignore_index", IGNORED)
+        found, classes, ignored = outputs.argmax(axis), outputs.shape[axis], self._ignored
         is_label = (targets >= 0) & (targets < classes) & (targets != ignored)
+        if self._probe and gradient:
+            is_label &= self._probe.counted_labels(gradient, outputs.shape, axis, targets, ignored)
         found, labels = found[is_label], targets[is_label]
         right = labels[found == labels]
         self._count(labels=len(labels), right=len(right))
@@ -145,21 +175,41 @@ class Scores:
             self._count(intersection=both, union=said + true - both)
         return len(labels)
 
-    def _add_numbers(self, outputs: NDArray[Any], targets: NDArray[Any]) -> None:
-        y = targets.reshape(outputs.shape).astype(np.float64)
+    def _add_numbers(
+        self, outputs: NDArray[Any], targets: NDArray[Any], gradient: Gradient | None
+    ) -> int:
+        """Sum up outputs and targets of one shape; return how many of them count."""
+        is_counted = np.ones(targets.shape, bool)
+        if self._probe and gradient and targets.size:
+            is_counted = self._probe.counted_numbers(gradient, outputs, targets)
+        self._add_binary(outputs, targets, is_counted)
+        if not is_counted.all():  # a pair of zeros adds nothing to any sum
+            outputs, targets = np.where(is_counted, outputs, 0), np.where(is_counted, targets, 0)
+        y, values = targets.astype(np.float64), int(is_counted.sum())
         columns = y if targets.ndim == 2 else y.ravel()  # each output has a mean of its own
         if np.shape(self._sums["total"]) not in ((), columns.shape[1:]):
-            self._sums["total"] = math.nan  # sequences of varying length have no r2
+            # sequences of varying length have no r2
+            self._sums["total"] = self._sums["totalled"] = math.nan
         self._count(
-            values=y.size,
+            values=values,
             error=np.square(outputs - y).sum(),
             total=columns.sum(axis=0),
-            totalled=len(columns),
+            totalled=is_counted.reshape(columns.shape).sum(axis=0),
             squares=np.square(y).sum(),
             not_binary=((y != 0) & (y != 1)).sum(),
-            not_probable=((outputs < 0) | (outputs > 1)).sum(),
         )
         self._target_dimensions = targets.ndim
+        return values
+
+    def _add_binary(
+        self, outputs: NDArray[Any], targets: NDArray[Any], is_counted: NDArray[np.bool_]
+    ) -> None:
+        """Count the wrong answers and the true positives, in case all targets are 0 or 1."""
+        # A Dice loss is flat on an image or a batch without a 1, which is no padding.
+        within = tuple(range(1 if targets.ndim > 2 else 0, targets.ndim))
+        is_counted = is_counted | ((targets == 0) & ~is_counted.any(within, keepdims=True))
+        outputs, y = outputs[is_counted], targets[is_counted] == 1
+        self._count(answers=len(y), not_probable=((outputs < 0) | (outputs > 1)).sum())
         for kind, said in (("as_logits", outputs > 0), ("as_probabilities", outputs > 0.5)):
             self._sums[kind] += np.array([(said != y).sum(), (said * y).sum()])
 
@@ -181,3 +231,10 @@ class Scores:
                     self._custom[name].append((value, len(targets)))
         except TaskError as error:
             self._fault = str(error)
+
+
+def _has_a_label_each(outputs: NDArray[Any], targets: NDArray[Any], class_axis: int) -> bool:
+    """Whether type and shapes allow that these are scores of classes, and their labels."""
+    if targets.dtype.kind not in "iu" or outputs.ndim < 2:
+        return False
+    return bool(np.moveaxis(outputs, class_axis, 0).shape[1:] == targets.shape)

@@ -5,6 +5,7 @@ Weights come in and deltas go out as numpy vectors. Its parts are:
     weights     which tensors are shared, private and frozen
     data        batches
     loss        from a batch to its loss
+    evaluation  test scores, and the trial of a first batch
     optimizer   optimizer, schedule, clipping
     private     gradients with differential privacy
     device      accelerators, mixed precision, memory
@@ -17,7 +18,7 @@ import math
 import statistics
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -38,9 +39,8 @@ from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data
 from p2pfl.learning.data.loader import Loader, rows_of, tensors_of
 from p2pfl.learning.loaded_task import LoadedTask
-from p2pfl.learning.metrics import Scores
-from p2pfl.learning.pytorch.arrays import as_array
 from p2pfl.learning.pytorch.device import Device, seeded
+from p2pfl.learning.pytorch.evaluation import Evaluator
 from p2pfl.learning.pytorch.loss import Forward, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
@@ -127,6 +127,9 @@ class TorchLearner(Learner):
         self.summary = f"{self._weights.summary}{self._describe_modes()}; on {self._device}"
         self._forward = Forward(task, module)
         self.plan = self._plan = _plan_of(task, train)
+        self._evaluator = Evaluator(
+            task, module, self._device, self._forward, self._set_training_mode
+        )
         with (
             user_errors("optimizer() or scheduler()", task.path),
             self._device.allocating(*_MOMENTS),
@@ -282,13 +285,8 @@ class TorchLearner(Learner):
             return self._device.run(self._evaluate, weights)
 
     def _evaluate(self, weights: Vector) -> Evaluation:
-        scores = Scores(self._task)
-        with self._evaluating():
-            self._load(weights)
-            for batch in self._test.epoch(self._test_rows):
-                for piece in self._device.in_pieces(batch, partial(self._measure, "test_data()")):
-                    scores.add(*piece)
-        return scores.result()
+        self._load(weights)
+        return self._evaluator.evaluate(self._test.epoch(self._test_rows))
 
     def state(self) -> State:
         """Private values, moments, schedule and random state, as of the latest finished cycle."""
@@ -388,43 +386,17 @@ class TorchLearner(Learner):
                 raise LearnerError(f"loss is {loss} in {when}")
         return total
 
-    def _measure(self, where: str, pieces: Iterator[tuple[Any, float]]) -> list[tuple[Any, ...]]:
-        """Return the arguments of `Scores.add` for each piece of a batch."""
-        found = []
-        for piece, _ in pieces:
-            with self._device.autocast():
-                loss, *tensors, axis = self._forward(piece, where)
-            arrays = (as_array(t) if isinstance(t, Tensor) and t.ndim else None for t in tensors)
-            found.append((loss.item(), rows_of(piece), *arrays, axis))
-        return found
-
     def _checked(self, data: Data, where: str) -> tuple[Loader, int, int]:
         """Try the model on a batch; return the loader, the values per sample, and the samples."""
         task = self._task
         loader = Loader(data, tuple, where) if isinstance(data, tuple) else data
-        with self._evaluating():
-            with user_errors(where, task.path):
-                batch = next(loader.epoch(task.batch_size))
-            tensors = tensors_of(batch)
-            shapes = ", ".join(f"{tuple(t.shape)} {t.dtype}".replace("torch.", "") for t in tensors)
-            with user_errors(f"model and loss on a batch of {where}, {shapes}", task.path):
-                pieces = self._device.in_pieces(batch, partial(self._measure, where))
-        _, rows, outputs, _, axis = pieces[0]
+        batch, pieces = self._evaluator.try_batch(loader, where)
+        _, rows, outputs, _, axis, _ = pieces[0]
         if isinstance(data, tuple) and data[1].dtype.kind == "i" and not (task.loss or task.step):
             check_classes(int(data[1].max()), outputs.shape[axis], where)
-        values = sum(tensor.numel() for tensor in tensors) // rows_of(batch)
+        values = sum(tensor.numel() for tensor in tensors_of(batch)) // rows_of(batch)
         values += _SMALL_MODEL_VALUES if outputs is None else outputs.size // rows
         return loader, values, pieces[-1][1]
-
-    @contextmanager
-    def _evaluating(self) -> Iterator[None]:
-        self._module.eval()
-        try:
-            # not inference_mode: what a model caches in it cannot be used in training
-            with torch.no_grad(), seeded(0, self._device.device):
-                yield
-        finally:
-            self._set_training_mode()
 
     def _set_training_mode(self) -> None:
         self._module.train()

@@ -34,15 +34,25 @@ class Result(NamedTuple):
     outputs: Any
     targets: Any
     class_axis: int
+    given: Any = None
+    """All that the model has returned."""
 
 
 class Forward:
-    """Computes the loss of a task's module on a batch."""
+    """Computes the loss of a task's module on a batch.
+
+    Attributes:
+        ignored: the label that the loss leaves out.
+        is_own: whether the task or its model may compute the loss.
+    """
 
     def __init__(self, task: Task, module: nn.Module) -> None:
         self._task, self._module = task, module
         self._arguments = _arguments(module)
         self._source = "step()" if task.step else "loss()"
+        ignored = getattr(task.loss, "ignore_index", None)
+        self.ignored: int = IGNORED if ignored is None else ignored
+        self.is_own = bool(task.loss or task.step) or "labels" in self._arguments
 
     def __call__(self, batch: Any, where: str) -> Result:
         """Run the model; `where` names the batch's source in errors.
@@ -71,7 +81,7 @@ class Forward:
             )
         if torch.is_grad_enabled() and not loss.requires_grad:
             raise TaskError(f"{self._source} gives a number that does not depend on the parameters")
-        return Result(loss, outputs, targets, axis)
+        return Result(loss, outputs, targets, axis, given)
 
     def is_unlabelled(self, result: Result, batch: Any = None) -> bool:
         """Whether all labels are ignored, which makes their mean loss NaN.
@@ -80,7 +90,6 @@ class Forward:
             result: of a batch.
             batch: the same before it went to the device; reading its labels needs no wait.
         """
-        ignored = getattr(self._task.loss, "ignore_index", None)
         targets = result.targets
         if not isinstance(targets, Tensor) or targets.is_floating_point():
             return False
@@ -88,7 +97,7 @@ class Forward:
             (given,) = tensors_of(targets_of(batch))
             is_shifted = result.class_axis == -1 and given.shape != targets.shape
             targets = given[:, 1:] if is_shifted else given
-        is_ignored = (targets < 0) | (targets == (IGNORED if ignored is None else ignored))
+        is_ignored = (targets < 0) | (targets == self.ignored)
         if isinstance(result.outputs, Tensor) and result.outputs.ndim > targets.ndim:
             is_ignored |= targets >= max(result.outputs.shape[result.class_axis], 2)
         return bool(is_ignored.all())
@@ -112,7 +121,7 @@ class Forward:
             named = {key: item for key, item in batch.items() if key not in TARGET_KEYS}
             if "labels" in self._arguments and self._task.loss is None:
                 given = self._module(**named, labels=targets)
-                return given[0] if type(given) is tuple else _field(given, "loss"), given
+                return given[0] if type(given) is tuple else field_of(given, "loss"), given
         elif len(batch) == 2 and isinstance(batch[0], Mapping):
             named = dict(batch[0])
         else:
@@ -153,7 +162,8 @@ def _has_unshifted_labels(batch: Any) -> bool:
     return isinstance(batch, Mapping) and "labels" in batch
 
 
-def _field(given: Any, name: str) -> Any:
+def field_of(given: Any, name: str) -> Any:
+    """An entry or an attribute of what a model gives; None if it has none of this name."""
     return given.get(name) if isinstance(given, Mapping) else getattr(given, name, None)
 
 
@@ -161,7 +171,7 @@ def scores_of(given: Any) -> Any:
     """The `logits` or `out` of what a model gives; all of it if it has neither."""
     if type(given) is Tensor:
         return given
-    found = (_field(given, name) for name in ("logits", "out"))
+    found = (field_of(given, name) for name in ("logits", "out"))
     return next((one for one in found if one is not None), given)
 
 

@@ -65,6 +65,7 @@ class BetweenCycles:
     clock: Clock
     scratch: Scratch
     _has_announced: bool = False
+    _lacks_accuracy: bool = False
     _evaluations: int = 0
     _faults: dict[str, str] = field(default_factory=dict)
 
@@ -106,6 +107,12 @@ class BetweenCycles:
         weights = await frozen_copy(present, self.scratch)  # it may be kept as the best
         if (found := await self._measure(weights)) is None:
             return
+        if self.config.stop.target_accuracy and found.accuracy is None and not self._lacks_accuracy:
+            self._lacks_accuracy = True
+            log.warning(
+                "target_accuracy cannot be reached while the evaluation gives no accuracy; let "
+                'metrics() return "accuracy", or stop by cycles or minutes'
+            )
         of_kept = None
         if keeper is not None:
             keeper.on_evaluation(name, found, age, weights.view)

@@ -43,6 +43,14 @@ async def test_a_late_first_evaluation_is_announced_once(swarm, caplog):
 
 
 @virtual
+async def test_a_target_accuracy_for_a_task_without_one_is_warned_of_once(swarm, caplog):
+    swarm.start("a1", learner(), stop={"target_accuracy": 0.9})
+    await asyncio.sleep(30)
+    assert len(swarm.memories["a1"].of(Evaluated)) > 1
+    assert caplog.text.count("target_accuracy cannot be reached") == 1
+
+
+@virtual
 async def test_evaluation_and_reload_failures_are_reported_once_and_stop_nothing(swarm):
     def fail(*_):
         raise TaskError("no luck")

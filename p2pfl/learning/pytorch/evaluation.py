@@ -1,0 +1,153 @@
+"""Runs a task's module in eval mode and without gradients: on test data, or on a trial batch."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.errors import OutOfMemoryError, TaskError
+from p2pfl.learning.data.loader import Loader, map_tensors, rows_of, targets_of, tensors_of
+from p2pfl.learning.loss_probe import LossProbe
+from p2pfl.learning.metrics import Scores
+from p2pfl.learning.pytorch.arrays import as_array
+from p2pfl.learning.pytorch.device import Device, seeded
+from p2pfl.learning.pytorch.loss import Forward, field_of
+from p2pfl.learning.pytorch.probing import IgnoredLabel, keeping_buffers, loss_gradient
+from p2pfl.learning.user_code import user_errors
+from p2pfl.ports import Evaluation
+
+if TYPE_CHECKING:
+    from p2pfl.learning.task_type import Task
+
+log = logging.getLogger(__name__)
+
+
+class Evaluator:
+    """Measures the weights that the module has.
+
+    Args:
+        set_training_mode: puts the layers back into the modes in which they train.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        module: nn.Module,
+        device: Device,
+        forward: Forward,
+        set_training_mode: Callable[[], None],
+    ) -> None:
+        self._task, self._module, self._device, self._forward = task, module, device, forward
+        self._set_training_mode = set_training_mode
+        self._has_warned = False
+        self._probe: LossProbe | None = None
+        if task.step or task.loss:
+            self._probe = LossProbe("step()" if task.step else "loss()")
+
+    def evaluate(self, batches: Iterable[Any]) -> Evaluation:
+        """Score the batches of the test data."""
+        task, probe = self._task, self._probe
+        scores = Scores(task, probe, self._forward.ignored)
+        probed = (self._module if task.step else task.loss) if probe and probe.is_needed else None
+        with self._evaluating(), keeping_buffers(probed):
+            for batch in batches:
+                for piece in self._device.in_pieces(batch, partial(self._measure, "test_data()")):
+                    scores.add(*piece)
+                    if task.metrics and (piece[2] is None or piece[3] is None):
+                        self._warn_of_unused_metrics()
+        return scores.result()
+
+    def try_batch(self, loader: Loader, where: str) -> tuple[Any, list[tuple[Any, ...]]]:
+        """Evaluate a first batch; return it, and the arguments of `Scores.add` for its pieces.
+
+        Raises:
+            TaskError: data, model and loss do not fit, or work only in training.
+        """
+        task = self._task
+        with self._evaluating(), user_errors(where, task.path):
+            batch = next(loader.epoch(task.batch_size))
+        shapes = ", ".join(f"{tuple(t.shape)} {t.dtype}" for t in tensors_of(batch))
+        trial = f"model and loss in eval mode on a batch of {where}, {shapes.replace('torch.', '')}"
+        try:
+            with self._evaluating(), user_errors(trial, task.path), self._noting_ignored(batch):
+                return batch, self._device.in_pieces(batch, partial(self._measure, where))
+        except TaskError as error:
+            if isinstance(error, OutOfMemoryError) or not self._works_in_training(batch, where):
+                raise
+            fault = str(error).replace(f"{trial}: ", "").removeprefix(f"{where}: ")
+            raise TaskError(
+                f"the task works in training, but fails in an evaluation: {fault}; it must also "
+                "give a loss in eval mode and under torch.no_grad(), so let step(model, batch) "
+                "handle `not model.training`, or use torch.enable_grad() if it needs gradients"
+            ) from error
+
+    def _works_in_training(self, batch: Any, where: str) -> bool:
+        if self._device.device.type != "cpu":  # a label out of range would disable an accelerator
+            return False
+        try:
+            with (
+                user_errors("training"),
+                keeping_buffers(self._module, self._task.loss),
+                seeded(0),
+                self._device.autocast(),
+            ):
+                self._forward(self._device.put(batch), where)
+        except TaskError:
+            return False
+        return True
+
+    @contextmanager
+    def _noting_ignored(self, batch: Any) -> Iterator[None]:
+        """Learn the `ignore_index` of a loss that the task or its model computes in the block."""
+        targets = tensors_of(targets_of(batch))
+        is_compiled = hasattr(self._module, "_orig_mod")  # it would be compiled once more
+        if not self._forward.is_own or is_compiled or len(targets) != 1:
+            yield
+            return
+        with IgnoredLabel(targets[0]) as ignored:
+            yield
+        if ignored.found is not None:
+            self._forward.ignored = ignored.found
+
+    def _measure(self, where: str, pieces: Iterator[tuple[Any, float]]) -> list[tuple[Any, ...]]:
+        """Return the arguments of `Scores.add` for each piece of a batch."""
+        task, found = self._task, []
+        for piece, _ in pieces:
+            is_probed = self._probe is not None and self._probe.is_needed
+            # a step may take the labels out of its batch, or change it in place
+            intact = map_tensors(torch.clone, piece) if is_probed and task.step else None
+            with self._device.autocast():
+                result = self._forward(piece, where)
+            gradient = None
+            if task.step and field_of(result.given, "loss") is not None:
+                self._probe = None  # the model computes the loss inside, from its own logits
+            elif is_probed:
+                gradient = partial(loss_gradient, task, self._module, self._device, intact, result)
+            tensors = result.outputs, result.targets
+            arrays = (as_array(t) if isinstance(t, Tensor) and t.ndim else None for t in tensors)
+            found.append((result.loss.item(), rows_of(piece), *arrays, result.class_axis, gradient))
+        return found
+
+    def _warn_of_unused_metrics(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "metrics() is not called: it needs a batch with one tensor of targets, and a model "
+                "that runs once on it and returns a tensor, or a dict with 'logits'"
+            )
+
+    @contextmanager
+    def _evaluating(self) -> Iterator[None]:
+        self._module.eval()
+        try:
+            # not inference_mode: what a model caches in it cannot be used in training
+            with torch.no_grad(), seeded(0, self._device.device):
+                yield
+        finally:
+            self._set_training_mode()
