@@ -26,6 +26,7 @@ from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
+from p2pfl.dashboard.view import FIELDS
 from p2pfl.errors import NetworkError
 from p2pfl.lan import device
 from p2pfl.lan.addresses import StaticPeers
@@ -302,7 +303,7 @@ def _open_scalars(
         from p2pfl.lan.storage import tensorboard
 
         folder = tensorboard.folder_of(Path(config.tensorboard), config.name, node)
-        lasting.scalars = tensorboard.Scalars(dashboard, folder)
+        lasting.scalars = tensorboard.Scalars(dashboard, folder, fields=[one.key for one in FIELDS])
         lasting.stack.callback(lasting.scalars.close)
     lasting.scalars.journal = dashboard
     return lasting.scalars

@@ -16,8 +16,9 @@ import logging
 import math
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from importlib.util import find_spec
+from numbers import Real
 from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Any
@@ -35,7 +36,8 @@ EVERY_S = 2.0
 WAITING = 2000
 """Maximum number of buffered scalars; further ones are dropped."""
 
-_SWARM = ("count", "mean_accuracy", "worst_tenth_accuracy", "mean_loss", "consensus_distance")
+_OF_EVENTS = ("loss", "age", "accuracy")
+"""The figures of the status that are written as they happen, and so are not sampled."""
 
 
 class Scalars:
@@ -45,13 +47,19 @@ class Scalars:
         journal: receives every event.
         folder: this node's log directory; created if missing.
         wall: Unix seconds.
+        fields: the keys of the status that are written, where they hold a number.
 
     Raises:
         ConfigError: torch or tensorboard is missing, or the folder cannot be made.
     """
 
     def __init__(
-        self, journal: Journal, folder: Path, *, wall: Callable[[], float] = time.time
+        self,
+        journal: Journal,
+        folder: Path,
+        *,
+        wall: Callable[[], float] = time.time,
+        fields: Iterable[str] = (),
     ) -> None:
         check()
         from torch.utils.tensorboard import SummaryWriter
@@ -60,6 +68,8 @@ class Scalars:
         self.folder = folder
         self._wall = wall
         self._rows: list[tuple[str, float, int, float]] = []
+        self._fields = [key for key in fields if key not in _OF_EVENTS]
+        self._traffic = {"bytes_in": 0, "bytes_out": 0}
         self._cycle = 0
         self._exchanges: list[Exchanged] = []
         self._since = wall()
@@ -82,6 +92,8 @@ class Scalars:
         elif isinstance(event, Evaluated):
             self._add("test/loss", event.loss)
             self._add("test/accuracy", event.accuracy)
+            for name, value in event.metrics.items():
+                self._add("test/metrics_loss" if name == "loss" else f"test/{name}", value)
         elif isinstance(event, Exchanged) and len(self._exchanges) < WAITING:
             self._exchanges.append(event)
 
@@ -92,15 +104,21 @@ class Scalars:
             status: returns the node's status, which holds the swarm-wide figures.
         """
         while True:
-            await asyncio.sleep(EVERY_S)
-            self.sample(status())
+            try:
+                await asyncio.sleep(EVERY_S)
+            finally:  # the last figures too, which are all that a short run has
+                self.sample(status())
             await asyncio.to_thread(self.flush)
 
     def sample(self, status: Mapping[str, Any]) -> None:
-        """Buffer the values that are not events: rates and swarm-wide estimates."""
+        """Buffer the values that are not events: rates, and figures of the node and the swarm."""
         now, ended = self._wall(), self._exchanges
         if now > self._since:
             self._add("exchanges/per_second", len(ended) / (now - self._since))
+            for key in self._traffic.keys() & status.keys():
+                grown, self._traffic[key] = status[key] - self._traffic[key], status[key]
+                if grown >= 0:  # a node that takes another model counts anew
+                    self._add(f"node/{key}_per_second", grown / (now - self._since))
         self._since, self._exchanges = now, []
         if mixed := [event for event in ended if event.weight]:
             for name, values in (
@@ -108,9 +126,10 @@ class Scalars:
                 ("distance", [event.distance for event in mixed]),
             ):
                 self._add(f"exchanges/{name}", sum(values) / len(mixed))
-        swarm = status.get("overall") or {}
-        for key in _SWARM:
-            self._add(f"swarm/{key}", swarm.get(key))
+        for key in self._fields:
+            self._add(f"node/{key}", status.get(key))
+        for key, value in (status.get("overall") or {}).items():
+            self._add(f"swarm/{key}", value)
 
     def flush(self) -> None:
         """Write the buffered scalars; blocks, and never raises.
@@ -145,8 +164,8 @@ class Scalars:
         except OSError as error:
             log.debug("scalars in %s: %s", self.folder, error)
 
-    def _add(self, name: str, value: float | None) -> None:
-        if value is not None and math.isfinite(value) and len(self._rows) < WAITING:
+    def _add(self, name: str, value: object) -> None:
+        if isinstance(value, Real) and math.isfinite(value) and len(self._rows) < WAITING:
             self._rows.append((name, float(value), self._cycle, self._wall()))
 
 

@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
+import p2pfl
 from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Fault
+from p2pfl.dashboard import view
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage import tensorboard
 from p2pfl.lan.storage.tensorboard import Scalars, check, folder_of
@@ -22,7 +24,7 @@ NODE = "a" * 32
 SWARM = {"count": 3.0, "mean_accuracy": 0.9, "mean_loss": None, "consensus_distance": 1.5}
 HAPPENED: list[Event] = [
     Cycle(1.0, 7, 5, 120, 60, 0.5, 0.1),
-    Evaluated(1.1, 7, 120, 0.4, 0.85, 100),
+    Evaluated(1.1, 7, 120, 0.4, 0.85, 100, {"r2": 0.7, "loss": 9.0}),
     Exchanged(1.2, "b" * 32, "initiator", "flow", 0.5, 1.0, 2.0),
     Exchanged(1.3, "b" * 32, "responder", "flow", 0.5, 3.0, 4.0),
     Exchanged(1.4, "b" * 32, "initiator", "busy"),
@@ -74,6 +76,8 @@ async def test_scalars_are_in_the_file_once_flushed_and_events_go_on_to_the_jour
         "train/age_steps": [(7, 120), (8, 130), (8, 130)],
         "test/loss": [(7, 0.4)],
         "test/accuracy": [(7, 0.85)],
+        "test/r2": [(7, 0.7)],
+        "test/metrics_loss": [(7, 9.0)],
         "exchanges/per_second": [(8, 1.5)],
         "exchanges/staleness_cycles": [(8, 2.0)],
         "exchanges/distance": [(8, 3.0)],
@@ -81,6 +85,22 @@ async def test_scalars_are_in_the_file_once_flushed_and_events_go_on_to_the_jour
         "swarm/mean_accuracy": [(8, 0.9)],
         "swarm/consensus_distance": [(8, 1.5)],
     }
+
+
+@pytest.mark.slow
+async def test_every_figure_of_the_page_has_a_curve_however_short_the_run(tmp_path: Path) -> None:
+    options = {"bind": "127.0.0.1", "mdns": False, "state_dir": str(tmp_path / "node")}
+    options |= {"task": "digits-numpy", "cycles": 3, "tensorboard": str(tmp_path / "board")}
+    async with p2pfl.start_node("board", **options) as node:
+        await node.stopped()
+        status = node.status()
+    (folder,) = (tmp_path / "board").iterdir()
+    curves = read(folder)
+    names = {"loss": "train/loss", "age": "train/age_steps", "accuracy": "test/accuracy"}
+    shown = [one.key for one in view.FIELDS if view.number(status.get(one.key)) is not None]
+    assert {names.get(key, f"node/{key}") for key in shown} <= curves.keys()
+    assert {"swarm/reporting", "node/bytes_out_per_second"} <= curves.keys()
+    assert curves["node/cycles"][-1] == (3, 3)
 
 
 FULL = """
