@@ -19,7 +19,11 @@ _SHOWN = 90
 _SHAPE, _SIZE = "shape of ", "number of shared values"
 _CLASSES = "classes"
 _HIDDEN = "hidden"
-_HINTS = {"frozen base": " (if a frozen layer is new and random, build it under a fixed seed)"}
+_FROZEN = "frozen base"
+_ROUNDING = (
+    " (frozen values must be equal to the last bit; those that are drawn or computed need a fixed "
+    "seed, and even then processors such as ARM and x86 may round them differently)"
+)
 
 
 def describe(layout: Layout) -> bytes:
@@ -45,17 +49,23 @@ def difference(layout: Layout, description: bytes) -> str:
         equal = len(commonprefix([yours, other]))  # noqa: RUF071 (no paths)
         start = equal - _SHOWN // 3 if equal > 2 * _SHOWN // 3 else 0
         both = f"yours {_excerpt(yours, start)}, theirs {_excerpt(other, start)}"
-        return f"other {key[:_SHOWN]}: {both}{_HINTS.get(key, '')}"
+        hint = _ROUNDING if key == _FROZEN and _has_other_frozen_values(ours, theirs) else ""
+        return f"other {key[:_SHOWN]}: {both}{hint}"
     return "" if list(ours) == list(theirs) else "other model: the same arrays in another order"
 
 
 def fix(layout: Layout, description: bytes) -> str:
-    """What to do if the sites differ in privacy, or perhaps only in their classes; else empty."""
+    """What to do if the sites differ in privacy, frozen values or perhaps classes; else empty."""
     ours, theirs = _both(layout, description)
     if _HIDDEN in ours and _HIDDEN in theirs and ours[_HIDDEN] != theirs[_HIDDEN]:
         return (
             "--epsilon trains a table's model without layers, so give --epsilon at both sites or "
             "at neither, or give both a --spec from `p2pfl spec --private`"
+        )
+    if _has_other_frozen_values(ours, theirs):
+        return (
+            "save the frozen layers once with torch.save(layer.state_dict(), FILE), and load that "
+            "file on every device; where that changes them, start with another --state-dir"
         )
     if any(ours.get(key) != theirs.get(key) for key in layout.facts.keys() - {_CLASSES}):
         return ""
@@ -71,6 +81,12 @@ def fix(layout: Layout, description: bytes) -> str:
             "classes = [...] lists all of them"
         )
     return ""
+
+
+def _has_other_frozen_values(ours: dict[str, str], theirs: dict[str, str]) -> bool:
+    """Whether the frozen bases have one size and type, and differ only in their hash."""
+    yours, other = (one.get(_FROZEN, "") for one in (ours, theirs))
+    return yours != other and yours.partition(" hash ")[0] == other.partition(" hash ")[0]
 
 
 def _both(layout: Layout, description: bytes) -> tuple[dict[str, str], dict[str, str]]:

@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
+from p2pfl.core.wire import layout_diff
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.learning.data.loader import Loader
@@ -67,6 +68,15 @@ def backbone(last_bit=False):
     module[:3].requires_grad_(False).eval()
     module[0].bias.view(torch.int32)[0] ^= last_bit
     return module
+
+
+def test_rounding_is_named_only_for_a_frozen_base_that_differs_in_its_values_alone():
+    def advice(model):
+        both = learner(backbone).layout, layout_diff.describe(learner(model).layout)
+        return "ARM and x86" in layout_diff.difference(*both), "load" in layout_diff.fix(*both)
+
+    assert advice(partial(backbone, last_bit=True)) == (True, True)
+    assert advice(normalised) == (False, False)
 
 
 def test_a_frozen_backbone_stays_as_it_is_with_its_statistics_and_its_mode():
