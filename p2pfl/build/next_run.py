@@ -76,7 +76,7 @@ def finished_run(state_dir: Path, data: DataMark | None) -> FinishedRun | None:
     if seal is None or not seal.is_complete or is_restored or latest.joint_run > stored.run:
         return None
     has_new_data, change = _compare(_load_mark(state_dir, stored.run), data)
-    day = time.strftime("%Y-%m-%d", time.localtime(stored.at))
+    day = time.strftime("%Y-%m-%d", time.localtime(stored.date))
     text = f"Run {stored.run} ended on {day} with model {seal.model_id}. {change}"
     return FinishedRun(stored.run, has_new_data, text, day)
 

@@ -103,6 +103,8 @@ def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
 
     age, sealed = model.provenance.age, model.provenance.sealed
     provenance = asdict(model.provenance) | {"age": steps_of(age), "generation": generation_of(age)}
+    provenance["at"] = model.provenance.date
+    del provenance["clock_at"]
     provenance["sealed"] = sealed and _seal_entry(sealed)
     return {
         "id": model.id,
@@ -146,7 +148,7 @@ def _row(model: Listed, names: list[str], listing: Listing) -> dict[str, str]:
         "name": ", ".join(name for name in names if name not in results),
         "result": f"{result} (partial)" if is_partial else result,
         "run": str(provenance.run),
-        "time": f"{datetime.fromtimestamp(provenance.at, UTC).astimezone():%Y-%m-%d %H:%M:%S}",
+        "time": f"{datetime.fromtimestamp(provenance.date, UTC).astimezone():%Y-%m-%d %H:%M:%S}",
         "age": f"{steps_of(provenance.age):,}",
         "score here": _score_text(provenance),
         "trained by": _trained_by(provenance),

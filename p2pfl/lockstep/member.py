@@ -173,16 +173,16 @@ class Member:
 
     def provenance(self) -> Provenance:
         """Describe the common model."""
-        now = self.results.today()
+        now, today = self.results.now(), self.results.today()
         own = self.rounds.own if self.rounds else None
         if own is None or own.plan is None or not own.position.round:
-            return Provenance(now, self.state.age)
+            return Provenance(now, self.state.age, clock_at=today)
         names = {seat.node: seat.name for seat in own.plan.seats}
         position = own.position
         steps_apart, absences = position.steps_apart, self._rounds.absences
         if absences.before is not None and absences.owing:  # also if the member has come back
             steps_apart = max(position.age - absences.before.age, 1)
-        return Provenance(now, position.age, names, steps_apart, run=own.plan.run)
+        return Provenance(now, position.age, names, steps_apart, run=own.plan.run, clock_at=today)
 
     @property
     def has_score(self) -> bool:

@@ -110,7 +110,7 @@ class LoopStart:
         """As `choose`; but a lockstep counts its steps from 0, so it resumes only if asked to."""
         if saved is not None and self._resume:
             return saved
-        provenance = Provenance(models.now(), self._age)
+        provenance = Provenance(models.now(), self._age, clock_at=models.today())
         own = self._learner.initial()
         start = Checkpoint(own, None, None, self._age, 0, 0, provenance=provenance)
         if saved is None:
@@ -130,7 +130,7 @@ class LoopStart:
         Args:
             is_repeated: the node's first run began from them too, so they continue nothing.
         """
-        provenance = Provenance(models.now(), self._age)
+        provenance = Provenance(models.now(), self._age, clock_at=models.today())
         last = next((model for model in models.listing().models if model.reason != BEST), None)
         is_related = saved is not None and are_related(self._learner.layout, own, saved.weights)
         if last is not None and (self._age or (is_related and not is_repeated)):

@@ -52,9 +52,13 @@ class ResultStore:
         if self.sealed is not None:
             self.sealed = in_scratch(self.sealed, scratch)
 
-    def today(self) -> float:
-        """Return the Unix seconds by which stored models are dated."""
+    def now(self) -> float:
+        """Return the Unix seconds by which stored models are ordered."""
         return self._store.now()
+
+    def today(self) -> float:
+        """Return the Unix seconds by which models and seals are dated."""
+        return getattr(self._store, "today", self._store.now)()  # a `ModelStore` needs only `now`
 
     async def keep_sealed(self, weights: Vector, seal: Seal, found: Evaluation | None) -> bool:
         """Write a seal's model, with this node's evaluation of it; return False if that failed."""
@@ -82,7 +86,7 @@ class ResultStore:
     def _provenance(self, seal: Seal, score: Score | None) -> Provenance:
         candidate, trainers = seal.candidate, seal.trainers
         return Provenance(
-            self.today(),
+            self.now(),
             candidate.age,
             trainers,
             0,
@@ -90,6 +94,7 @@ class ResultStore:
             Sealed.of(seal),
             candidate.run,
             trainers,
+            clock_at=self.today(),
         )
 
     async def keep(self, weights: Vector, provenance: Provenance, reason: str) -> None:

@@ -14,6 +14,7 @@ from p2pfl.results.rules.phases import TRAINS, Phase
 from p2pfl.results.rules.roster import Roster, is_behind_old_host
 from p2pfl.results.sealer import Sealer
 from p2pfl.support.units import count_text, list_text
+from p2pfl.support.wall_clock import elapsed_s
 
 _MAIN_SCORES = {"auc": "AUC", "r2": "R²", "accuracy": "accuracy"}
 
@@ -25,7 +26,7 @@ def describe_run(sealer: Sealer, uptime_s: float) -> dict[str, Any]:
     result = None
     if (seal := sealing.ledger.result) is not None and stored is not None:
         result = describe_result(seal)
-        result["ago_s"] = round(sealer.results.today() - stored.provenance.at, 3)
+        result["ago_s"] = round(elapsed_s(stored.provenance.date, sealer.results.today()), 3)
     final = sealer.final
     is_host = not sealing.ledger.own.has_data
     return {

@@ -152,7 +152,7 @@ class Sealer:
             names=tuple(map(printable, config.stop.sites)),
             is_costly=learner.layout.size > LARGE_VALUES,
         )
-        result_at = self.results.sealed.provenance.at if self.results.sealed else math.inf
+        result_at = self.results.sealed.provenance.date if self.results.sealed else math.inf
         self.sealing = Sealing(ledger, self.peers, terms, self._situation(), result_at)
         self._proposer = Proposer(self.sealing)
         self.departure = Departure(

@@ -178,6 +178,7 @@ class SharedModel:
             names,
             self._steps_apart(),
             self.scores.get(MEAN if has_mean else LATEST),
+            clock_at=self._results.today(),
             run=self.run_number,
             has_mean=has_mean,
             own_score=self.scores[LATEST] if has_mean else None,

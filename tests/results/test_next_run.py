@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
+from p2pfl.core.results.seal import SINCE
 from p2pfl.results.rules.wording import SPENT
-from tests.results.runs import NAMES, Run, run_of, until_ended
+from tests.results.runs import NAMES, Run, run_of, until_ended, until_sealed
 from tests.results.test_protection import spec  # noqa: F401
 from tests.sim.sites import until
 from tests.tables.made_up import patients
@@ -106,5 +107,35 @@ def test_a_run_number_begins_only_the_next_run_of_a_study(tmp_path, caplog):
             run.start(east, north)
             assert (await until_ended(east, north)).candidate.run == number
             assert f"--run-number 7 is taken as {number}" in caplog.text
+
+    run.play(script)
+
+
+@pytest.mark.parametrize("is_next_run", [False, True])
+def test_a_date_in_the_future_does_not_outlast_the_wrong_clock(tmp_path, is_next_run):
+    run = Run(tmp_path, members=2)
+    east, _ = sites = run.add_sites(2)
+
+    async def script():
+        run.pass_days(3653)
+        run.start()
+        await until_sealed(*sites)
+        if is_next_run:
+            await east.node.sealer.finish()
+            await until_ended(*sites)
+            for site in sites:
+                run.options(site)["next_run"] = True
+        else:
+            await run.stop(*sites)
+        ahead = east.disk.choose().saved.provenance
+        run.pass_days(-3653)
+        run.start()
+        await asyncio.sleep(10)
+        await east.node.sealer.finish()
+        seal = await until_ended(*sites)
+        result = east.disk.choose().saved.provenance
+        assert (result.sealed.model_id, result.run) == (seal.model_id, 1 + is_next_run)
+        dates = result.date, seal.candidate.at, *(int(one.fact(SINCE)) for one in seal.receipts)
+        assert {round((ahead.date - date) / 86_400) for date in dates} == {3653}
 
     run.play(script)

@@ -141,7 +141,9 @@ class Provenance:
     """When a model was taken, who trained it, and how good it is.
 
     Attributes:
-        at: Unix seconds.
+        at: Unix seconds that order a node's models. They never fall, so they stay ahead once the
+            clock has been.
+        clock_at: what the clock showed; p2pfl 0.8 did not store it.
         age: the local steps in it.
         contributors: names by node id, of the members that last trained it together; empty if it
             was never trained with others. For a sealed model, all who have trained it.
@@ -156,6 +158,7 @@ class Provenance:
     """
 
     at: float
+    clock_at: float | None = field(default=None, kw_only=True)
     age: int
     contributors: Mapping[str, str] = field(default_factory=dict)
     steps_apart: int = 0
@@ -173,6 +176,11 @@ class Provenance:
     def present(self) -> str:
         """The name of the better one of a checkpoint's models."""
         return MEAN if self.has_mean else LATEST
+
+    @property
+    def date(self) -> float:
+        """The Unix seconds to show to users."""
+        return self.at if self.clock_at is None else self.clock_at
 
     def of_model(self, name: str) -> Provenance:
         """Describe one of a checkpoint's models: the own for `LATEST`, else the `present` one."""

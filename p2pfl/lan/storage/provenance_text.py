@@ -65,7 +65,7 @@ def seal_entries(provenance: Provenance) -> dict[str, str]:
 def for_export(provenance: Provenance) -> dict[str, str]:
     """Return the entries that an exported model carries."""
     about = {
-        "trained_at": time_text(provenance.at),
+        "trained_at": time_text(provenance.date),
         "contributors": json.dumps(dict(provenance.contributors)),
         "steps_apart": str(provenance.steps_apart),
     }

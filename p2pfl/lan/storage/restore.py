@@ -77,7 +77,9 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> str | None:
     steps = max(steps_of(chosen.saved.age), 1)
     age = min(age_of(_next_generation(listing), steps), AGE_MAX)
     at = max(time.time(), *(model.provenance.at + 1e-3 for model in listing.models))
-    provenance = replace(chosen.saved.provenance, at=at, age=age, steps_apart=0, sealed=None)
+    provenance = replace(
+        chosen.saved.provenance, at=at, clock_at=time.time(), age=age, steps_apart=0, sealed=None
+    )
     saved = replace(chosen.saved, age=age, provenance=provenance, is_last=True)
     kept_id = None
     with suppress(StateError):  # a damaged checkpoint is a reason to restore

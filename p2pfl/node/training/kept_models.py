@@ -12,6 +12,7 @@ from p2pfl.core.results.provenance import LATEST, MEAN, SEALED, SHARED, Provenan
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.ports import OPTIMIZER, Checkpoint, ModelFiles
 from p2pfl.support.units import size_text
+from p2pfl.support.wall_clock import elapsed_s, is_set
 
 log = logging.getLogger(__name__)
 
@@ -20,6 +21,8 @@ _BUDGET_MODELS = 3.5
 """The default budget is the larger of the two: room for the shared, the best and an earlier one."""
 _FREE_MODELS = 5
 """So much of the disk stays free for the next checkpoint, which has moments too."""
+_TICKS_S = 1.0
+"""A smaller lead over the clock comes from readings at one instant, and is left to vanish."""
 
 
 class KeptModels:
@@ -45,11 +48,23 @@ class KeptModels:
         self._wall = wall
         self._has_warned = False
         self._now = max((model.provenance.at for model in files.listing().models), default=0.0)
+        self._read_at = wall()
 
     def now(self) -> float:
-        """Unix seconds that always grow, even if the device's clock is set back."""
-        self._now = max(self._wall(), self._now + 1e-6)
+        """Unix seconds that always grow, even if the device's clock is set back.
+
+        They order the models. While they are ahead of the clock they keep its pace, so that their
+        differences are still durations.
+        """
+        before, wall = self._read_at, self._wall()
+        passed_s = elapsed_s(before, wall) if self._now > wall + _TICKS_S else 0.0
+        self._read_at, self._now = wall, max(wall, self._now + max(passed_s, 1e-6))
         return self._now
+
+    def today(self) -> float:
+        """The Unix seconds to show as a date: the clock's, unless it has never been set."""
+        wall = self._wall()
+        return wall if is_set(wall) else self.now()
 
     def listing(self) -> Listing:
         """The models that fit this node."""

@@ -24,6 +24,7 @@ from p2pfl.results.rules import names
 from p2pfl.results.rules.attendance import RunAttendance
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.support.units import list_text
+from p2pfl.support.wall_clock import TOLERANCE_S, is_set
 
 
 class Candidates:
@@ -104,7 +105,10 @@ class Candidates:
         )
         other_date = candidate.other_date(today)
         at = today if other_date else candidate.at
-        dates = Fact(SINCE, next(earlier, "") or f"{at:.0f}"), *other_date
+        since = next(earlier, "")
+        if not since.isdecimal() or (is_set(at) and float(since) > at + TOLERANCE_S):
+            since = f"{at:.0f}"  # this is its first receipt, or its clock was ahead then
+        dates = Fact(SINCE, since), *other_date
         if own.proposal is not None and own.proposal.candidate == candidate:
             return (*self._facts, *dates)
         # The proposer may run an earlier release. Those know no listed names, 0.4 does not say who

@@ -69,6 +69,22 @@ def test_history_thins_out_within_the_budget_and_spares_the_shared_and_the_best(
     assert gaps[-1] >= 300
 
 
+def test_time_passes_after_a_clock_was_ahead_and_models_show_the_true_date(tmp_path):
+    Disk(tmp_path).add("history", 2_100_000_000)
+    disk = Disk(tmp_path)
+    disk.now = 1.8e9
+    before = disk.models.now()
+    disk.now += 3600
+    provenance = Provenance(disk.models.now(), 1, clock_at=disk.models.today())
+    assert provenance.at - before == pytest.approx(3600)
+    weights = np.zeros(1000, np.float32)
+    disk.checkpoints.save(Checkpoint(weights, None, None, 1, 1, 1, provenance=provenance))
+    listed = output("models", tmp_path)
+    assert listed.index("2027-01") < listed.index("2036-07")
+    output("export", tmp_path, tmp_path / "out.safetensors")
+    assert b'"trained_at":"2027-01' in (tmp_path / "out.safetensors").read_bytes()
+
+
 def test_a_budget_too_small_for_one_model_is_said_once(tmp_path, caplog):
     disk = Disk(tmp_path, 1000)
     disk.add("shared", 1)
