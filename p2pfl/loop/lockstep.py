@@ -31,6 +31,7 @@ from p2pfl.lockstep.rules.arithmetic import is_lopsided, steps_of_round, total_f
 from p2pfl.lockstep.rules.notes import MEMBERS_MAX, Note
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.protocol import CloseCause
+from p2pfl.loop.remainder import Remainder
 from p2pfl.loop.thread import NodeThread
 from p2pfl.ports import Evaluation
 
@@ -44,6 +45,8 @@ _POLL_S = 1.0
 _SILENT_S = 5.0
 """A shorter wait is not worth a line, except at the start."""
 _REPEAT_S = 60.0
+_REPLACED = 0.5
+"""An edit that is longer than this share of the model has put other weights in its place."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +172,7 @@ class LockstepLoop:
         self._optimizers = [getattr(one, "optimizer", one) for one in share.optimizers]
         self._contract = learner.contract
         self._round = RoundSteps(self._contract, adds_by_default=share.adds_by_default)
+        self._remainder = Remainder(self._weights.layout)
         self._start: Vector | None = None  # None while it is x
         self._steps = self._steps_due = 0
         self._began_at = 0.0
@@ -376,7 +380,9 @@ class LockstepLoop:
         self._began_at = self._clock()
         own = self._own
         assert own.plan is not None
-        self._round.begin(total_factor(own.plan, own.position.terms, adds=own.adds))
+        factor = total_factor(own.plan, own.position.terms, adds=own.adds)
+        self._keep_remainder(factor)
+        self._round.begin(factor)
         if not own.is_final and self.steps_left:
             self._steps_due = steps_of_round(self.steps_left, own.plan.rounds - own.position.round)
             if self._learner.moments is not None:
@@ -384,6 +390,22 @@ class LockstepLoop:
         elif self.steps_left or not own.is_final:  # it has come back too late, or with few steps
             self._finish()
             self._load()
+
+    def _keep_remainder(self, factor: float) -> None:
+        weights = self._remainder.take(self._thread.state.x, factor)
+        goes_on = self.steps_left and not self.is_over
+        if weights is not None and goes_on:
+            self._weights.write(weights)
+        if self._remainder.share > _REPLACED and not goes_on:
+            log.warning(
+                "the program has replaced its weights in the last round, so the result has them "
+                "only roughly; load weights before join, or after the swarm is closed"
+            )
+        elif self._remainder.share > _REPLACED and self._own.position.round == 1:
+            log.warning(
+                "the program has replaced its weights after join, so they are averaged with those "
+                "of any member that has not done the same; load weights before join"
+            )
 
     def _load(self) -> None:
         self._start = None
@@ -403,7 +425,9 @@ class LockstepLoop:
 
     def _encode(self) -> Bytes | None:
         start = self._thread.state.x if self._start is None else self._start
-        if (shares := self._round.shares()) and self._share.add_updates:
+        edited = self._round.edited()
+        shares = self._round.shares(edited | self._remainder.places.keys())
+        if shares and self._share.add_updates:
             self._thread.call(self._member.on_edits)
         try:
             data = coding.encode(self._weights.layout, self._arrays(), start, shares)
@@ -417,6 +441,7 @@ class LockstepLoop:
             return None
         # a member that left only after this round could keep a slower one waiting for its update
         self._weights.check_layers(is_alone=self._share.members == 1)
+        self._remainder.note(self._arrays(), start, edited, data)
         return data
 
     def _arrays(self) -> Iterator[Vector]:

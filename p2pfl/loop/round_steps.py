@@ -12,7 +12,7 @@ known to fail: those of an optimizer that is not like Adam, and those of a game 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -46,7 +46,7 @@ class RoundSteps:
     def begin(self, factor: float) -> None:
         """Start a round from the present weights; `factor` is its `total_factor`."""
         self.rates, self._factor = 0.0, factor
-        self._edits = None if factor < _AVERAGED_BELOW else EditWatch(self._contract.parameters)
+        self._edits = EditWatch(self._contract.parameters)
 
     def before_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
@@ -68,13 +68,19 @@ class RoundSteps:
         if self._edits is not None:
             self._edits.mark()
 
-    def shares(self) -> dict[int, float]:
-        """The argument of `coding.encode`; where no step is ever seen, all changes are steps."""
+    def edited(self) -> set[int]:
+        """The places of the edited parameters; where no step is ever seen, all moves are steps."""
         if self._edits is None or not self._contract.has_seen_steps:
-            return {}
+            return set()
         self._edits.look()
+        return self._edits.found()
+
+    def shares(self, edited: Iterable[int]) -> dict[int, float]:
+        """The argument of `coding.encode`."""
+        if self._factor < _AVERAGED_BELOW:
+            return {}
         is_game = self._adds_by_default and self._contract.games.is_game
-        places = range(len(self._contract.parameters())) if is_game else self._edits.found()
+        places = range(len(self._contract.parameters())) if is_game else edited
         return dict.fromkeys(places, 1 / self._factor)
 
 

@@ -351,6 +351,37 @@ def test_an_edit_is_averaged_while_the_steps_of_other_parameters_are_added(loops
     assert first.model.w[0].item() == pytest.approx(28 * 0.05)
 
 
+def loading(at, steps, kind=torch.optim.Adam):
+    """Load other weights before a step; return how far the result's worst tensor is from them."""
+    run = Run()
+    run.model.append(nn.BatchNorm1d(6)).eval()
+    run.optimizer = kind(run.model.parameters(), 1e-5)
+    loaded = {
+        name: torch.rand(one.shape, generator=run.draws)
+        for name, one in run.model.state_dict().items()
+        if one.is_floating_point()
+    }
+    with run.join(members=2, steps=steps):
+        run.train(at)
+        run.model.load_state_dict(loaded, strict=False)
+        run.train(steps - at)
+    result = run.model.state_dict()
+    return max(float((result[name] - one).norm() / one.norm()) for name, one in loaded.items())
+
+
+@pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.SGD])
+@pytest.mark.parametrize(("at", "steps"), [(0, 40), (0, 23), (12, 40)])
+def test_weights_that_are_loaded_after_join_reach_the_result(loops, caplog, kind, at, steps):
+    gaps = loops.together(a=partial(loading, at, 40, kind), b=partial(loading, at, steps, kind))
+    assert max(gaps) < 0.005
+    assert ("load weights before join" in caplog.text) == (at == 0)
+
+
+def test_weights_that_are_loaded_too_late_for_that_get_a_warning(loops, caplog):
+    loops.together(a=partial(loading, 8, 10), b=partial(loading, 8, 10))
+    assert caplog.text.count("the result has them only roughly") == 2
+
+
 def test_a_member_whose_release_adds_its_edits_is_named(loops, caplog):
     def as_of_0_7(step, model, swarm):
         swarm._thread.node.lockstep.rounds.state(averages_edits=False)

@@ -6,7 +6,8 @@ A block is 128 values of one array, filled up with zeros. Its scale is max|value
 is (code - 8) x scale; the first of two codes is the low half of their byte. Adding takes only
 single float32 products and sums, in a fixed order, so every device gets the same bits.
 
-The rounding error is dropped: at four bits, feeding it back gains nothing.
+The rounding error is dropped: at four bits, feeding it back gains nothing for steps. For large
+edits, see `loop/remainder.py`.
 """
 
 from __future__ import annotations
