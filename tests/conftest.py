@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings, strategies
 
 # several tests run at a time, and threads of numpy that wait for a core spin; before numpy starts
 os.environ |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
@@ -82,6 +82,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_collection_finish() -> None:
     """Exempt imported modules from the full garbage collection that each simulation starts with."""
+    # At its first use, hypothesis asks the collector who holds its generator. A frozen holder is
+    # invisible, which it warns of from Python 3.14 on.
+    given(strategies.none())(lambda _: None)()
     gc.collect()
     gc.freeze()
     gc.enable()
