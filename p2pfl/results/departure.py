@@ -28,12 +28,14 @@ class Departure:
 
     Attributes:
         is_stopping: a stop condition of this node holds.
+        disk_fault: see `ResultStore`.
     """
 
     def __init__(
         self, sealing: Sealing, peers: PeerTable, config: NodeConfig, now: float, *, is_spent: bool
     ) -> None:
         self.is_stopping = False
+        self.disk_fault = ""
         self._sealing = sealing
         self._peers = peers
         self._wait_s = 60 * config.stop.wait_minutes
@@ -68,7 +70,7 @@ class Departure:
         sealing, ledger = self._sealing, self._sealing.ledger
         if sealing.final is not None:
             return sealing.final.is_partial or ledger.me not in ledger.holders(sealing.final)
-        return self.is_stopping and bool(sealing.members)
+        return self.is_stopping and bool(sealing.members or self.disk_fault)
 
     def on_stop(self, reason: str, now: float) -> bool:
         """A stop condition holds; return whether the node stays until `reason` says otherwise.
@@ -136,6 +138,8 @@ class Departure:
         else:
             self._ended_at = math.inf
             reason = self._after_stop(now)
+            if reason and self.disk_fault:
+                reason += f"; the last model is not stored, since {self.disk_fault}"
         self._leaves_at = min(self._leaves_at, now + _PARTING_S) if reason else math.inf
         return reason if is_heard or now >= self._leaves_at else ""
 
@@ -179,6 +183,11 @@ class Departure:
         if now - max(self._ended_at, self._received_at) <= _UNOBTAINABLE_S:
             return ""
         why = "ask another site to start its node again, and then start this one"
+        if self.disk_fault:
+            return (
+                f"the final model {final.model_id} is not stored, since {self.disk_fault}, and "
+                "start this node again while that of another site runs"
+            )
         if final.candidate.layout != self._sealing.ledger.own.layout:
             why = "its spec is another now, so ask another site for an export"
         return f"this site could not get model {final.model_id}, with which the others ended; {why}"

@@ -27,6 +27,7 @@ class ModelWriter:
 
     Attributes:
         pending: the models that wait for their turn, by the reason for keeping them.
+        errors: why the latest write has failed, by that reason.
     """
 
     def __init__(
@@ -40,6 +41,7 @@ class ModelWriter:
         executor: Executor,
     ) -> None:
         self.pending: dict[str, Checkpoint] = {}
+        self.errors: dict[str, OSError] = {}
         self._config = config
         self._store = store
         self._recorder = recorder
@@ -79,10 +81,12 @@ class ModelWriter:
         try:
             await self._executor(keep or self._store.keep, model, reason)
         except OSError as error:
+            self.errors[reason] = OSError(*error.args)  # a traceback would keep the model alive
             if self._config.hides_test_results:  # whether there is a new best depends on them
                 log.warning("the %s model is not kept: %s", reason, error)
             else:
                 self._recorder.fault("checkpoint", f"the {reason} model is not kept: {error}")
             return False
+        self.errors.pop(reason, None)
         self._history_pause.record(self._clock() - self._written_at[reason])
         return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
 from dataclasses import replace
@@ -59,6 +60,20 @@ class ResultStore:
     def today(self) -> float:
         """Return the Unix seconds by which models and seals are dated."""
         return getattr(self._store, "today", self._store.now)()  # a `ModelStore` needs only `now`
+
+    @property
+    def disk_fault(self) -> str:
+        """Why the latest sealed model is not stored, and the fix; empty if it is.
+
+        Members read this in the status, so it names no path.
+        """
+        error = self._writer.errors.get(SEALED)
+        if error is None:
+            return ""
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            return "this site's disk is full; make room for its state directory"
+        why = f" ({error.strerror})" if error.strerror else ""
+        return f"this site's disk is not writable{why}; check its state directory"
 
     async def keep_sealed(self, weights: Vector, seal: Seal, found: Evaluation | None) -> bool:
         """Write a seal's model, with this node's evaluation of it; return False if that failed."""

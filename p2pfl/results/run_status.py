@@ -23,6 +23,8 @@ def describe_run(sealer: Sealer, uptime_s: float) -> dict[str, Any]:
     """Return the entry `progress` of the status."""
     sealing, stored = sealer.sealing, sealer.results.sealed
     state, text = _state(sealer)
+    if fault := sealer.results.disk_fault:
+        text += f"; the model is not stored, since {fault}"
     result = None
     if (seal := sealing.ledger.result) is not None and stored is not None:
         result = describe_result(seal)
@@ -91,7 +93,7 @@ def _state(sealer: Sealer) -> tuple[str, str]:
         return "training", f"training, but sealing nothing: there are over {SITES_MAX} sites"
     if sealing.phase is Phase.ENDING:
         text = f"ending, since {sealing.ending}"
-        if late := sealing.overdue():
+        if sealing.situation.can_store and (late := sealing.overdue()):
             text += f"; waiting for {_names(late)} to sign"
         return "ending", text
     if own.is_urgent and own.is_asking:

@@ -275,6 +275,7 @@ class Sealer:
         self.resume()
         while True:
             await self.tick()
+            self.departure.disk_fault = self.results.disk_fault
             if reason := self.departure.reason(self.copies.received_values, self.clock()):
                 raise Finished(reason)
             is_busy = sealing.phase is Phase.ENDING or self._is_leaving() or sealing.open_proposal()
@@ -333,6 +334,7 @@ class Sealer:
             now=self.clock(),
             today=self.results.today(),
             planned=self.planned,
+            can_store=not self.results.disk_fault,
         )
 
     def _publish(self) -> None:

@@ -168,8 +168,36 @@ def test_a_site_with_a_full_disk_states_no_result_and_ends_once_it_has_room(tmp_
         await east.node.sealer.finish()
         await asyncio.sleep(8)
         assert run_of(north)["result"] is None
+        assert "disk is full; make room" in run_of(north)["text"]
         north.disk.is_full = False
         await until_ended(east, north)
+
+    run.play(script)
+    assert "disk" not in run.reason(north)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("members", "place"), [(2, 0), (2, 1), (None, 1)])
+def test_a_site_whose_disk_stays_full_ends_by_naming_it(tmp_path, members, place):
+    """One of the two sites is the proposer, which must let the other one end too."""
+    run = Run(tmp_path, cycles=20, members=members)
+    sites = run.add_sites(2)
+    full, other = sites[place], sites[1 - place]
+
+    async def script():
+        run.start()
+        await until(run.have_mixed)
+        full.disk.is_full = True
+        departure = full.node.sealer.departure
+        await until(lambda: not full.node)
+        assert departure.is_partial
+        assert "is not stored, since this site's disk is full" in run.reason(full)
+        if members:
+            assert stored_seal(other).is_final
+            full.disk.is_full = False
+            run.start()
+            await asyncio.sleep(1)
+            await until_ended(full, other)
 
     run.play(script)
 

@@ -62,6 +62,7 @@ class Situation:
         is_crowded: its swarm has more sites than a seal can name.
         now, today: monotonic seconds, and Unix seconds.
         planned: None unless it trains by epochs.
+        can_store: its last attempt to store a sealed model has not failed.
     """
 
     age: int
@@ -75,6 +76,7 @@ class Situation:
     now: float
     today: float
     planned: Planned | None = None
+    can_store: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -374,14 +376,20 @@ class Sealing:
         """The seal with whose model the run ends; None if one more is to be made first."""
         ledger, attendance, best = self.ledger, self.attendance, self.seals.best
         base = ledger.result
-        if best is not None and ledger.me not in best.candidate.named and self._able_to_sign(best):
-            base = best  # this site has come later, and stores none of the earlier seals
+        if best is not None and self._leaves_to_others(best) and self._able_to_sign(best):
+            base = best
         if base is None or not self._able_to_sign(base):
             return None
         is_owed = not attendance.is_complete and bool(base.signers.keys() & self.roster.awaited)
         is_owed = is_owed and not (self.misses_only_visitors() or self.situation.planned)
         is_settled = is_owed or ledger.has_final_proposal(after=self.seals.number)
         return base if is_settled or not self.is_wanted() else None
+
+    def _leaves_to_others(self, seal: Seal) -> bool:
+        """Whether this site will not store a seal: it has come later, or its disk is full."""
+        if self.ledger.me not in seal.candidate.named:
+            return True
+        return not self.situation.can_store and bool(self.ledger.holders(seal))
 
     def misses_only_visitors(self) -> bool:
         """Whether those who are away left before most of the learning, in a run without an end."""
