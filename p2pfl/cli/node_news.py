@@ -16,6 +16,7 @@ from typing import Any
 from p2pfl.core.events import ACCEPTED
 from p2pfl.dashboard.attendance import Attendance
 from p2pfl.dashboard.wording import result_text, run_text
+from p2pfl.node.throttle import RATE_LIMITED
 from p2pfl.support.units import size_text
 
 _PAUSE_MIN_S = 5.0
@@ -54,6 +55,7 @@ class NodeNews:
         self._sealed_by: Sequence[str] | None = None
         self._figures_at = _PAUSE_MIN_S
         self._score = ""
+        self._limits: set[str] = set()
 
     def lines(self, status: Status, now: float) -> list[str]:
         """What is new in a status; `now` is in seconds since the start."""
@@ -69,7 +71,8 @@ class NodeNews:
             self._figures_at = now + (_PAUSE_MIN_S if self._verbose else pause_s)
             lines += self._score_lines(status) + self._changed(_figures(status))
             lines += self._comparisons()
-        return lines + self._run_lines(run_text(status), now) + self._changed(_states(status))
+        lines += self._run_lines(run_text(status), now) + self._limit_lines(status["throttled"])
+        return lines + self._changed(_states(status))
 
     def last_lines(self, status: Status) -> list[str]:
         """The result, if it has not been told when the node stops."""
@@ -102,6 +105,13 @@ class NodeNews:
             self._run = text, now
         return self._changed({"run": text}) if now - self._run[1] >= _RUN_STEADY_S else []
 
+    def _limit_lines(self, sentences: Sequence[str]) -> list[str]:
+        """Tell a pause when it begins, and the rate limit once: it may bind at every exchange."""
+        limits = {_FIGURE.sub("", text): text for text in sentences}
+        begun = [text for limit, text in limits.items() if limit not in self._limits]
+        self._limits = {*limits, *(one for one in self._limits if one.startswith(RATE_LIMITED))}
+        return ["; ".join(begun)] if begun else []
+
     def _changed(self, topics: Mapping[str, str]) -> list[str]:
         lines = [text for topic, text in topics.items() if text and text != self._told.get(topic)]
         self._told |= topics
@@ -111,7 +121,6 @@ class NodeNews:
 def _states(status: Status) -> dict[str, str]:
     is_resting = status["state"] == "resting"
     return {
-        "throttled": "; ".join(status["throttled"]),
         "rest": "resting: no node learns anything new (train.rest_s)" if is_resting else "",
     }
 

@@ -35,6 +35,9 @@ log = logging.getLogger(__name__)
 THROTTLED = "throttled"
 """The notice kind for the start and end of throttling."""
 
+RATE_LIMITED = "exchanges are limited to"
+"""Begins the sentence on the rate limit."""
+
 SAMPLE_EVERY_S = 5.0
 """Interval between samples of the device's state."""
 
@@ -320,14 +323,9 @@ class Throttle:
         now = self._clock()
         found = self._pause_reasons(now)
         if self._bucket is not None:
-            wait_s = self._charge(self._bucket).wait_s(now)
+            self._charge(self._bucket)
             if self._waited_at is not None and now - self._waited_at < _REPORT_FOR_S:
-                rate = f"{self._bucket.rate_bytes_per_s / 1e6:.3g} MB/s"
-                found["rate"] = (
-                    f"exchanges wait {wait_s:.1f} s: {rate} is used up"
-                    if wait_s > 0
-                    else f"exchanges are limited to {rate}"
-                )
+                found["rate"] = f"{RATE_LIMITED} {self._bucket.rate_bytes_per_s / 1e6:.3g} MB/s"
         return found
 
 

@@ -113,3 +113,12 @@ def test_status_and_watch_show_the_run_as_it_arrives_in_json():
         assert "the run has ended" in text
         assert "model 3fa91c0b22de of north, south: AUC 0.91" in text
     assert "\nrun " not in format_status(with_old_fields(test_inspect.STATUS))
+
+
+def test_a_rate_limit_is_told_once_and_a_pause_whenever_it_begins():
+    news = NodeNews()
+    rate = "exchanges are limited to 0.1 MB/s"
+    load = "training paused: other programs take {} % of the processor".format
+    states = [rate], [], [rate], [load(80), rate], [load(93)], [], [load(70), rate]
+    lines = [line for state in states for line in told(news, [0], throttled=state)]
+    assert lines == [rate, load(80), load(70)]
