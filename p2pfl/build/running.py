@@ -20,6 +20,8 @@ from p2pfl.node import Node
 from p2pfl.node.model_change import run_following
 from p2pfl.node.status import describe
 from p2pfl.ports import Learner
+from p2pfl.support.pinned import pin_package
+from p2pfl.support.spool import spool_unconfigured_logging
 
 if TYPE_CHECKING:
     from p2pfl.sums.service import Sums
@@ -146,6 +148,8 @@ async def run_node(
         handle.node = parts.node
         return parts
 
+    pin_package()
+    spool_unconfigured_logging()
     async with AsyncExitStack() as outer, AsyncExitStack() as stack:
         lasting = Lasting(outer.enter_context(ExitStack()))
         with memory_errors():

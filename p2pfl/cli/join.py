@@ -17,7 +17,8 @@ from p2pfl.cli.join_page import open_page, stop_when_stdin_closes
 from p2pfl.cli.new_files import check_new
 from p2pfl.cli.node import OPTIONS, exit_now, run_here
 from p2pfl.cli.options import PARTIAL, json_option, quiet_option, read_config
-from p2pfl.cli.output import echo
+from p2pfl.cli.output import confirm, echo
+from p2pfl.cli.unattended import run_unattended
 from p2pfl.config import OPTIONS_IN_TABLES
 from p2pfl.config.configuring import parse_override, put
 from p2pfl.errors import ConfigError
@@ -112,6 +113,8 @@ def join(
         )
     if stay and study.method != "sums":
         raise ConfigError("--stay is for a study with secure sums; leave it out")
+    if not only_check:
+        run_unattended()
     checked = check(invited, data, _own_settings(config_file, settings, options))
     if only_check:
         echo(json_text(checked.screen.as_json()) if as_json else _screen_text(checked.screen))
@@ -127,7 +130,7 @@ def join(
         )
         exit_now(code or sums.exit_status)
     code = run_here(checked.config, checked.prepare, quiet=quiet, verbose=verbose)
-    exit_now(_write_report(checked, out, quiet=quiet) or code)
+    exit_now(_write_report(checked, out, quiet=quiet, is_partial=code == PARTIAL) or code)
 
 
 def _own_settings(
@@ -159,7 +162,7 @@ def _get_approval(checked: Checked, *, is_given: bool, quiet: bool) -> None:
                 f"--approve {checked.code}"
             )
         question = "Run this program and take part?" if study.code else "Take part?"
-        if not click.confirm(f"Nothing has been sent. {question}", default=False):
+        if not confirm(f"Nothing has been sent. {question}", default=False):
             echo("Not approved; nothing was sent.")
             click.get_current_context().exit(_DECLINED)
     checked.approve()
@@ -200,7 +203,9 @@ def _screen_lines(screen: Screen, width: int) -> Iterator[str]:
             heading = ""
 
 
-def _write_report(checked: Checked, out: Path | None, *, quiet: bool) -> int:
+def _write_report(
+    checked: Checked, out: Path | None, *, quiet: bool, is_partial: bool = False
+) -> int:
     """Write the report if the run has ended; return the exit status that its result calls for."""
     from p2pfl.build.next_run import finished_run
     from p2pfl.cli.report import report
@@ -210,16 +215,17 @@ def _write_report(checked: Checked, out: Path | None, *, quiet: bool) -> int:
     from p2pfl.report.study import replaced_sites
 
     state_dir = checked.state_dir
+    is_silent = quiet or is_partial  # the node's last line has then said why it has no result
     try:
         about = read_model(state_dir, None).about
     except ConfigError:  # it was stopped before it had a model
         return 0
     if SEAL not in about or not (seal := decode_seal(about[SEAL])).candidate.ending:
-        if not quiet:
+        if not is_silent:
             echo("The study has not ended, so there is no report yet; the same command goes on.")
         return 0
     if seal.is_complete and finished_run(state_dir, None) is None:
-        if not quiet:
+        if not is_silent:
             echo("This run has not ended, so there is no new report; the same command goes on.")
         return 0
     if (earlier := checked.finished) and earlier.number == seal.candidate.run:

@@ -12,6 +12,7 @@ from threading import Thread
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.cli.output import echo, open_in_browser
+from p2pfl.cli.unattended import run_unattended
 from p2pfl.support import system
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ def open_page(settings: Mapping[str, Any]) -> None:
             echo(f"the page is open already: {url}")
             open_in_browser(once)
             return
+        run_unattended("page")
         page = JoinPage(own)
         instance.publish(page.url)
         echo(f"the page for joining a study: {page.url}")

@@ -7,11 +7,9 @@ import sys
 from contextlib import suppress
 from dataclasses import replace
 
-import click
-
 from p2pfl.build import Prepared, state_path
 from p2pfl.build.next_run import finished_run
-from p2pfl.cli.output import echo
+from p2pfl.cli.output import confirm, echo
 from p2pfl.cli.typed_lines import has_terminal
 
 _HOW = "Unless another site has begun the next run, add --next-run to begin it."
@@ -48,7 +46,7 @@ def offer_next_run(ready: Prepared, *, quiet: bool = False) -> Prepared:
             f"It spends privacy: these data have used epsilon {budget.spent:.3g} of "
             f"{budget.config.epsilon:g}, and have {budget.steps_left} steps left."
         )
-    is_wanted = click.confirm(f"Take part in run {finished.number + 1}?", default=budget is None)
+    is_wanted = confirm(f"Take part in run {finished.number + 1}?", default=budget is None)
     stop = config.stop.model_copy(update={"next_run": is_wanted})
     return replace(ready, config=config.model_copy(update={"stop": stop}))
 

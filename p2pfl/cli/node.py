@@ -27,7 +27,8 @@ from p2pfl.cli.options import (
     quiet_option,
     read_config,
 )
-from p2pfl.cli.output import OutputError, echo
+from p2pfl.cli.output import OutputError, drain_streams, echo
+from p2pfl.cli.unattended import run_unattended
 from p2pfl.config import DeviceConfig
 from p2pfl.config.configuring import parse_override, put
 from p2pfl.errors import ConfigError
@@ -203,6 +204,7 @@ def run_here(
     from p2pfl.cli.next_run import offer_next_run
 
     _renice(config.nice)
+    run_unattended()
     try:
         with gc_slowed():
             ready = load()
@@ -214,7 +216,7 @@ def run_here(
     ready = offer_next_run(ready, quiet=quiet)
     reason, code = system.run(_run(ready, network, attend, quiet=quiet, verbose=verbose))
     if not quiet:
-        say(f"stopped: {reason}")
+        echo(f"stopped: {reason}")
     return code
 
 
@@ -222,8 +224,10 @@ def exit_now(code: int) -> NoReturn:
     """End the process after its node has stopped."""
     from p2pfl.learning.data.workers import end_workers
 
-    with suppress(OSError):
+    with suppress(OSError, OutputError):
         sys.stdout.flush()
+    with suppress(KeyboardInterrupt):
+        drain_streams()
     # all state is saved: do not wait for an abandoned training step, or for a model library that
     # takes seconds to shut down
     end_workers()
@@ -343,7 +347,7 @@ async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: boo
     from p2pfl.build import banner, state_path
     from p2pfl.cli.node_news import NodeNews
 
-    say(banner(started, ready, verbose=verbose))
+    echo(banner(started, ready, verbose=verbose))
     if ready.role.sums is not None:
         await _print_questions(started, ready.role.sums, state_path(ready.config))
     is_log = not (sys.stdout and sys.stdout.isatty())
@@ -392,14 +396,4 @@ def _own_status(started: RunningNode) -> dict[str, Any]:
 
 def _tell(lines: Sequence[str]) -> None:
     for line in lines:
-        say(f"{time.strftime('%H:%M:%S')}  {one_line(line)}")
-
-
-def say(text: str, *, nl: bool = True) -> None:
-    """Print text; a closed pipe or a full disk does not stop the node."""
-    try:
-        echo(text, nl=nl)
-    except BrokenPipeError:
-        pass
-    except OutputError as error:
-        echo(f"p2pfl: {error}; the node goes on", err=True)
+        echo(f"{time.strftime('%H:%M:%S')}  {one_line(line)}")

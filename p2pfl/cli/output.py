@@ -1,8 +1,8 @@
 """Command output: results on standard output, progress and errors on standard error.
 
 All text is sanitised here, because names, files and errors may be untrusted. A closed pipe (`|
-head`) ends a command quietly; a full disk is reported. Output that is not a terminal is never
-truncated or wrapped, because programs read it.
+head`) ends a command quietly; a full disk is reported. Neither ends a node, whose output is
+spooled. Output that is not a terminal is never truncated or wrapped, because programs read it.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from p2pfl.support.text import one_line, printable
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from p2pfl.support.spool import Spool
+
 _UNBOUNDED = 100_000
 """Width in columns of an output that is not a terminal."""
 
@@ -33,7 +35,12 @@ class OutputError(P2pflError):
 class _Stream(io.TextIOWrapper):
     """A text stream that turns write errors into an `OutputError` naming the stream."""
 
+    spool: Spool | None = None
+
     def write(self, text: str) -> int:
+        if self.spool is not None:
+            self.spool.write(text)
+            return len(text)
         with self._translate_errors():
             return super().write(text)
 
@@ -65,14 +72,58 @@ def prepare_streams() -> None:
         stream = getattr(sys, name)
         if stream is None:
             mode = "r" if name == "stdin" else "w"
-            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115, PTH123
-        elif name != "stdin" and type(stream) is io.TextIOWrapper:
+            stream = open(os.devnull, mode, encoding="utf-8")  # noqa: SIM115, PTH123
+            setattr(sys, name, stream)
+        if name != "stdin" and type(stream) is io.TextIOWrapper:
             is_line = stream.line_buffering
             encoding, buffer = stream.encoding, stream.detach()
             wrapper = _Stream(buffer, encoding, errors="replace", line_buffering=is_line)
             setattr(sys, name, wrapper)
             # the original stream is detached now, and textual writes to it
             setattr(sys, f"__{name}__", wrapper)
+
+
+def spool_streams(what: str) -> bool:
+    """Let no later print block or fail, whoever makes it; return whether this call began that.
+
+    Args:
+        what: goes on if standard output cannot be written, as in `node`.
+    """
+    from p2pfl.support.spool import Spool
+
+    out, err = sys.stdout, sys.stderr
+    if not (isinstance(out, _Stream) and isinstance(err, _Stream)) or err.spool is not None:
+        return False
+
+    def warn(error: OSError) -> None:
+        if not isinstance(error, BrokenPipeError):
+            reason = f"standard output cannot be written: {error.strerror or error}"
+            err.write(f"p2pfl: {reason}; the {what} goes on\n")
+
+    out.flush()
+    err.spool = Spool(err)
+    # one queue keeps the order in one file; Windows gives pipes and consoles no identity
+    is_one = os.fstat(out.fileno()).st_ino and os.path.sameopenfile(out.fileno(), err.fileno())
+    out.spool = err.spool if is_one else Spool(out, warn)
+    return True
+
+
+def drain_streams() -> None:
+    """Write what is spooled, unless the output is blocked; `os._exit` would lose it."""
+    for spool in _spools():
+        spool.drain()
+
+
+def confirm(question: str, *, default: bool) -> bool:
+    """Ask for yes or no, once the terminal has shown all that was printed before."""
+    for spool in _spools():
+        spool.drain(patience_s=None)
+    return click.confirm(question, default=default)
+
+
+def _spools() -> list[Spool]:
+    streams = (one for one in (sys.__stdout__, sys.__stderr__) if isinstance(one, _Stream))
+    return list(dict.fromkeys(one.spool for one in streams if one.spool is not None))
 
 
 def echo(text: str, *, err: bool = False, nl: bool = True) -> None:

@@ -13,7 +13,8 @@ import click
 from p2pfl.cli.config_options import BACKBONE_OPTIONS, FORMAT_OPTIONS, config_options
 from p2pfl.cli.models import choice_notes, describe_model, model_option, saved_node_argument
 from p2pfl.cli.options import FloatRange, quiet_option
-from p2pfl.cli.output import OutputError, echo
+from p2pfl.cli.output import echo
+from p2pfl.cli.unattended import run_unattended
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
 from p2pfl.support import system
@@ -100,6 +101,7 @@ def serve(
         echo(f"note: {note}", err=True)
     bytes_max = round(max_mb * 1e6)
     server = PredictionServer(models, bytes_max, reading, (bind, *hosts))
+    run_unattended("server")
     system.run(_run(server, models, bind, port, size_text(bytes_max), quiet=quiet))
 
 
@@ -111,8 +113,7 @@ async def _run(
 
     def tell(text: str) -> None:
         if not quiet:
-            with suppress(BrokenPipeError, OutputError):  # the clients matter more
-                echo(text)
+            echo(text)
 
     task = asyncio.current_task()
     assert task is not None

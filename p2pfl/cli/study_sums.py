@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.build import banner, state_path
 from p2pfl.cli.new_files import write_new
-from p2pfl.cli.node import say
+from p2pfl.cli.output import echo
 from p2pfl.cli.roster_news import RosterNews
 from p2pfl.cli.typed_lines import TypedLines, has_terminal
 from p2pfl.errors import ConfigError, StateError
@@ -203,7 +203,7 @@ class StudySums:
         if prompt is None:
             return
         if not self._is_prompt_shown:
-            say(one_line(prompt.text) + " ", nl=False)
+            echo(one_line(prompt.text) + " ", nl=False)
             self._is_prompt_shown = True
         if (typed := self._typed.take()) is None:
             return
@@ -225,12 +225,12 @@ class StudySums:
 
     def _say(self, text: str) -> None:
         self._end_prompt()
-        say(text)
+        echo(text)
 
     def _end_prompt(self) -> None:
         if self._is_prompt_shown:
             self._is_prompt_shown = False
-            say("")
+            echo("")
 
 
 def _reason_to_end(records: Sequence[Record], due: float) -> str:

@@ -41,6 +41,7 @@ from p2pfl.dashboard.state import DashboardState, Watcher, encode_event
 from p2pfl.lan.transport.browsers import refusal
 from p2pfl.lan.transport.listener import Listener, abort, holder_to_evict, plain_host
 from p2pfl.ports import Service
+from p2pfl.support.pinned import page_files
 
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -270,11 +271,10 @@ class Asset(NamedTuple):
 def load(folder: Traversable) -> dict[str, Asset]:
     """Load a folder's servable files by name; no other path is ever served."""
     found = {}
-    for item in folder.iterdir():
-        suffix = f".{item.name.rpartition('.')[2]}"
-        if item.is_file() and suffix in _TYPES and not item.name.startswith("."):
-            data = item.read_bytes()
-            found[item.name] = Asset(data, _TYPES[suffix], hashlib.sha256(data).hexdigest()[:20])
+    for name, data in page_files(folder).items():
+        suffix = f".{name.rpartition('.')[2]}"
+        if suffix in _TYPES and not name.startswith("."):
+            found[name] = Asset(data, _TYPES[suffix], hashlib.sha256(data).hexdigest()[:20])
     return found
 
 

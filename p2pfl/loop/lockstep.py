@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import math
 import re
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -34,6 +33,7 @@ from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.remainder import Remainder
 from p2pfl.loop.thread import NodeThread
 from p2pfl.ports import Evaluation
+from p2pfl.support.spool import tell
 
 if TYPE_CHECKING:
     from p2pfl.learning.pytorch.weights import ModuleWeights
@@ -355,7 +355,7 @@ class LockstepLoop:
         text = self._member.describe()["text"]
         if self._member.seal is not None and self._member.seal.is_partial:
             # no exception tells of it, so neither `quiet` nor a log in a file may hide it
-            sys.stderr.write(f"warning: {text}\n")
+            tell(f"warning: {text}")
             if log.hasHandlers():  # else logging would print it once more
                 log.warning("%s", text)
         else:
@@ -488,4 +488,4 @@ class LockstepLoop:
 
     def _say(self, text: str) -> None:
         if not self._quiet:
-            sys.stderr.write(f"{text}\n")
+            tell(text)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -20,10 +19,11 @@ from p2pfl.loop.gossip import GossipLoop
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.thread import SYNC_TIMEOUT_S, NodeThread
-from p2pfl.loop.thread import _tell as tell
 from p2pfl.ports import Evaluation
 from p2pfl.results.planned_run import PlannedRun
 from p2pfl.results.rules.progress import DONE
+from p2pfl.support.spool import tell
+from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
 
@@ -299,7 +299,7 @@ class PlannedLoop:
                 "the run, or see `p2pfl models` for earlier models"
             )
         # no exception tells of it, so neither `quiet` nor a log in a file may hide it
-        sys.stderr.write(f"warning: {text}\n")
+        tell(f"warning: {text}")
         if log.hasHandlers():  # else logging would print it once more
             log.warning("%s", text)
 
@@ -348,4 +348,4 @@ class PlannedLoop:
 
     def _say(self, text: str) -> None:
         if not self._quiet:
-            tell(text)
+            tell(f"p2pfl: {printable(text)}")

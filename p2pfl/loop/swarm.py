@@ -40,6 +40,7 @@ from p2pfl.loop.runtime import RUNTIME, Runtime
 from p2pfl.loop.start import LoopStart
 from p2pfl.loop.thread import WATCH_S, NodeThread
 from p2pfl.ports import Evaluation
+from p2pfl.support.spool import tell
 
 if TYPE_CHECKING:
     from p2pfl.loop.epochs import Epoch, Epochs
@@ -411,7 +412,7 @@ class Swarm:
                 return True
             if not (self._quiet or spending.is_stepping) and told != spending.activity:
                 told = spending.activity
-                sys.stderr.write(f"privacy: {told}\n")
+                tell(f"privacy: {told}")
         thread.check_memory()
         return False
 
@@ -629,7 +630,7 @@ class Swarm:
         joined[self._identity] = self
         self._runtime.at_exit(partial(_close_all, self._runtime))
         if not self._quiet:
-            sys.stderr.write(f"{thread.banner}\n")
+            tell(thread.banner)
         self._loop.begin()
         if self._learner.contract is not None:
             self._learner.contract.begin()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-import sys
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from contextlib import suppress
@@ -25,6 +24,7 @@ from p2pfl.node.training.privacy import Spending
 from p2pfl.node.training.stop import stop_reason
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.results.keeper import Keeper
+from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
 
 T = TypeVar("T")
@@ -162,10 +162,8 @@ class NodeThread:
 
 
 def _tell(news: str) -> None:
-    """Print a line among those of the program; a closed terminal must not stop the node."""
     if news:
-        with suppress(OSError, ValueError):
-            sys.stderr.write(f"p2pfl: {printable(news)}\n")
+        tell(f"p2pfl: {printable(news)}")
 
 
 def _is_met(until: StopConfig, node: Node) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from time import monotonic
 from typing import Self
 
@@ -85,5 +86,6 @@ class Progress:
 
 def _write(text: str) -> None:
     if sys.stderr is not None:
-        sys.stderr.write(text)
-        sys.stderr.flush()
+        with suppress(OSError):  # the work matters more than its progress
+            sys.stderr.write(text)
+            sys.stderr.flush()

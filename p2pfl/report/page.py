@@ -15,6 +15,7 @@ from p2pfl.report.content import Report
 from p2pfl.report.markup import Content, bullets, note, paragraph, section, table, tag
 from p2pfl.report.notation import day, names, quoted
 from p2pfl.report.participants import participants
+from p2pfl.support.pinned import page_files
 
 _POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 _NOT_SHOWN = "What this report does not show"
@@ -29,7 +30,7 @@ def render(report: Report) -> str:
 def document(title: str, parts: Iterable[Content]) -> str:
     """Return a page in the style of the report."""
     style = Element("style")
-    style.text = files(__package__).joinpath("report.css").read_text(encoding="utf-8")
+    style.text = page_files(files(__package__))["report.css"].decode()
     head = tag(
         "head",
         tag("meta", charset="utf-8"),
