@@ -347,5 +347,5 @@ class PlannedLoop:
             log.warning("%s", text)
 
     def _say(self, text: str) -> None:
-        if not self._quiet:
+        if text and not self._quiet:
             tell(f"p2pfl: {printable(text)}")

@@ -275,7 +275,6 @@ class Sealer:
         self.resume()
         while True:
             await self.tick()
-            self.departure.disk_fault = self.results.disk_fault
             if reason := self.departure.reason(self.copies.received_values, self.clock()):
                 raise Finished(reason)
             is_busy = sealing.phase is Phase.ENDING or self._is_leaving() or sealing.open_proposal()
@@ -296,6 +295,7 @@ class Sealer:
             self._withdraw()
         self._move_models()
         await self._adopt()
+        self.departure.disk_fault = self.results.disk_fault
         await self._propose()
         await self._answer()
         self._publish()
