@@ -11,14 +11,16 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import _race_swarm
+import _recipes_cases
 import numpy as np
 from _race_course import DEBIAN_DATA, FLEETS, Course, Sample, figures
 from _results import Figures, join_options
 
-from p2pfl import NodeConfig
+from p2pfl import NodeConfig, Swarm
 from p2pfl.config.configuring import from_mapping
 from p2pfl.scenario.load import load
 from p2pfl.scenario.play import play
+from p2pfl.scenario.spec import Scenario
 
 Case = Callable[[int, Sequence[str]], Figures]
 """Runs with a seed, and with further keys of the nodes' configuration."""
@@ -111,10 +113,33 @@ def _short_schedule(seed: int, keys: Sequence[str]) -> Figures:
     return _tasks_on(course, keys)
 
 
+def _script(name: str, runner: str, **changes: Any) -> Case:
+    """A case of `recipes.py`."""
+
+    def run(seed: int, keys: Sequence[str]) -> Figures:
+        if "program" not in Scenario.model_fields:
+            raise CannotRunError("its simulator runs no programs")
+        if runner == "epochs" and not hasattr(Swarm, "epochs"):
+            raise CannotRunError("it has no swarm.epochs")
+        import _recipes_swarm
+        import torch
+
+        torch.set_num_threads(1)
+        case = _recipes_cases.CASES[name][0]._replace(**changes)
+        found = _recipes_swarm.simulate(case, runner, seed, join_options(keys))
+        del found["models"]
+        return found
+
+    return run
+
+
 _sgd = partial(_digits, "sgd", "train.steps_max=5")
 _ON_OFF = "churn={mode='on-off', offline=0.3, session_s=2}"
 
 USUAL: dict[str, Case] = {
+    "script-resnet": _script("resnet", "epochs", epoch_steps=70),
+    "script-waker": _script("waker", "epochs", epoch_steps=70),
+    "script-joined": _script("disjoint", "joined", epoch_steps=100),
     "spread": _race("spread", seconds=6, devices=6),
     "churn": _race("churn", seconds=20, devices=8, session_s=5),
     "thin-line": _race("wifi", seconds=12, devices=6),

@@ -1,0 +1,91 @@
+"""The board and the recipes run, and their references are what they claim to be."""
+
+import json
+import math
+import sys
+from dataclasses import replace
+from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
+
+import pytest
+
+from p2pfl import NodeConfig
+
+torch = pytest.importorskip("torch")
+
+BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
+
+
+@pytest.fixture
+def load(monkeypatch):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    return import_module
+
+
+@pytest.fixture
+def command(load, monkeypatch, capsys, caplog, tmp_path):
+    """Run a benchmark's command line, and return its figures."""
+    caplog.set_level("ERROR", "p2pfl")  # as the benchmarks do, but this is undone
+
+    def run(line):
+        words = [*line.split(), "--json", "--results", str(tmp_path / "results.jsonl")]
+        monkeypatch.setattr(sys, "argv", words)
+        load(words[0]).main()
+        return json.loads(capsys.readouterr().out.splitlines()[-1])
+
+    return run
+
+
+@pytest.fixture
+def blobs(load, monkeypatch):
+    """The perceptron learns made-up rows, so that no data set need be installed."""
+    work, generator = load("_recipes_work"), torch.Generator().manual_seed(0)
+    y = torch.arange(2000) % 10
+    x = torch.randn(10, 196, generator=generator)[y] + torch.randn(2000, 196, generator=generator)
+    data = work.Data((x[200:], y[200:]), (x[:200], y[:200]), y[200:])
+    recipe = replace(work.RECIPES["perceptron"], data=lambda: data)
+    monkeypatch.setitem(work.RECIPES, "perceptron", recipe)
+    return work.RECIPES
+
+
+def test_every_rule_of_the_board_exists(load):
+    for rule, switch in load("_board_rules").RULES.items():
+        config = NodeConfig.model_validate(load("_results").join_options(switch.keys))
+        is_replaced = [resolve_name(name) != value for name, value in switch.names.items()]
+        assert config.model_fields_set or any(is_replaced), rule
+
+
+def test_a_difference_is_paired_by_seed(load):
+    difference = load("_results").difference
+    assert difference([11, 53], [10, 50]) == pytest.approx((2, 1))
+    assert difference([11], [10]) == (1, None)
+    assert math.isnan(difference([1, math.inf], [1, 2])[0])
+
+
+@pytest.mark.slow
+def test_the_board_shows_what_a_rule_gains(command):
+    (rows,) = command("board disjoint-sgd --without stages --seeds 10")["boards"].values()
+    assert next(row for row in rows if row["figure"] == "early accuracy")["difference"] > 1
+
+
+@pytest.mark.slow
+def test_ddp_equals_fedavg_after_every_step_of_plain_sgd(load, blobs, monkeypatch):
+    references = load("_recipes_references")
+    monkeypatch.setattr(references, "FEDAVG_STEPS", 1)
+    blobs["perceptron"] = replace(blobs["perceptron"], optimizer=torch.optim.SGD, score="loss")
+    case = load("_recipes_cases").Case("perceptron", 0.2, 8, 5, slowness=(1, 3), skew=1)
+    ddp = references.ddp(case, 10)
+    assert ddp == pytest.approx(references.fedavg(case, 10), rel=1e-4)
+    assert ddp["seconds"] == pytest.approx(15 * 3 * case.step_s)
+    assert references.ddp_by_speed(case, 10)["seconds"] == pytest.approx(ddp["seconds"] / 2)
+
+
+@pytest.mark.slow
+def test_a_recipe_gains_from_its_swarm_and_no_run_is_paid_twice(command, blobs, tmp_path):
+    (first,) = command("recipes disjoint --quick --runners alone")["disjoint"]
+    alone, swarm = command("recipes disjoint --quick --runners alone epochs")["disjoint"]
+    assert alone == first
+    assert len((tmp_path / "results.jsonl").read_text().splitlines()) == 2
+    assert alone["accuracy"] < 40 < 80 < swarm["accuracy"]
+    assert swarm["models"] == 1
