@@ -41,7 +41,6 @@ RULES = {
     "shared-schedule": _train("share_schedule=false"),
     "masses": _train("weighting=equal"),
     "beta-by-size": _train("momentum=0.9"),
-    "lower-beta": _core("update.delay.DAMPING", 0.0),
     "gate": _core("update.delay.Delay.is_between_flows", True),
     "bridge": _core("update.delay.Delay.is_between_flows", False),
     "clip": _core("update.momentum.JUMP", math.inf),
@@ -50,6 +49,5 @@ RULES = {
     "correction-by-size": _core("update.correction.FULL_RATE_NODES", math.inf),
     "leak": _core("update.correction.LEAK", 0.0),
     "pace": _core("update.correction.PACE_MIN", 1.0),
-    "mean-pull": _core("exchange.swarm_mean._GAP_STEPS", math.inf),
     "discount": _core("exchange.weighting.mixing_weight", _full_weight),
 }

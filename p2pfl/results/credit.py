@@ -6,7 +6,6 @@ from collections.abc import Mapping
 
 from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.exchange.swarm_mean import unpack_seen
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import Provenance
@@ -97,11 +96,7 @@ class Credit:
         self.keys()
         keys = self._trainers_in(packet)
         put_bounded(self._heard, packet.sender, keys, TRAINERS_MAX)
-        if isinstance(packet.body, Model) and unpack_seen(packet.extensions):  # it goes to the mean
-            if packet.body.payload is not None:
-                self._trainers.add(keys)
-                self.of_mean |= keys
-        elif isinstance(packet.body, CatchUp | Model):
+        if isinstance(packet.body, CatchUp | Model):
             self._trainers.offer(keys)
 
     def on_exchange(self, peer: str, role: str, outcome: str) -> None:

@@ -154,17 +154,9 @@ class Replica:
         encoded = self.snapshots.blank(codec, size_of(self.x.size, part), part)
         return Model(self.age, encoded), self._encoding(encoded)
 
-    def mean_model(self, codec: str, part: bytes) -> tuple[Model, Mixing | None]:
-        """Reply to a `Pull` with the estimate of the mean, unless that has a gap."""
-        if self.mean.has_gap:
-            return Model(self.age, None), None
-        encoded = self.snapshots.blank(codec, size_of(self.x.size, part), part)
-        return Model(self.mean.age, encoded), self._encoding(encoded, self.mean.weights)
-
-    def _encoding(self, encoded: Encoded, weights: Vector | None = None) -> Mixing:
-        """Return the work of encoding the current weights, or these, into `encoded`."""
-        weights = self.x if weights is None else weights
-        x = Part(weights, encoded.part) if encoded.part or encoded.codec == NEAR else weights
+    def _encoding(self, encoded: Encoded) -> Mixing:
+        """Return the work of encoding the current weights into `encoded`."""
+        x = Part(self.x, encoded.part) if encoded.part or encoded.codec == NEAR else self.x
 
         def step(at: slice) -> bool:
             if isinstance(x, Part) and encoded.codec == NEAR:

@@ -1,8 +1,9 @@
 """A running estimate of the mean of the swarm's models, read from the flows that a node has anyway.
 
 A node's own model x leans to its own data, the more the rarer it mixes; the mean of all does not. A
-flow f of weight c shows the distance to that peer, f / c, in any codec and at both ends. Among N
-nodes, x + (1 - 1 / N) f / c is therefore a sample of the mean, and the estimate averages those:
+flow f of weight c shows the distance to that peer, f / c, in any codec and at both ends. At a node
+that has the share s of all mass, x + (1 - s) f / c is therefore a sample of the mean. The estimate
+averages those:
 
     m += rate (sample - m)        in the values that the flow covers
 
@@ -17,16 +18,14 @@ out gains two points in the race's fleet `skew`.
 from __future__ import annotations
 
 import math
-import struct
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.codecs import Encoded
 from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import smoothed
-from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.core.parameters import Vector, squared
 from p2pfl.core.parameters.parts import FlowWatcher, unit_of, units_in, units_of, values_of
 
 _YOUTH = 6
@@ -40,23 +39,6 @@ _OUTDATED_AGE = 0.5
 _OUTDATED_AGE_AT_FIRST = 0.9
 """For a unit, until flows have covered one model. With parts of 1.5 %, the usual share leaves a
 perceptron ten points behind x at first, while this one for good would lose most of the gain."""
-_GAP_AGE, _GAP_STEPS = 0.9, 150
-"""An estimate has a gap if its age is below this share of the model's, and over so many steps less.
-By the share alone, each of a run's first cycles would count as a gap."""
-_EXTENSION = "mean"
-_FORMAT = struct.Struct("<f")
-
-
-def pack_seen(models_seen: float) -> dict[str, bytes]:
-    """The extensions by which a `Pull` asks for the estimate, and its reply confirms that."""
-    return {_EXTENSION: _FORMAT.pack(models_seen)}
-
-
-def unpack_seen(extensions: Mapping[str, bytes]) -> float:
-    """The count of `pack_seen`, as far as it can matter; 0 without one."""
-    data = extensions.get(_EXTENSION, b"")
-    models_seen = _FORMAT.unpack(data)[0] if len(data) == _FORMAT.size else 0.0
-    return min(models_seen, _YOUTH * _HORIZON_MAX) if models_seen > 0 else 0.0
 
 
 class SwarmMean:
@@ -67,8 +49,6 @@ class SwarmMean:
         age: that of the own model at the latest flow.
         models_seen: how many times flows have covered the model.
         is_in_parts: whether the latest flow covered only a part.
-        has_gap: whether the estimate is missing, or has not yet recovered from an absence.
-        next_unit: the first unit that is still to be copied from a peer (`mean_pull.py`).
     """
 
     def __init__(self, weights: Vector | None = None, age: int = 0, models_seen: float = 0) -> None:
@@ -78,25 +58,6 @@ class SwarmMean:
         self.is_in_parts = False
         self._lag = self._lean = 0.0
         self._unit_steps = _alike(weights, age)
-        self.has_gap = weights is None
-        self.next_unit = 0
-        self._gap_models = 0.0
-
-    def take(self, payload: Encoded, models_seen: float) -> Iterator[None]:
-        """Copy the next part of a peer's estimate, which has seen so many models."""
-        assert self.weights is not None
-        size, own = self.weights.size, values_of(self.weights, payload.part)
-        units = units_of(size, payload.part)
-        # first, or flows would overwrite the values at the rate of a young estimate
-        self.models_seen = max(self.models_seen, models_seen)
-        self._unit_steps[units] = steps_of(self.age)
-        self._lag = self._lean = 0.0
-        for at in chunks(payload.size):
-            own[at] = payload.values(at)
-            yield
-        self.next_unit = (int(units[-1]) + 1) % units_in(size)
-        if not self.next_unit:
-            self.has_gap, self._gap_models = False, 0.0
 
     def is_current(self, age: int) -> bool:
         """Whether there is an estimate, and it has most of the training of a model of this age."""
@@ -131,16 +92,12 @@ class SwarmMean:
                 self.weights = np.empty_like(x)
             self.weights[:], self.models_seen = x, 0
             self._unit_steps = _alike(x, age)
-        if age - self.age > _GAP_STEPS and is_behind(self.age, age, _GAP_AGE):
-            self._gap_models, self.next_unit = _YOUTH, 0
-        self.has_gap = self._gap_models > 0
         own = values_of(x, part) if part else x
         if sent is not None:
             own, taken = sent, 0.0
         mean = values_of(self.weights, part) if part else self.weights
         horizon = min(1 + self.models_seen / _YOUTH, _HORIZON_PER_NODE * nodes, _HORIZON_MAX)
         self.models_seen += own.size / x.size
-        self._gap_models -= own.size / x.size
         self.is_in_parts = own.size < x.size
         has_learnt, self.age = age > self.age, age
         self._renew_outdated(self.weights, x, part, horizon)

@@ -1,11 +1,8 @@
-"""Staleness by delay: what changes when a node's round trips take several cycles.
+"""Keeps momentum on while a flow is under way, where round trips take several cycles.
 
-A node's *delay* is the median round trip of its exchanges, in its own cycles.
-
-- Flows then arrive less often than cycles end. Momentum, which is otherwise on only in a cycle
-  that follows a flow, stays on for one delay after it.
-- Momentum then acts on old information, and a long memory would make the models oscillate. So
-  beta is lowered, although that slows down the start (`benchmarks/beta.py`).
+A node's *delay* is the median round trip of its exchanges, in its own cycles. If it is long, flows
+arrive less often than cycles end. Momentum, which is otherwise on only in a cycle that follows a
+flow, then stays on for one delay after it.
 """
 
 from __future__ import annotations
@@ -15,9 +12,7 @@ import math
 from p2pfl.config import GossipConfig
 
 DELAY_MAX = 25.0
-"""In cycles. It limits how long momentum outlasts a flow, and keeps the cap of beta above 1/2."""
-DAMPING = 0.1
-"""1 - beta is at least this, times the root of the delay."""
+"""In cycles. It limits how long momentum outlasts a flow."""
 
 
 class Delay:
@@ -45,14 +40,5 @@ class Delay:
     @property
     def is_between_flows(self) -> bool:
         """Whether the delay is long, and explains why no flow has arrived since the last one."""
-        return self._is_long and self._cycles_without_flow < min(self._cycles, DELAY_MAX)
-
-    def damped(self, beta: float) -> float:
-        """Return the momentum's beta, lowered as far as the delay requires."""
-        if not self._is_long:
-            return beta
-        return min(beta, 1 - DAMPING * math.sqrt(min(self._cycles, DELAY_MAX)))
-
-    @property
-    def _is_long(self) -> bool:
-        return self._cycles > self._long_cycles
+        is_long = self._cycles > self._long_cycles
+        return is_long and self._cycles_without_flow < min(self._cycles, DELAY_MAX)

@@ -270,8 +270,8 @@ class Momentum(Stage):
         return has_mixed or self.delay.is_between_flows
 
     def adjust(self, factors: Factors, swarm: SwarmView) -> None:
-        """Set beta by the size of the swarm, and lower it where round trips are long."""
-        factors.beta = self.delay.damped(self._beta_among(1 + len(swarm.trainers)))
+        """Set beta by the size of the swarm."""
+        factors.beta = self._beta_among(1 + len(swarm.trainers))
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """Measure the delay and the cycle."""

@@ -44,7 +44,7 @@ class Capability(IntFlag):
     MASS_BY_ROWS = 1 << 7
     """Asks that masses be the rows, and not their root."""
     MEAN = 1 << 12
-    """Gives its estimate of the swarm's mean to a `Pull`; announced while that has no gap."""
+    """Gives its estimate of the swarm's mean to a `Pull`; only release 0.8 announces it."""
 
 
 _OF_SOME = (

@@ -55,7 +55,6 @@ from p2pfl.core.wire.messages import (
     payload_of,
 )
 from p2pfl.node.exchange.calls import WAIT_MAX_S, pack_wait, unpack_wait
-from p2pfl.node.exchange.mean_pull import MeanPull
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.neighbourhood import pack_degree
 from p2pfl.node.exchange.partners import SLOW, Partners
@@ -114,11 +113,9 @@ class Initiator:
     _cursor: int = 0
     _resolving: set[int] = field(default_factory=set)
     _line: SlowLine = field(init=False)
-    _mean: MeanPull = field(init=False)
 
     def __post_init__(self) -> None:
         self._line = SlowLine(self.rpc)
-        self._mean = MeanPull(rpc=self.rpc, spawn=self.spawn)
 
     def neighbours(self) -> tuple[str, ...]:
         """See `Partners`."""
@@ -316,7 +313,6 @@ class Initiator:
                 await self._settle(exchange, request, result)
             if isinstance(reply, Flow):
                 self.swaps.after_exchange(peer, request.payload)
-                self._mean.after_exchange(peer, request.payload)
             return Attempt.NOTHING if is_refused or isinstance(reply, Cancelled) else Attempt.MIXED
 
     async def _call(

@@ -22,7 +22,6 @@ from p2pfl.core.codecs import Bytes, codec_of
 from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.mixing import Mixing, MixResult
-from p2pfl.core.exchange.swarm_mean import pack_seen, unpack_seen
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
@@ -360,11 +359,7 @@ class Responder:
             case Sync():
                 reply = self.documents.on_request(sender, body)
             case Pull():
-                if unpack_seen(packet.extensions):
-                    reply, mixing = state.mean_model(body.codec, body.part)
-                    extensions = pack_seen(state.mean.models_seen)
-                else:
-                    reply, mixing = state.model(body.codec, body.part)
+                reply, mixing = state.model(body.codec, body.part)
                 if mixing is not None:
                     mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
             case _:

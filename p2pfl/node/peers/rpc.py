@@ -81,7 +81,6 @@ ANOTHER_NODE = "another node answered"
 
 _BANNED = "the peer is banned from this swarm"
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
-_MEAN = Capability.MEAN.value
 _WITH_SETTINGS = Exchange, Pull, Probe, Ack
 _REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
 _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
@@ -249,7 +248,7 @@ class Rpc:
             digests=trust.digests_for(to) if to and trust.signer and payload_of(body) else (),
             revocations=trust.sample_revocations() if trust.denied else (),
             statuses=self.status.piggyback(to, body) if to and self.status else (),
-            capabilities=self.announced | (0 if self.state.mean.has_gap else _MEAN),
+            capabilities=self.announced,
             extensions=extensions,
             body=body,
         )

@@ -1,4 +1,4 @@
-"""Long round trips keep a damped momentum on, and do not lower a model's weight."""
+"""Long round trips keep momentum on, and do not lower a model's weight."""
 
 from dataclasses import replace
 
@@ -32,18 +32,10 @@ def test_momentum_outlasts_a_flow_by_one_round_trip(delay, cycles):
     assert cycles_with_momentum_after_a_flow(delayed(delay)) == cycles
 
 
-@pytest.mark.parametrize(
-    ("delay", "beta", "damped"), [(0.5, 0.99, 0.99), (4, 0.9, 0.8), (4, 0.5, 0.5), (1e6, 0.9, 0.5)]
-)
-def test_beta_falls_with_the_root_of_the_delay(delay, beta, damped):
-    assert delayed(delay).delay.damped(beta) == pytest.approx(damped)
-
-
 @pytest.mark.parametrize("options", [{"staleness_exponent": 0}, {"fresh_cycles": 10}])
 def test_the_delay_can_be_ignored(options):
     state = delayed(9, **options)
     assert cycles_with_momentum_after_a_flow(state) == 1
-    assert state.delay.damped(0.9) == 0.9
 
 
 @pytest.mark.parametrize(
