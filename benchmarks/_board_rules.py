@@ -27,10 +27,6 @@ def _core(name: str, value: Any) -> Switch:
     return Switch(names={f"p2pfl.core.{name}": value})
 
 
-def _full_weight(staleness: float, *, weight: float, **_: float) -> float:
-    return weight
-
-
 RULES = {
     "stages": _train("momentum=0"),
     "momentum": _train(
@@ -49,5 +45,6 @@ RULES = {
     "correction-by-size": _core("update.correction.FULL_RATE_NODES", math.inf),
     "leak": _core("update.correction.LEAK", 0.0),
     "pace": _core("update.correction.PACE_MIN", 1.0),
-    "discount": _core("exchange.weighting.mixing_weight", _full_weight),
+    "over-relaxation": _core("codecs.near.OVER_RELAXATION", 1.0),
+    "staleness": Switch(("gossip.staleness_exponent=0",)),
 }

@@ -41,6 +41,11 @@ def beside_gain(beta: float) -> float:
     return max(2 * beta - 1, 0.0)
 
 
+def mixing_weight(tau: float, *, weight: float, fresh_cycles: float, exponent: float) -> float:
+    """The weight that releases up to 0.8 gave a model that came `tau` cycles late."""
+    return weight if tau <= fresh_cycles else float(weight * (tau / fresh_cycles) ** -exponent)
+
+
 def can_mix_midway(_: object) -> bool:
     """`GossipState.can_mix_midway`: no cycle is taken in halves."""
     return False

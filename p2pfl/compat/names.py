@@ -214,6 +214,7 @@ SUCCESSORS: Mapping[str, str] = {
 NAMES: Mapping[str, Mapping[str, str]] = {
     "p2pfl.config": _from("config", CourtesyConfig="ThrottleConfig", FiguresConfig="StatusConfig"),
     "p2pfl.core.events": _from("core.events", Measured="Evaluated"),
+    "p2pfl.core.exchange.mixing": _from("compat.adapters", "mixing_weight"),
     "p2pfl.core.update.momentum": _from("compat.adapters", "GAIN beside_gain"),
     "p2pfl.lan.discovery.mdns": _from("lan.discovery.announcement", "incompatibility keyed_name"),
     "p2pfl.core.wire.fields": {
@@ -251,6 +252,7 @@ NAMES: Mapping[str, Mapping[str, str]] = {
 
 NAMES_OF_0_2 = frozenset(
     [
+        "p2pfl.core.exchange.mixing",
         "p2pfl.core.update.momentum",
         "p2pfl.lan.discovery.mdns",
         "p2pfl.lan.storage.checkpoint_file",

@@ -102,7 +102,7 @@ class GossipConfig(WithAuto):
         "staleness", description="chooses each exchange's mixing weight; you can register your own"
     )
     mixing_weight: float = Field(
-        0.5, gt=0, le=1, description="c0, mixing weight of a fresh model; no rule gets more"
+        0.5, gt=0, le=1, description="c0, the mixing weight; no rule gets more"
     )
     max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
     exchanges_per_cycle: Count = Field(
@@ -112,20 +112,21 @@ class GossipConfig(WithAuto):
     )
     fresh_cycles: Positive = Field(
         1.0,
-        description="staleness up to which a model counts in full; on a slower link, its round "
-        "trip",
+        description="a node that has missed at most 4 (1 + this) cycles is never stale; with round "
+        "trips of more cycles than this, momentum stays on between flows",
     )
     staleness_exponent: NonNegative = Field(
         0.5,
-        description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; with 0 a "
-        "late model counts in full",
+        description="how steeply the weight of a model that has slept falls with the training "
+        "that it has missed; with 0 it counts in full",
     )
     missed_cycles: NonNegative = Field(60.0, description="has no effect; a changed limit warns")
     catch_up_ratio: float = Field(
         0.1,
         ge=0,
         lt=1,
-        description="a model whose age is below this fraction of the other's is replaced by it",
+        description="a model whose age is below this fraction of the other's is replaced by it; "
+        "with 0 all are averaged in full",
     )
     dedup_window_s: Positive = Field(
         120.0,

@@ -10,6 +10,7 @@ from p2pfl.config import GossipConfig, NodeConfig
 from p2pfl.core import aggregation
 from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
 from p2pfl.core.exchange import weighting
+from p2pfl.core.exchange.staleness import STALE_AGE
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.plan import obstacle
@@ -114,9 +115,12 @@ def _idle_keys(config: NodeConfig) -> Iterator[tuple[str, str]]:
         yield "robust.max_distance robust.quantile robust.rescue_after", with_rule
         yield "gossip.mixing_weight gossip.fresh_cycles gossip.staleness_exponent", with_rule
     if gossip.missed_cycles:
-        yield "gossip.missed_cycles", "any more, since a model that has slept is averaged"
-    if not gossip.staleness_exponent and gossip.mixing_rule == "staleness":
-        yield "gossip.fresh_cycles", "with gossip.staleness_exponent = 0"
+        yield "gossip.missed_cycles", "any more; see gossip.staleness_exponent"
+    if gossip.staleness_exponent and gossip.mixing_rule == "staleness":
+        if is_robust and config.robust.rule == aggregation.CLIP:
+            yield "gossip.staleness_exponent", in_mode
+        elif not 0 < gossip.catch_up_ratio < STALE_AGE:
+            yield "gossip.staleness_exponent", "with this gossip.catch_up_ratio"
     if config.privacy.is_on:
         yield "train.steps_max train.cycle_target_s", "with privacy, where a cycle is one step"
     elif train.steps_max == 1:

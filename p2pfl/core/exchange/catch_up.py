@@ -2,6 +2,7 @@
 
     event            is_behind   older     transfer
     fall_behind      set
+    on_stale         set         set
     on_current       cleared
     on_replaced      cleared     cleared
     on_older_model               set
@@ -40,6 +41,7 @@ class CatchUpState:
     def __init__(self, ratio: float) -> None:
         self._ratio = ratio
         self._is_behind = False
+        self._is_stale = False
         self._older: tuple[str, int] | None = None
         self._transfer: Transfer | None = None
 
@@ -47,6 +49,11 @@ class CatchUpState:
     def is_behind(self) -> bool:
         """Whether the node initiates no exchanges and catches up with any older model."""
         return self._is_behind
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether it is behind only by an absence, so that a share of its model is to be kept."""
+        return self._is_behind and self._is_stale
 
     @property
     def is_fetching(self) -> bool:
@@ -64,11 +71,18 @@ class CatchUpState:
 
     def fall_behind(self) -> None:
         """A crash has cost much training, or the model may stem from a revoked node."""
-        self._is_behind = True
+        self._is_behind, self._is_stale = True, False
+
+    def on_stale(self, peer: str, age: int) -> None:
+        """An exchange of a part showed that the model has slept while that of `peer` trained on."""
+        if not self._is_behind:
+            self._is_behind = self._is_stale = True
+        self.on_older_model(peer, age)
 
     def on_current(self) -> None:
         """The model was mixed, met no older one, or trained for a whole checkpoint interval."""
-        self._is_behind = False
+        # a node that wakes has a checkpoint due and old flows to settle, which mend nothing
+        self._is_behind = self.is_stale and (self.is_fetching or self._older is not None)
 
     def on_replaced(self) -> None:
         """The weights were replaced."""

@@ -6,7 +6,8 @@ processes one chunk per step and must be exhausted. Other calls may interleave b
 
 - Payloads have been validated (length, layout, finiteness) before they get here.
 - An exchange takes effect at both ends or at neither (`reply_cache.py`).
-- An untrained node never averages: it catches up by copying a peer's weights (`replica.py`).
+- An untrained node never averages: it catches up by copying a peer's weights (`replica.py`). One
+  that has slept first catches up in part (`staleness.py`).
 - In robust mode (`fault_model = "byzantine"`) a node never catches up from a single peer's offer,
   and every received model is filtered (`filters.py`).
 """
@@ -47,6 +48,7 @@ from p2pfl.core.exchange.mixing import (
 )
 from p2pfl.core.exchange.replica import Replica
 from p2pfl.core.exchange.reply_cache import OpenExchange, OpenExchanges, ReplyCache
+from p2pfl.core.exchange.staleness import Steps
 from p2pfl.core.exchange.weighting import RULES, Meeting, Pair, Surroundings
 from p2pfl.core.limits import smoothed
 from p2pfl.core.links.link_policy import LinkPolicy
@@ -150,6 +152,8 @@ class GossipState(Replica):
         self._next_expiry = -math.inf
         self._round_trip_s = 0.0
         self._cycle_stalls = StallFilter()
+        self._is_resumed = own_steps > 0
+        self._has_learnt = False
 
     def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
         """Record the time since the previous cycle, after `apply`."""
@@ -157,6 +161,7 @@ class GossipState(Replica):
         usual_s = self.cycle_s
         self.cycle_s = self._cycle_stalls.smoothed(usual_s, seconds) if usual_s else seconds
         steps = self.cycle_steps if learning_rate > 0 else 0
+        self._has_learnt |= steps > 0
         self._round_trip_s = self.times.median_s()
         # a long cycle may have as many more steps, so cutting its time would overstate the pace
         self.rule.on_cycle(steps, smoothed(usual_s, seconds), self._round_trip_s, now)
@@ -197,7 +202,7 @@ class GossipState(Replica):
     def build_request(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
         """Build the request of an open exchange."""
         exchange.part, exchange.nbytes = snapshot.encoded.part, snapshot.encoded.data.nbytes
-        exchange.carried = _carried(snapshot.encoded)
+        exchange.age, exchange.carried = snapshot.age, _carried(snapshot.encoded)
         if snapshot.encoded.codec == NEAR:
             exchange.ranges = near.asked_ranges(snapshot.encoded.data).copy()
         lag_cycles = self.times.of(exchange.peer).lag_cycles
@@ -238,6 +243,8 @@ class GossipState(Replica):
             return MixResult(rejected(Reason.SHAPE)), None
         if isinstance(reply, Cancelled) and self.should_catch_up(reply.age):
             self.catching_up.on_older_model(exchange.peer, reply.age)
+        elif isinstance(reply, Cancelled) and self._is_found_stale(exchange, reply.age):
+            self.catching_up.on_stale(exchange.peer, reply.age)
         times = self.times.of(exchange.peer)
         passed = (self.own_steps - exchange.own_steps) / max(self.cycle_steps, 1)
         if not exchange.unresolved:  # or a peer's sleep would count as the usual lag
@@ -257,9 +264,9 @@ class GossipState(Replica):
         match reply:
             case Flow():
                 return MixResult(Outcome.REPLACED), None
-            case CatchUp() if self.should_catch_up(reply.age):
-                return MixResult(Outcome.CATCH_UP), self._replace(reply.payload, reply.age)
             case CatchUp():
+                if self.should_catch_up(reply.age) or self._is_found_stale(exchange, reply.age):
+                    return MixResult(Outcome.CATCH_UP), self._catch_up(reply.payload, reply.age)
                 return MixResult(Outcome.CATCH_UP), None
             case CaughtUp():
                 return MixResult(Outcome.CAUGHT_UP), None
@@ -276,6 +283,10 @@ class GossipState(Replica):
                 return MixResult(Outcome.BUSY), None
             case _:
                 return MixResult(Outcome.CANCELLED), None
+
+    def _is_found_stale(self, exchange: OpenExchange, others_age: int) -> bool:
+        """Whether a peer has declined our model as a sleeper's, and not as a newcomer's."""
+        return self.staleness.weight(exchange.age, others_age) > 0 and self._counts_less(others_age)
 
     def _subtract(
         self, exchange: OpenExchange, flow: Flow, norm: FlowNorm, peers_pace: float
@@ -415,16 +426,25 @@ class GossipState(Replica):
             # an untrained node has no reference to filter by; it pulls several models first
             cache.keep(peer, incarnation, Cancelled(request.seq), now)
             return Busy(_NO_HISTORY_RETRY_S), MixResult(Outcome.BUSY), None
-        is_ahead = generations.is_behind(request.age, self.age, self._config.catch_up_ratio)
-        is_whole = not request.payload.part and request.payload.codec != NEAR
+        # after a restart, only peers know whether this node has slept, so it calls one first
+        cannot_judge = self._is_resumed and not (self.mixes or self.staleness.knows(peer))
+        has_slept = self._has_younger_slept(peer, request)
+        ratio = 1 if has_slept else self._config.catch_up_ratio
+        is_ahead = generations.is_behind(request.age, self.age, ratio)
         is_behind = self.should_catch_up(request.age)
-        if not (is_ahead or is_behind):
-            return None
+        if not (is_ahead or is_behind or has_slept):
+            if not (cannot_judge and self._counts_less(request.age)):
+                return None
+            cache.keep(peer, incarnation, Cancelled(request.seq), now)
+            return Busy(_NO_HISTORY_RETRY_S), MixResult(Outcome.BUSY), None
+        is_whole = not request.payload.part and request.payload.codec != NEAR
         if not is_whole:
             if max(self.age, request.age) < DOWNLOAD_FROM_AGE:
                 return None
             if is_behind:
                 self.catching_up.on_older_model(peer, request.age)
+            elif not is_ahead:
+                self.catching_up.on_stale(peer, request.age)
             cancelled = cache.keep(peer, incarnation, Cancelled(request.seq, self.age), now)
             return cancelled.reply, MixResult(Outcome.CANCELLED), None
         if is_ahead:
@@ -434,7 +454,24 @@ class GossipState(Replica):
             return offer, MixResult(Outcome.CATCH_UP), self._encoding(request.payload)
         caught_up = CaughtUp(request.seq)
         cache.keep(peer, incarnation, caught_up, now)
-        return caught_up, MixResult(Outcome.CAUGHT_UP), self._replace(request.payload, request.age)
+        return caught_up, MixResult(Outcome.CAUGHT_UP), self._catch_up(request.payload, request.age)
+
+    def _has_younger_slept(self, peer: str, request: Exchange) -> bool:
+        """Whether the younger model is stale; at a rate of 0, there was no training to miss."""
+        ours = Steps(self.age, self.own_steps, self.cycle_steps)
+        theirs = Steps(request.age, request.own_steps, request.cycle_steps)
+        return (
+            self.staleness.on_request(peer, ours, theirs)
+            and self._has_learnt
+            and self.surroundings.is_outweighed(peer if request.age < self.age else None)
+        )
+
+    def _counts_less(self, others_age: int) -> bool:
+        """Whether this model is to catch up with one of that age, if it has slept."""
+        return self.staleness.weight(self.age, others_age) < 1
+
+    def _catch_up(self, model: Encoded, age: int) -> Mixing:
+        return self._replace(model, age, self.kept_share(age, has_slept=True))
 
     def _mix(
         self,
@@ -446,7 +483,7 @@ class GossipState(Replica):
         peers_pace: float,
         now: float,
     ) -> tuple[Reply, MixResult, Mixing | None]:
-        """Mix the request's model into ours, weighted by staleness.
+        """Mix the request's model into ours, with the weight of the mixing rule.
 
         Args:
             peers_pace: of the initiator, if both ends learn from the flow; else 0.

@@ -1,9 +1,9 @@
-"""The staleness-aware averaging of two models, chunk by chunk as their bytes arrive.
+"""The averaging of two models, chunk by chunk as their bytes arrive.
 
 One exchange moves one *flow* f = c (v - x): the responder adds it, the initiator subtracts exactly
 the same decoded values, so the sum of the two models does not change, whatever the weight, clip or
-codec (AD-PSGD's pairwise averaging, Lian et al., ICML 2018, arXiv:1710.06952; staleness functions
-of FedAsync, Xie et al. 2019, arXiv:1903.03934, section 5.2).
+codec (AD-PSGD's pairwise averaging, Lian et al., ICML 2018, arXiv:1710.06952). With unequal
+masses, the heavier end takes only a share of f (`masses.py`).
 
     Mixing         incremental arithmetic on one payload
     MixingBudget   bounds the total weight of concurrent exchanges
@@ -216,13 +216,6 @@ def staleness(
     if cycle_s > 0:
         ages += [residence_s / cycle_s, round_trip_s / cycle_s]
     return min(max(ages), STALENESS_MAX)
-
-
-def mixing_weight(tau: float, *, weight: float, fresh_cycles: float, exponent: float) -> float:
-    """c = c0 s(tau), with s = 1 up to `fresh_cycles`, (tau / fresh_cycles)^-exponent beyond."""
-    if tau <= fresh_cycles:
-        return weight
-    return float(weight * (tau / fresh_cycles) ** -exponent)
 
 
 class MixingBudget:

@@ -27,6 +27,7 @@ from p2pfl.core.exchange.filters import CrashFilter, ModelFilter
 from p2pfl.core.exchange.mixing import (
     Mixing,
 )
+from p2pfl.core.exchange.staleness import Staleness, caught_up
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.generations import NEGLIGIBLE_AGE, is_behind
 from p2pfl.core.limits import smoothed
@@ -55,6 +56,7 @@ class Replica:
         mean: estimates the mean of the swarm's models.
         rule: what happens to a training update.
         catching_up: whether the node is behind, or fetching a model.
+        staleness: how much a model counts that has slept.
         distances: distance statistics, kept in every mode.
         filter: judges received models, by the fault model.
         robust: that filter in robust mode; None under the crash fault model.
@@ -83,6 +85,7 @@ class Replica:
         self.mean = SwarmMean()
         self.rule = rule
         self.catching_up = CatchUpState(config.catch_up_ratio)
+        self.staleness = Staleness(config, limits.max_peers, trusts_one_peer=robust is None)
         self.snapshots = Snapshots(rng)
         self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
         self.robust = None if robust is None else ByzantineFilter(robust, self.distances)
@@ -261,8 +264,14 @@ class Replica:
         self.rule.reset(self.mixes)
         self._version += 1
 
-    def _replace(self, model: Encoded, age: int) -> Mixing:
-        """Replace the weights atomically once `model` is fully decoded.
+    def kept_share(self, others_age: int, *, has_slept: bool = False) -> float:
+        """Return the share of the own model that remains when it catches up with this age."""
+        catching_up = self.catching_up
+        is_stale = catching_up.is_stale if catching_up.is_behind else has_slept
+        return self.staleness.weight(self.age, others_age) if is_stale else 0.0
+
+    def _replace(self, model: Encoded, age: int, kept: float = 0.0) -> Mixing:
+        """Replace the weights atomically once `model` is fully decoded, but for the share `kept`.
 
         Work in progress finishes on the old array. Of two concurrent replacements, the first to
         complete wins.
@@ -270,7 +279,7 @@ class Replica:
         lineage, fresh = self.lineage, np.empty_like(self.x)
 
         def copy(at: slice) -> bool:
-            fresh[at] = model.values(at)
+            fresh[at] = caught_up(self.x[at], model.values(at), kept)
             return True
 
         def finalize(is_whole: bool) -> None:

@@ -37,6 +37,7 @@ class OpenExchange:
         weight: share of our model reserved for it.
         clip: the bound on distance that was sent with it, 0 for none.
         part, nbytes: what was sent; a flow for another part is not applied.
+        age: of the model that was sent.
         unresolved: no valid reply arrived in time, so `QueryOutcome` is needed.
         settled: number of values subtracted before the reply was interrupted.
         is_settling: a flow is being subtracted, so a duplicate reply must be ignored.
@@ -63,6 +64,7 @@ class OpenExchange:
     carried: float = 1.0
     sent: Vector | None = field(default=None, compare=False)
     ranges: Bytes | None = field(default=None, compare=False)
+    age: int = 0
 
 
 class OpenExchanges:

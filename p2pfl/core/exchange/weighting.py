@@ -1,8 +1,9 @@
 """Mixing rules: how far the two models of an exchange move towards each other.
 
-The responder calls the rule that `gossip.mixing_rule` names. Both models then move by that share of
-their distance, so 0.5 is their average, and their sum is kept whatever a rule returns. No exchange
-gets more than `gossip.mixing_weight`, and concurrent ones may get less (`mixing.MixingBudget`).
+The responder calls the rule that `gossip.mixing_rule` names. The lighter model then moves by that
+share of their distance, and the heavier by less (`masses.py`), so their weighted mean is kept
+whatever a rule returns. No exchange gets more than `gossip.mixing_weight`, and concurrent ones may
+get less (`mixing.MixingBudget`).
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from numbers import Real
 from typing import NamedTuple, Protocol, TypeAlias
 
 from p2pfl.config import GossipConfig
-from p2pfl.core.exchange.mixing import mixing_weight
 from p2pfl.errors import ConfigError
 from p2pfl.support.registry import Registry
 
@@ -59,6 +59,9 @@ class Surroundings(Protocol):
     def importance(self, peer: str) -> float:
         """Return how much a peer's model counts as a sample of the mean; 1 is usual."""
 
+    def is_outweighed(self, peer: str | None) -> bool:
+        """Whether a peer, or this node for None, is a small part of three or more that train."""
+
 
 class Pair:
     """The `Surroundings` of a swarm of two, of which nothing more is known."""
@@ -82,6 +85,10 @@ class Pair:
     def importance(self, peer: str) -> float:
         """It is the only one."""
         return 1.0
+
+    def is_outweighed(self, peer: str | None) -> bool:
+        """There is no third."""
+        return False
 
 
 Weigh: TypeAlias = Callable[[Meeting], float]
@@ -122,12 +129,5 @@ def rule(name: str) -> Callable[[Weigh], Weigh]:
 
 @rule("staleness")
 def by_staleness(meeting: Meeting) -> float:
-    """Average in full, unless the model comes later than is usual on its link."""
-    config = meeting.config
-    return mixing_weight(
-        meeting.staleness,
-        weight=config.mixing_weight,
-        # no model on this link is fresher, and a discount would only slow down its rare mixing
-        fresh_cycles=max(config.fresh_cycles, meeting.usual_staleness),
-        exponent=config.staleness_exponent,
-    )
+    """Average in full: a stale model has caught up before it gets here (`staleness.py`)."""
+    return meeting.config.mixing_weight

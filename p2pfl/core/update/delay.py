@@ -16,17 +16,16 @@ DELAY_MAX = 25.0
 
 
 class Delay:
-    """The delay of one node; `gossip.staleness_exponent = 0` ignores it."""
+    """The delay of one node; it is long beyond `gossip.fresh_cycles`."""
 
     def __init__(self, config: GossipConfig) -> None:
         self._long_cycles = max(config.fresh_cycles, 1)
-        self._is_on = config.staleness_exponent > 0
         self._cycles = 0.0
         self._cycles_without_flow = math.inf
 
     def measure(self, round_trip_s: float, cycle_s: float) -> None:
         """Record the median round trip and the mean cycle time; each is 0 while unknown."""
-        if self._is_on and cycle_s > 0:
+        if cycle_s > 0:
             self._cycles = round_trip_s / cycle_s
 
     def on_cycle(self, *, has_mixed: bool) -> None:

@@ -1,4 +1,4 @@
-"""Catching up: pulls a peer's model when ours is far behind, as after joining or a crash.
+"""Catching up: pulls a peer's model when ours is far behind or stale (`staleness.py`).
 
 `download.py` fetches it; while a large one arrives, the node mixes nothing. In robust mode a node
 takes the median of several models. `core/exchange/catch_up.py` holds the state.
@@ -86,6 +86,8 @@ class Puller:
             state.catching_up.on_current()
             return
         if self.trust.is_blocked(node) or self.rpc.is_apart(node) or not self.is_linked(node):
+            if state.catching_up.is_stale:  # or it would begin no more exchanges
+                state.catching_up.on_current()
             return
         if not state.filter.trusts_one_peer:
             # a single peer may be Byzantine, so wait for several

@@ -16,6 +16,7 @@ import numpy as np
 
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.staleness import caught_up
 from p2pfl.core.generations import steps_of
 from p2pfl.core.links.links import MEDIUM_BYTES_PER_S, SHORTEST_S
 from p2pfl.core.membership.peer_table import PeerTable
@@ -95,9 +96,10 @@ class Download:
                 values, failures, is_fast = max(values // 4, FIRST_VALUES // 4), failures + 1, False
                 await asyncio.sleep(_RETRY_S)
                 continue
-            rest = weights[self._next * unit_of(size) :]
+            start, kept = self._next * unit_of(size), state.kept_share(model.age)
+            rest, own = weights[start:], state.x[start:]
             for at in chunks(model.payload.size):
-                rest[at] = model.payload.values(at)
+                rest[at] = caught_up(own[at], model.payload.values(at), kept)
                 await asyncio.sleep(0)
             self._next, failures = following, 0
             if seconds > SHORTEST_S:  # so that peers hear of a slow line before they fill it

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from p2pfl.core.exchange.masses import MassTable
+from p2pfl.core.exchange.staleness import MASS_SHARE
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.messages import Packet
@@ -70,3 +71,11 @@ class Neighbourhood:
         """
         masses = self.masses.now
         return (1 + masses.own / masses.usual) / (1 + masses.own / masses.of(peer))
+
+    def is_outweighed(self, peer: str | None) -> bool:
+        """See `Surroundings`."""
+        masses = self.masses.now
+        others = {None: masses.own} | {one: masses.of(one) for one in self.peers.trainers()}
+        mass = others.pop(peer, masses.mean)
+        has_data = peer is None or self.peers.has_data(peer)
+        return has_data and len(others) > 1 and mass < MASS_SHARE * (mass + sum(others.values()))

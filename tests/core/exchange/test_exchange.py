@@ -129,25 +129,20 @@ def test_a_model_of_several_chunks_keeps_the_sum_while_others_change_it_between_
 # --- replies -------------------------------------------------------------------------------------
 
 
-def test_staleness_beyond_the_usual_round_trip_lowers_the_weight():
-    def weight(cycle_s=1.0, trip_s=0.0, whole_s=0.0, newest_steps=0, **fields) -> float:
+def test_a_late_model_is_reported_and_has_the_full_weight():
+    def delay(cycle_s=1.0, trip_s=0.0, whole_s=0.0, newest_steps=0, **fields) -> float:
         state = gossip_state(constant(0))
         state.cycle_s = cycle_s
         state.times.of("i").small = RttEstimator(mean_s=trip_s)
         state.times.of("i").whole = RttEstimator(mean_s=whole_s)
         request = replace(make_request(constant(1)), **fields)
         _, mixed, _ = state.on_request("i", 1, request, newest_steps=newest_steps, now=0.0)
-        return mixed.weight
+        assert mixed.weight == 0.5
+        return mixed.staleness
 
-    assert weight() == 0.5
-    quarter = pytest.approx(0.25)
-    assert weight(newest_steps=4) == quarter
-    assert weight(lag_cycles=4.0) == quarter
-    assert weight(residence_s=4.0) == quarter
-    assert weight(trip_s=4.0) == weight(whole_s=4.0) == 0.5
-    assert weight(trip_s=4.0, lag_cycles=16.0) == quarter
-    assert weight(whole_s=4.0, lag_cycles=16.0) == quarter
-    assert weight(residence_s=4.0, cycle_s=0.0) == 0.5
+    assert delay() == delay(residence_s=4.0, cycle_s=0.0) == 0
+    assert delay(newest_steps=4) == delay(lag_cycles=4.0) == delay(residence_s=4.0) == 4
+    assert delay(trip_s=4.0) == delay(whole_s=4.0) == 4
 
 
 def test_the_lag_is_learnt_from_how_far_we_trained_before_a_reply_came():

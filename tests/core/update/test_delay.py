@@ -1,11 +1,9 @@
-"""Long round trips keep momentum on, and do not lower a model's weight."""
-
-from dataclasses import replace
+"""Long round trips keep momentum on."""
 
 import numpy as np
 import pytest
 
-from tests.core.world import gossip_state, make_request, respond, run_all
+from tests.core.world import gossip_state, run_all
 
 CYCLE_S = 0.1
 
@@ -32,24 +30,5 @@ def test_momentum_outlasts_a_flow_by_one_round_trip(delay, cycles):
     assert cycles_with_momentum_after_a_flow(delayed(delay)) == cycles
 
 
-@pytest.mark.parametrize("options", [{"staleness_exponent": 0}, {"fresh_cycles": 10}])
-def test_the_delay_can_be_ignored(options):
-    state = delayed(9, **options)
-    assert cycles_with_momentum_after_a_flow(state) == 1
-
-
-@pytest.mark.parametrize(
-    ("delay", "staleness", "exponent", "weight"),
-    [
-        (9, 9, 0.5, 0.5),
-        (9, 36, 0.5, 0.25),
-        (0.1, 4, 0.5, 0.25),
-        (0.1, 4, 1, 0.125),
-        (9, 36, 0, 0.5),
-    ],
-)
-def test_only_staleness_beyond_the_round_trip_lowers_the_weight(delay, staleness, exponent, weight):
-    request = replace(make_request(np.ones(2)), residence_s=staleness * CYCLE_S)
-    flow, _ = respond(delayed(delay, staleness_exponent=exponent), request)
-    assert flow.staleness == pytest.approx(staleness)
-    assert flow.weight == pytest.approx(weight)
+def test_the_delay_can_be_ignored():
+    assert cycles_with_momentum_after_a_flow(delayed(9, fresh_cycles=10)) == 1

@@ -1,0 +1,141 @@
+"""A model that has slept moves towards its peer's, and the peer's stays; others are averaged."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pfl.config import GossipConfig, RobustConfig
+from p2pfl.core.exchange.catch_up import Transfer
+from p2pfl.core.exchange.staleness import Staleness
+from p2pfl.core.exchange.weighting import Pair
+from p2pfl.core.generations import age_of
+from p2pfl.core.parameters.parts import BLOCK, bitmap_of
+from p2pfl.core.wire.messages import Cancelled, CatchUp, Flow
+from tests.core.world import gossip_state, initiate, respond, run_all, settle
+
+SIZE = 2 * BLOCK
+HALF = bitmap_of(SIZE, np.array([0]))
+either_calls = pytest.mark.parametrize("order", [1, -1], ids=["younger calls", "older calls"])
+
+
+class Crowd(Pair):
+    def is_outweighed(self, peer):
+        return True
+
+
+def exchange(caller, called, part=b""):
+    pending, request = initiate(caller, "bb", 0.0, part=part)
+    reply, _ = respond(called, request)
+    settle(caller, pending, reply)
+    return reply
+
+
+def train(state, cycles, steps=10, rate=0.1):
+    for _ in range(cycles):
+        run_all(state.apply(np.zeros(SIZE, np.float32), steps, rate, state.lineage))
+        state.on_cycle(0.1, rate, 0.0)
+
+
+def parted(*, steps=(10, 10), rate=0.1, surroundings=Crowd, **options):
+    """Two that met at the age of 450. One has stayed at 0; the other is at 1, aged 1000."""
+    young, old = (gossip_state(np.zeros(SIZE), age=450 - k, **options) for k in steps)
+    for state, k in zip((young, old), steps, strict=True):
+        state.surroundings = surroundings()
+        train(state, 1, k, rate)
+    exchange(young, old)
+    exchange(old, young)
+    train(old, 55, rate=rate)
+    old.x[:] = 1
+    return young, old
+
+
+@pytest.mark.parametrize("generation", [0, 3])
+def test_the_weight_falls_from_one_to_that_of_a_newcomer_without_a_step(generation):
+    staleness = Staleness(GossipConfig(), 4, trusts_one_peer=True)
+    newest = age_of(generation, 1000)
+    weights = np.array([staleness.weight(newest - missed, newest) for missed in range(1001)])
+    assert set(weights[:201]) == {1}
+    assert set(weights[900:]) == {0}
+    assert -0.01 < np.diff(weights[200:901]).min() < np.diff(weights[200:901]).max() < 0
+
+
+@either_calls
+@pytest.mark.parametrize(("exponent", "kept"), [(0.5, 1 / 16), (0.125, 1 / 2)])
+def test_a_sleeper_keeps_its_share_and_its_peer_does_not_move(order, exponent, kept):
+    young, old = pair = parted(staleness_exponent=exponent)
+    exchange(*pair[::order])
+    assert young.x == pytest.approx(1 - kept)
+    assert (old.x == 1).all()
+    assert young.age == old.age == 1000
+    assert isinstance(exchange(*pair[::order]), Flow)
+
+
+@either_calls
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"staleness_exponent": 0},
+        {"catch_up_ratio": 0},
+        {"fresh_cycles": 13},
+        {"surroundings": Pair},
+        {"rate": 0},
+    ],
+)
+def test_it_counts_in_full_if_keys_say_so_or_the_peer_was_alone_or_learnt_nothing(order, options):
+    young, old = pair = parted(**options)
+    exchange(*pair[::order])
+    assert young.x[0] == old.x[0] == 0.5
+
+
+@either_calls
+@pytest.mark.parametrize(("cycles", "steps"), [(55, 1), (1, 55)])
+def test_a_slow_device_that_trained_apart_counts_in_full(order, cycles, steps):
+    young, old = pair = parted(steps=(1, 10))
+    train(young, cycles, steps)
+    exchange(*pair[::order])
+    assert young.x[0] == old.x[0] == 0.5
+
+
+@either_calls
+def test_a_peer_that_has_just_met_the_faster_side_of_a_split_makes_nobody_stale(order):
+    _, old = pair = parted(steps=(10, 1))
+    old.own_steps = 21
+    assert isinstance(exchange(*pair[::order]), Flow)
+
+
+def test_a_sleeper_that_ignores_the_offer_is_averaged_the_next_time():
+    young, old = parted()
+    _, request = initiate(young, "bb", 0.0)
+    assert isinstance(respond(old, request)[0], CatchUp)
+    assert isinstance(respond(old, replace(request, seq=request.seq + 1))[0], Flow)
+
+
+def test_in_robust_mode_no_claim_discounts_a_model():
+    state = gossip_state(np.zeros(SIZE), age=450, robust=RobustConfig())
+    pending, _ = initiate(state, "bb", 0.0)
+    settle(state, pending, Cancelled(pending.seq, 1000))
+    assert not state.catching_up.is_behind
+
+
+@either_calls
+def test_a_part_makes_the_sleeper_download_before_it_mixes_again(order):
+    young, old = pair = parted()
+    assert isinstance(exchange(*pair[::order], HALF), Cancelled)
+    young.catching_up.on_current()
+    assert (young.can_initiate(), old.can_initiate()) == (False, True)
+    assert young.catching_up.take_older()[1] == 1000
+    with young.catching_up.fetching(Transfer.PULL):
+        young.catching_up.on_current()
+        assert young.kept_share(1000) == pytest.approx(1 / 16)
+    assert isinstance(exchange(*pair[::order], HALF), Flow), "if the download has failed"
+
+
+@either_calls
+def test_nothing_is_kept_of_a_model_that_may_stem_from_a_revoked_node(order):
+    young, old = pair = parted()
+    exchange(*pair[::order], HALF)
+    young.catching_up.fall_behind()
+    young.x[:] = np.nan
+    exchange(old, young)
+    assert (young.x == 1).all()
