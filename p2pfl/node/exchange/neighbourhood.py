@@ -73,9 +73,11 @@ class Neighbourhood:
         return (1 + masses.own / masses.usual) / (1 + masses.own / masses.of(peer))
 
     def is_outweighed(self, peer: str | None) -> bool:
-        """See `Surroundings`."""
-        masses = self.masses.now
-        others = {None: masses.own} | {one: masses.of(one) for one in self.peers.trainers()}
+        """See `Surroundings`. Suspects count: a node that wakes finds its last probe unanswered."""
+        masses, peers = self.masses.now, self.peers
+        met = [one.node for one in peers.peers() if peers.has_met(one.node)]
+        trainers = [*filter(peers.has_data, met), *peers.trainers()]
+        others = {None: masses.own} | {one: masses.of(one) for one in trainers}
         mass = others.pop(peer, masses.mean)
-        has_data = peer is None or self.peers.has_data(peer)
+        has_data = peer is None or peers.has_data(peer)
         return has_data and len(others) > 1 and mass < MASS_SHARE * (mass + sum(others.values()))
