@@ -62,7 +62,7 @@ def test_without_room_only_the_last_checkpoint_has_the_stages_state(has_room, is
 def test_terms_that_were_learnt_at_unknown_rates_move_nothing():
     x = np.full(4, 1e6, np.float32)
     rule = choose_rule(NodeConfig(), Quadratic(x), Checkpoint(x, x, x, 1, 1, 1, correction=x))
-    assert rule.drift(mixes=1) is None
+    assert rule.push(mixes=1) is None
 
 
 @pytest.mark.parametrize(("rate", "is_kept"), [(0.2, True), (0.5, False)])
@@ -71,7 +71,7 @@ def test_terms_are_dropped_if_the_rate_rises_far_above_its_peak(rate, is_kept):
     checkpoint = Checkpoint(x, x, x, 1, 1, 1, correction=x, rates=(0.0, 0.2))
     rule = choose_rule(NodeConfig(), Quadratic(x), checkpoint)
     rule.on_update(1, rate)
-    assert (rule.drift(mixes=1) is not None) == is_kept
+    assert (rule.push(mixes=1) is not None) == is_kept
 
 
 @virtual

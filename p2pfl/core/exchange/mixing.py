@@ -197,7 +197,7 @@ def staleness(
     round_trip_s: float,
     cycle_s: float,
 ) -> float:
-    """Return a received model's staleness in cycles: the largest of four local measurements.
+    """Return by how many cycles a received model is late: the largest of four local measurements.
 
     No clock of one node is compared with another's (PROTOCOL section 5).
 

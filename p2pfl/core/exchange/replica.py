@@ -174,8 +174,8 @@ class Replica:
     # --- changes of the model -------------------------------------------------------------------
 
     def drift(self) -> Estimate | None:
-        """Return what the next cycle's steps subtract; see `UpdateRule.drift`."""
-        return self.rule.drift(self.mixes)
+        """Return what the next cycle's steps subtract; see `UpdateRule.push`."""
+        return self.rule.push(self.mixes)
 
     def pace(self, now: float) -> float:
         """Return the local steps per second; 0 unless the node trains with drift correction."""

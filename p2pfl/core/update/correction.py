@@ -48,7 +48,7 @@ _LEAST_RATE_NODES = 10
 _FASTEST_KEPT = 0.95
 _STEPPING_S, _STEPPING_CYCLES = 1.0, 4.0
 """After a cycle, a node counts as training for so many seconds plus so many cycles. The seconds
-cover a restart, whose first cycle is a single step; without them, churn costs three points."""
+cover a restart, whose first cycle is a single step."""
 _NEGLIGIBLE = 1e-30
 """A block with a smaller square is cleared, before it reaches the slow denormal numbers."""
 _PACE_EXTENSION = "pace"
@@ -69,7 +69,7 @@ def unpack_pace(extensions: Mapping[str, bytes]) -> float:
     return steps_per_s if 0 < steps_per_s < math.inf else 0.0
 
 
-class Pace:
+class Speed:
     """The local steps per second of this node and of its fastest recent peer."""
 
     def __init__(self) -> None:
@@ -112,7 +112,7 @@ class DriftCorrection(Stage):
 
     def __init__(self, size: int, term: Estimate | None = None, *, is_halved: bool = False) -> None:
         self._is_halved = is_halved
-        self.pace = Pace()
+        self.pace = Speed()
         self._size = size
         self._rate = 1.0
         self._is_pair = True

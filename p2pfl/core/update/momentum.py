@@ -5,10 +5,9 @@ with four additions:
 - It learns faster while the model is fresh (`FRESH_RATE`). At the paper's rate of 1 - beta it takes
   1 / (1 - beta)^2 updates to build up, which is a hundred among ten nodes.
 - Momentum is applied and updated only if an exchange happened since the last cycle. Otherwise a
-  node that rarely mixes accelerates along its own data (PROTOCOL section 1).
+  node that rarely mixes accelerates along its own data.
 - Movement is clipped (`JUMP`). Mixing after an absence makes the weights jump, and momentum along
-  jumps lets models diverge where the loss is flat (20 nodes, 30 % asleep, four seeds: consensus
-  distance 460 to 3,300 after 40 s; 0.1 to 0.2 with clipping).
+  jumps lets models diverge where the loss is flat.
 - A value that the user's steps leave alone, as in a frozen layer, gets none (`UNMOVED`).
 
 Arrays are replaced or dropped, never cleared in place: the worker thread may still be reading them.
@@ -50,11 +49,12 @@ _RATES_MIN = 1e-20
 
 
 class QuasiGlobalMomentum:
-    """The momentum m of PROTOCOL section 3, stored as `drift`, the term a step uses.
+    """The momentum m of docs/optimizer.md, stored as the *push* that each step subtracts.
 
     That is beta m, plus the drift correction if there is one: their sum costs no further array.
 
     Attributes:
+        drift: the push, under its released name.
         base: from which it measures movement.
         is_halved: whether a new `drift` has 16 bits.
         update_norms: the mean l2 norm of the updates in each chunk, by its start.
@@ -128,13 +128,13 @@ class OwnSteps(NamedTuple):
     """Tells the user's steps in an update from what the rule has added to them.
 
     Attributes:
-        drift: what the steps have subtracted besides, if anything.
+        push: what the steps have subtracted besides, if anything.
         pushed: how many times, as the sum of their rates.
         rates: eta K, at the node's own rate.
         share: by which the update was scaled.
     """
 
-    drift: Estimate | None
+    push: Estimate | None
     pushed: float
     rates: float
     share: float
@@ -144,8 +144,8 @@ class OwnSteps(NamedTuple):
         if self.rates < _RATES_MIN:
             return np.zeros_like(delta)
         own = delta * np.float32(1 / (self.share * self.rates))
-        if self.drift is not None:
-            own += np.float32(self.pushed / self.rates) * self.drift[at]
+        if self.push is not None:
+            own += np.float32(self.pushed / self.rates) * self.push[at]
         return own
 
 
@@ -181,25 +181,25 @@ class MomentumUpdate:
         """See `Learning`."""
         stored, correction = self._owner.drift, self._correction
         own = None if self._own is None else self._own.of(at, delta)
-        drift = np.zeros_like(delta) if stored is None else stored[at]
+        push = np.zeros_like(delta) if stored is None else stored[at]
         if stored is not None and correction is not None:
-            drift -= correction.term[at]
+            push -= correction.term[at]
         if self._rates:
-            self._follow(at, drift, flow + delta, delta)
+            self._follow(at, push, flow + delta, delta)
         term = None
         if correction is not None:
             term = correction.term[at] if own is None else correction.learn(at, flow, own)
-            drift += term
+            push += term
         if own is not None:
             own *= np.float32(1 / UNMOVED)
-            is_unmoved = np.abs(own, out=own) < np.abs(drift, out=flow)
-            np.copyto(drift, 0, where=is_unmoved)
+            is_unmoved = np.abs(own, out=own) < np.abs(push, out=flow)
+            np.copyto(push, 0, where=is_unmoved)
             if term is not None:
                 np.copyto(term, 0, where=is_unmoved)
         if correction is not None and term is not None:
             correction.term[at] = term
         if stored is not None:
-            stored[at] = drift
+            stored[at] = push
 
     def _follow(self, at: slice, momentum: Vector, moved: Vector, delta: Vector) -> None:
         """Update a chunk of beta m in place."""

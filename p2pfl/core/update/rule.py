@@ -2,7 +2,7 @@
 
 A cycle has K local steps at the learning rate eta:
 
-    1. `drift`    each step also subtracts eta (beta m + c): the momentum and the correction
+    1. `push`     each step also subtracts eta (beta m + c): the momentum and the correction
     2. `scale`    the learner returns its movement, delta; the stages choose factors, and
                   delta *= share
     3. `add`      x += delta, while exchanges go on adding flows to x; in the same pass (`base.py`),
@@ -45,8 +45,8 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
     is_halved = learner.is_lean
     # Releases up to 0.6 noted no rates, and their m and c may have swollen as a rate neared zero.
     terms = (saved.momentum, saved.correction) if saved.rates else (None, None)
-    drift, term = (Halves.of(one) if is_halved and one is not None else one for one in terms)
-    estimate = QuasiGlobalMomentum(config.momentum, drift, saved.previous, is_halved=is_halved)
+    push, term = (Halves.of(one) if is_halved and one is not None else one for one in terms)
+    estimate = QuasiGlobalMomentum(config.momentum, push, saved.previous, is_halved=is_halved)
     correction = DriftCorrection(size, term, is_halved=is_halved)
     weighting = "linear" if config.uses_masses else config.weighting
     is_shared, limit = config.shares_schedule, config.limits.max_peers
@@ -89,7 +89,7 @@ class UpdateRule:
     shared_moments: SharedMoments | None = None
     factors: Factors = field(default_factory=Factors)
     _resets: int = 0
-    _drift: Estimate | None = None
+    _push: Estimate | None = None
     _pushed: float | None = None
 
     @property
@@ -116,13 +116,13 @@ class UpdateRule:
         """Against which a cycle is measured."""
         return self.momentum.estimate.base
 
-    def drift(self, mixes: int) -> Estimate | None:
+    def push(self, mixes: int) -> Estimate | None:
         """Return what the next cycle's steps subtract, (d,) read-only, after so many mixes."""
-        drift = self.momentum.begin_cycle(mixes)  # it includes the correction
-        if drift is None and self.correction is not None and self.correction.term is not None:
-            drift = lent(self.correction.term)
-        self._drift = drift
-        return drift
+        push = self.momentum.begin_cycle(mixes)  # it includes the correction
+        if push is None and self.correction is not None and self.correction.term is not None:
+            push = lent(self.correction.term)
+        self._push = push
+        return push
 
     def on_update(self, steps: int, learning_rate: float, pushed: float | None = None) -> None:
         """Record an `Update`, before `scale`; drop an m and c learnt far below its rate."""
@@ -161,7 +161,7 @@ class UpdateRule:
             estimate.drift = None
         own_rates = rates / self.factors.rate if self.factors.rate else 0.0
         pushed = own_rates if self._pushed is None else self._pushed
-        own, self._drift = OwnSteps(self._drift, pushed, own_rates, scale), None
+        own, self._push = OwnSteps(self._push, pushed, own_rates, scale), None
         learning = None
         if of_correction is not None or (estimate.beta and (mixes or estimate.base.keeps_flows)):
             learning = MomentumUpdate(estimate, rates if is_mixed else 0.0, of_correction, own=own)

@@ -8,7 +8,7 @@ import pytest
 from p2pfl.core.parameters import CHUNK
 from p2pfl.core.parameters.parts import BLOCK
 from p2pfl.core.update import correction
-from p2pfl.core.update.correction import DriftCorrection, Pace, pack_pace, unpack_pace
+from p2pfl.core.update.correction import DriftCorrection, Speed, pack_pace, unpack_pace
 from p2pfl.core.update.stage import Factors, SwarmView
 from tests.core.world import gossip_state, make_request, normal, run_all
 
@@ -185,7 +185,7 @@ def test_a_correction_leaks_after_a_restart_alone_without_the_previous_weights()
 
 
 def test_a_node_offers_its_pace_only_while_it_trains():
-    pace = Pace()
+    pace = Speed()
     assert pace.steps_per_s(0) == 0
     offered = []
     for now in (1, 2, 3, 4, 50, 51, 52):
@@ -198,7 +198,7 @@ def test_a_node_offers_its_pace_only_while_it_trains():
 
 
 def test_the_offer_lasts_from_the_first_cycle_of_one_step_to_the_second():
-    pace = Pace()
+    pace = Speed()
     pace.on_cycle(1, 0.005, now=0)
     assert pace.steps_per_s(0.2) == 200
 
