@@ -91,3 +91,14 @@ def test_a_node_that_many_call_spends_at_most_twice_the_share(answer_s):
 def test_a_loop_without_cues_is_paced_by_steps_and_pauses():
     pace = Pace(NodeConfig(), is_loop=True)
     assert (pace.begin_cycle(0), pace.pause_s(0)) == (1, 0.1)
+
+
+def test_waiting_for_a_processor_takes_no_steps_from_a_cycle():
+    def steps_beside(queued_s):
+        pace = Pace(NodeConfig())
+        for now in range(20):
+            steps = pace.begin_cycle(now)
+            pace.end_cycle(steps, 0.01 * steps + queued_s, queued_s)
+        return steps
+
+    assert steps_beside(0.5) == steps_beside(0.0) == 10

@@ -706,3 +706,22 @@ def test_the_model_reply_of_a_robust_peer_is_ignored_under_the_crash_fault_model
     exchange, _ = initiate(state, "j", 0.0)
     result, mixing = state.settle(exchange, ModelReply(exchange.seq, 1000, 1000, payload(2)))
     assert (result.outcome, mixing) == ("ignored", None)
+
+
+@pytest.mark.parametrize(("has_timed_out", "lag_cycles"), [(False, 1), (True, 0)])
+def test_a_reply_after_a_timeout_says_nothing_of_the_usual_lag(has_timed_out, lag_cycles):
+    state = gossip_state(constant(0))
+    exchange, request = initiate(state, "j", 0.0)
+    if has_timed_out:
+        state.unanswered(exchange, 1.0)
+    run_all(state.apply(constant(1), 5, 0.1, state.lineage))
+    settle(state, exchange, respond(gossip_state(constant(1)), request)[0])
+    assert state.times.of("j").lag_cycles == lag_cycles
+
+
+def test_a_peer_that_has_refused_a_part_gets_whole_models_until_it_has_one():
+    policy = gossip_state(np.zeros(4096), codec="float32", part=0.5).link_policy
+    policy.on_part_refused("j")
+    assert [policy.choose(peer, 0.1, None).share for peer in "jk"] == [1, 0.5]
+    policy.on_whole_accepted("j")
+    assert policy.choose("j", 0.1, None).share == 0.5

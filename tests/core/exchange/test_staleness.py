@@ -1,17 +1,19 @@
 """A model that has slept moves towards its peer's, and the peer's stays; others are averaged."""
 
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
 
 from p2pfl.config import GossipConfig, RobustConfig
+from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.catch_up import Transfer
 from p2pfl.core.exchange.staleness import Staleness
 from p2pfl.core.exchange.weighting import Pair
 from p2pfl.core.generations import age_of
 from p2pfl.core.parameters.parts import BLOCK, bitmap_of
-from p2pfl.core.wire.messages import Cancelled, CatchUp, Flow
+from p2pfl.core.wire.messages import Busy, Cancelled, CatchUp, Flow
 from tests.core.world import gossip_state, initiate, respond, run_all, settle
 
 SIZE = 2 * BLOCK
@@ -139,3 +141,10 @@ def test_nothing_is_kept_of_a_model_that_may_stem_from_a_revoked_node(order):
     young.x[:] = np.nan
     exchange(old, young)
     assert (young.x == 1).all()
+
+
+def test_after_a_restart_it_puts_off_each_caller_once_so_that_its_own_call_is_judged():
+    resumed = gossip_state(np.zeros(SIZE), age=450, kind=partial(GossipState, own_steps=450))
+    old = gossip_state(np.ones(SIZE))
+    assert isinstance(exchange(old, resumed), Busy)
+    assert isinstance(exchange(old, resumed), Flow)

@@ -154,3 +154,18 @@ def test_a_model_that_has_overflowed_leaves_no_trace():
     mean = seasoned()
     assert show(mean, 1e30, age=1001) == [0, 0, 0, 0]
     assert show(mean, 1, age=1002)[0] == pytest.approx(0.1)
+
+
+@pytest.mark.parametrize("importance", [0.5, 2])
+def test_a_sample_counts_by_its_importance(importance):
+    mean = seasoned()
+    watcher = mean.watch(full(0.5), b"", reach=2.0, nodes=2, age=1000, importance=importance)
+    watcher(slice(0, SIZE), full(0.5), 1)
+    assert mean.weights == pytest.approx(importance / 10)
+
+
+def test_no_estimate_of_replaced_weights_is_handed_out():
+    anna = gossip_state(full(0))
+    anna.mean = seasoned()
+    anna.take_over(full(7), 1500)
+    assert (anna.swarm_model() == 7).all()

@@ -1,12 +1,13 @@
 """The pass over the base gives the same, however the cycle's vectors are held."""
 
 import tracemalloc
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from p2pfl.core.parameters import CHUNK
-from p2pfl.core.update.base import Movement
+from p2pfl.core.update.base import Base, Movement
 from p2pfl.core.update.correction import DriftCorrection
 from tests.core.world import gossip_state, normal, run_all
 
@@ -74,3 +75,15 @@ def test_weights_that_are_replaced_during_the_pass_count_as_no_flow(chunks_done)
     assert not state.x.any()
     assert state.momentum.previous is None
     assert state.drift() is None
+
+
+def test_all_flows_that_a_learner_has_followed_in_a_cycle_are_learnt():
+    x, learnt = np.zeros(2, np.float32), []
+    base = Base(x.copy())
+    for flow in 1, 2:
+        x += flow
+        base.follow(x, slice(0, 2))
+    x += 4
+    learning = SimpleNamespace(learn=lambda at, flow, delta: learnt.extend(flow))
+    list(base.add(x, np.zeros_like(x), learning))
+    assert learnt == [7, 7]

@@ -132,6 +132,13 @@ def test_a_node_that_is_announced_under_two_names_is_gone_with_the_last() -> Non
     assert mdns._on_removed(renamed.name) == replace(second, gone=True)
 
 
+def test_a_known_node_is_reported_again_only_if_its_record_has_changed() -> None:
+    mdns = Mdns(None)
+    assert mdns._on_record(at("192.168.1.8"))
+    assert mdns._on_record(at("192.168.1.8")) is None
+    assert mdns._on_record(at("192.168.1.9")).addresses == ("192.168.1.9:4000",)
+
+
 def test_our_id_is_reported_only_at_a_foreign_address() -> None:
     mdns = Mdns(ANNOUNCEMENT, lambda: "[::]:4000")
     mdns._used = (Interface("eth0", 2, (IPv6Interface("fd00::1/64"),), Verdict.USED),)

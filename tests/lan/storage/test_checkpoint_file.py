@@ -83,7 +83,8 @@ def laid_out(draw: st.DrawFn) -> tuple[Layout, Checkpoint]:
     extra = st.none() | flat
     counts, is_last = (draw(count), draw(count), draw(count)), draw(st.booleans())
     saved = Checkpoint(draw(flat), draw(extra), draw(extra), *counts, is_last=is_last)
-    return layout, replace(saved, correction=draw(extra))
+    rates = draw(st.sampled_from([(0.01, 0.1), None]))
+    return layout, replace(saved, correction=draw(extra), rates=rates)
 
 
 # --- round trip ---------------------------------------------------------------------------------

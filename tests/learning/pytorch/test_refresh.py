@@ -1,5 +1,7 @@
 """A loop takes in what was mixed, between two hand-overs."""
 
+from itertools import count
+
 import numpy as np
 import pytest
 import torch
@@ -46,3 +48,20 @@ def test_a_peers_update_reaches_the_loop_and_is_not_handed_back(dtype):
     assert (delta[: weight.numel()] == 2).all()
     assert not np.any(delta[weight.numel() :]), "biases and statistics have learnt nothing"
     assert (weight == 11).all()
+
+
+def test_each_update_states_only_the_push_of_its_own_cycle():
+    timing = Timing(clock=count(step=100).__next__)
+    learner = LoopLearner(ModuleWeights(nn.Linear(2, 1)), None, 0, timing)
+    learner.has_peers = True
+    state = gossip_state(learner.initial())
+    learner.load(state)
+    push, pushed = np.ones_like(state.x), []
+    learner._requests.put(push)
+    for _ in range(4):
+        learner.advance(state, 1, None)
+        update = learner.step(state.x, 1, push)
+        list(state.apply(update.delta, update.steps, 1.0, state.lineage))
+        learner.schedule.peak = 1.0
+        pushed.append(update.pushed)
+    assert pushed[1:] == [1, 1, 1]
