@@ -366,6 +366,8 @@ def replay(folder: Path, allow_code: bool, as_json: bool, quiet: bool) -> None:
     FOLDER is where `p2pfl run` left its files. The exit code is 0 only if every event was the same
     as recorded; otherwise the first one that differs is shown.
     """
+    from tempfile import TemporaryDirectory
+
     from p2pfl.scenario.output.progress import progress_display
     from p2pfl.scenario.replay import LOG, Diverged, read, read_manifest, versions
     from p2pfl.scenario.sim_engine.stage_sim import simulate
@@ -375,8 +377,12 @@ def replay(folder: Path, allow_code: bool, as_json: bool, quiet: bool) -> None:
     console = make_console(stderr=as_json, quiet=quiet)
     difference, events, event_hash = "", None, None
     try:
-        with interruptible(), progress_display(console, f"replay of {spec.name}") as show:
-            trace = simulate(spec, show, recorded=recorded)
+        with (
+            interruptible(),
+            progress_display(console, f"replay of {spec.name}") as show,
+            TemporaryDirectory() as logs,
+        ):
+            trace = simulate(spec, show, recorded=recorded, folder=Path(logs))
         events, event_hash = trace.events, trace.event_hash
         if event_hash != manifest["event_hash"]:
             difference = f"the hash is {event_hash}, recorded was {manifest['event_hash']}"

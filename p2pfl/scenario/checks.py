@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from p2pfl.scenario.spec import Bound
 from p2pfl.scenario.spec.measures import BASELINES, METRIC
-from p2pfl.scenario.trace import Floats, Presence, Trace
+from p2pfl.scenario.trace import Floats, Presence, Scores, Trace
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +102,18 @@ def score_curves(trace: Trace) -> dict[str, Floats]:
         for name, values in scores.items()
         if not np.isnan(values).all()
     }
+
+
+def last_scores(trace: Trace, index: int) -> Scores:
+    """Those of one node, at the last sample that has any."""
+    curves = {"accuracy": trace.accuracy, "loss": trace.loss}
+    curves |= {METRIC + name: curve for name, curve in trace.metrics.items()}
+    own = {name: curve[:, index] for name, curve in curves.items() if curve.size}
+    scored = np.flatnonzero(~np.isnan(list(own.values())).all(axis=0))
+    found = {name: float(curve[at]) for at in scored[-1:] for name, curve in own.items()}
+    if trace.ended_s:
+        found["seconds"] = trace.ended_s.get(trace.names[index], math.nan)
+    return {name: value for name, value in found.items() if not math.isnan(value)}
 
 
 def baseline_series(trace: Trace) -> dict[str, Floats]:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
+from p2pfl.errors import ProgramError
 from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.learning.task.modules import late_imports
+from p2pfl.scenario.engine.alone import with_runs_alone
 from p2pfl.scenario.engine.director import Director
 from p2pfl.scenario.engine.injectors import fault
 from p2pfl.scenario.engine.run import Run, Show, expected_s
@@ -35,23 +38,50 @@ def play(
         scenario: the experiment.
         show: progress callback.
         engine: the simulator, or real node processes on this device.
-        folder: for the state directories and logs of real nodes; `run` if None.
+        folder: for the state directories and logs of real nodes; `run` if None. Simulated
+            programs print into files there, if it is given.
         events: file for the simulator's event log; None writes none.
 
     Raises:
         ConfigError: the task or a file cannot be used, or the engine cannot play all of it.
         NetworkError: real nodes did not find each other.
+        ProgramError: the program raised.
     """
     from p2pfl.scenario.sim_engine.baseline import with_baselines  # the stages import this module
 
     run_code(scenario.code)
+    if engine != "virtual":
+        require_posix("a run with real processes")
+        folder = folder or Path("run")
+
+    def run_alone(only: Scenario, name: str) -> Trace:
+        try:
+            return _run(only, engine, folder and folder / "alone" / name, is_alone=True)
+        except ProgramError as error:
+            raise ProgramError(f"in its run for measure.alone, {error}") from error.__cause__
+
+    trace = _run(scenario, engine, folder, show, events)
+    if scenario.measure.alone and trace.may_end:
+        trace = with_runs_alone(trace, run_alone)
+    return with_baselines(trace)
+
+
+def _run(
+    scenario: Scenario,
+    engine: str,
+    folder: Path | None,
+    show: Show | None = None,
+    events: Path | None = None,
+    *,
+    is_alone: bool = False,
+) -> Trace:
     if engine == "virtual":
         from p2pfl.scenario.sim_engine.stage_sim import simulate
 
-        trace = simulate(scenario, show, events=events, folder=folder)
-    else:
-        from p2pfl.scenario.process_engine.stage import run_processes
+        return simulate(scenario, show, events=events, folder=folder, is_alone=is_alone)
+    from p2pfl.scenario.process_engine.programs import ProgramProcesses
+    from p2pfl.scenario.process_engine.stage import run_processes
 
-        require_posix("a run with real processes")
-        trace = asyncio.run(run_processes(scenario, folder or Path("run"), show))
-    return with_baselines(trace)
+    assert folder is not None
+    stage = partial(ProgramProcesses, is_alone=is_alone) if scenario.program else None
+    return asyncio.run(run_processes(scenario, folder, show, stage))

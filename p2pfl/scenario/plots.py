@@ -119,7 +119,8 @@ def _accuracy(trace: Trace, columns: dict[str, Floats], axes: Axes) -> None:
     for name, curve in baseline_curves(trace).items():
         key, colour, style = _BASELINES[name]
         draw(name, key, curve, color=colour, ls=style, lw=1.3, zorder=2.2)
-    axes.set(ylim=(0, 1.02), ylabel="accuracy on the\ncommon test set")
+    where = "that the\nprogram reports" if trace.scenario.program else "on the\ncommon test set"
+    axes.set(ylim=(0, 1.02), ylabel=f"accuracy {where}")
     axes.legend(loc="lower right", edgecolor="none", fontsize=9)
 
 

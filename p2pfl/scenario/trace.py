@@ -21,6 +21,8 @@ from p2pfl.sim.host import Presence
 __all__ = ["STALENESS_EDGES", "Floats", "Mark", "NodeProgress", "Presence", "Progress", "Trace"]
 
 Floats: TypeAlias = NDArray[np.float64]
+Scores: TypeAlias = Mapping[str, float]
+"""One node's "accuracy", "loss", "metrics.NAME", and "seconds" to its end, as far as known."""
 
 STALENESS_EDGES = (0.0, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0, 100.0)
 """In cycles; the last bin of `Trace.staleness` holds all that is above the last edge."""
@@ -82,11 +84,13 @@ class Trace:
         events, event_hash: how many events the run had and their hash; None with processes.
         byzantine: indices of the byzantine nodes, which count in no figure but `deaths`.
         alone: mean accuracy of the local-only baseline; NaN unless `measure.alone` is set.
+        scores_alone: those of each node in it, by name.
         baselines: (T,) accuracy of "pooled" and "fedavg", if `measure` asks for them.
         baseline_losses: (T,) their test loss, and the final one of "alone" at every sample.
         node_steps: local steps taken by each node.
         final_accuracy, latest_accuracy, records_read, epsilon: as in `spec.Expect`; None where they
             do not apply.
+        may_end: the nodes run a program, or a task with epochs.
         ended_s: when each node's program returned, or its epochs ended, by name. From then on it
             is down, and keeps its last score.
         results: what those programs returned; in the simulator only.
@@ -135,6 +139,8 @@ class Trace:
     models: Mapping[str, State] = field(default_factory=dict)
     records_read: int | None = None
     epsilon: float | None = None
+    may_end: bool = False
+    scores_alone: Mapping[str, Scores] = field(default_factory=dict)
     ended_s: Mapping[str, float] = field(default_factory=dict)
     results: Mapping[str, Any] = field(default_factory=dict)
 

@@ -7,11 +7,15 @@ from functools import partial
 
 import numpy as np
 import pytest
+from rich.console import Console
 
 import p2pfl
 from p2pfl.errors import CodeError, ConfigError, ProgramError
 from p2pfl.scenario.checks import figures, passed
 from p2pfl.scenario.load import load
+from p2pfl.scenario.output.progress import print_result
+from p2pfl.scenario.output.report import recording
+from p2pfl.scenario.output.tables import summary
 from p2pfl.scenario.play import play
 from p2pfl.testing import Swarm, swarm  # noqa: F401 (the fixture)
 
@@ -169,6 +173,7 @@ def test_a_seed_gives_the_same_figures_with_shuffling_and_dropout(options):
     assert first.loss == again.loss != other.loss
     assert first.trace.event_hash == again.trace.event_hash
     assert first.consensus_distance == 0 or not options
+    assert ended(train, measure={"alone": True}).trace.scores_alone["n2"]["seconds"] < 10
 
 
 def test_an_exception_fails_the_run_with_its_traceback_and_node():
@@ -228,3 +233,20 @@ def test_a_scenario_runs_its_file_once_for_each_node_with_its_arguments(tmp_path
     assert trace.seconds < 2
     assert (figures(trace)["metrics.inverse"], figures(trace)["metrics.calls"]) == (4, 1)
     assert (tmp_path / "n2.log").read_text().startswith("I am 1\n")
+
+
+def test_each_program_is_compared_with_itself_alone_in_score_and_time(capsys):
+    trace = ended(
+        compute=EXACT | {"distribution": "factors", "factors": [1, 2]},
+        faults={"events": [{"at": 1.5, "until": 2.5, "pause": "n2"}]},
+        measure={"alone": True},
+    ).trace
+    scores = summary(trace, "")["scores"]["n2"]
+    assert scores["alone"] == pytest.approx({"accuracy": 0.5, "seconds": 2}, rel=0.1)
+    assert scores["swarm"] == pytest.approx({"accuracy": 1, "seconds": 3}, rel=0.1)
+    assert figures(trace)["alone_accuracy"] == 0.5
+    print_result(trace, Console(width=80), [], "")
+    printed = " ".join(capsys.readouterr().out.split())
+    assert "better in the swarm than alone for 2 of 2 nodes" in printed
+    assert "n2 0.500 1.000 +0.500 2." in printed
+    assert recording(trace, "")["gains"]["rows"][1]["places"] == [0.5, 1]

@@ -1,6 +1,6 @@
 // Plays back the run embedded in a report; each sample is shown like a live view.
 
-import { byId, setFacts, setText } from "./dom.js";
+import { byId, el, setFacts, setText, svg } from "./dom.js";
 
 const LENGTH_MS = 20000; // of the whole run, when played
 const FRAMES = 200; // maximum number of frames in a playback
@@ -10,6 +10,25 @@ const UP = "1";
 
 // nodes are sorted by their ids
 const idOf = (place) => String(place).padStart(6, "0");
+
+// Each node's score alone, as a ring, and in the swarm, as a dot.
+function showGains({ verdict, head, axis, rows }) {
+  const row = ({ cells, places }) => {
+    const [x1, x2] = places.map((place) => place !== null && `${2 + 96 * place}%`);
+    const marks = [
+      x1 && x2 && svg("line", { x1, x2, y1: 9, y2: 9 }),
+      x1 && svg("circle", { cx: x1, cy: 9, r: 6, class: "by-itself" }),
+      x2 && svg("circle", { cx: x2, cy: 9, r: 4 }),
+    ];
+    const picture = svg("svg", { "aria-hidden": true }, ...marks.filter(Boolean));
+    return el("tr", {}, ...[...cells, picture].map((cell) => el("td", {}, cell)));
+  };
+  const titles = [...head, `○ alone and ● in the swarm, ${axis}`].map((text) => el("th", {}, text));
+  const table = el("table", {}, el("thead", {}, el("tr", {}, ...titles)), el("tbody", {}, ...rows.map(row)));
+  const wide = el("div", { class: "wide", tabindex: 0, role: "region", "aria-label": "Table of scores" }, table);
+  byId("gains").append(el("h2", {}, "Does the swarm help each node?"), el("p", { class: "soft" }, verdict), wide);
+  byId("gains").hidden = false;
+}
 
 export class Playback {
   // `draw` is called whenever another moment is to be shown.
@@ -31,6 +50,7 @@ export class Playback {
     document.documentElement.dataset.state = run.texts.state;
     for (const [id, text] of Object.entries(run.texts)) setText(byId(id), text);
     for (const [id, facts] of Object.entries(run.facts)) setFacts(byId(id), facts);
+    if (run.gains) showGains(run.gains);
     this.show(times.length - 1);
   }
 

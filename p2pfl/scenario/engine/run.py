@@ -78,7 +78,7 @@ class Run:
 
     async def play(self) -> None:
         """Start the nodes and sample the swarm until the duration is over or they have ended."""
-        if self._scenario.may_end:
+        if self._stage.may_end:
             await self._play_to_end()
         else:
             await self._play_for_duration()
@@ -190,6 +190,7 @@ class Run:
             done=dict(self.director.done),
             byzantine=scenario.byzantine,
             ended_s=ByName({scenario.names[at]: s for at, s in sorted(self._stage.ended.items())}),
+            may_end=self._stage.may_end,
             **facts,
         )
         return replace(trace, notes=(*trace.notes, *caveats_of_run(trace)))

@@ -23,12 +23,14 @@ class Stage(Protocol):
         sample_s: the shortest useful interval between samples.
         refresh_s: the interval at which progress is refreshed between samples.
         page: URL of the swarm's dashboard, if it has one.
-        ended: when each node that has come to its own end did so; see `Scenario.may_end`.
+        may_end: the nodes have an end of their own, that of a program or of epochs.
+        ended: when each node that has come to it did so.
     """
 
     sample_s: float = 0.0
     refresh_s: float = math.inf
     page: str = ""
+    may_end: bool = False
     ended: dict[int, float]
 
     # --- nodes ------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from p2pfl.scenario.checks import check_expectations, passed
+from p2pfl.scenario.output.gains import gains
 from p2pfl.scenario.output.wording import (
     bound_text,
     figure_text,
@@ -37,12 +38,18 @@ from p2pfl.support.units import count_text
 _BARS = "▁▂▃▄▅▆▇█"
 _CURVE = 32
 _MESSAGES = 4
-_STYLES = {"training": "green", "alone": "green", "killed": "bold red", "died": "bold red"}
+_STYLES = {
+    "training": "green",
+    "alone": "green",
+    "ended": "green",
+    "killed": "bold red",
+    "died": "bold red",
+}
 _STYLES |= {"frozen": "bold red", "starting": "yellow", "waiting": "dim", "away": "dim"}
 _REDRAW_S, _LINE_EVERY_S = 0.2, 2.0
 _COST_SHARE = 0.01
 """Maximum share of the run's time spent on drawing."""
-_NOTES, _DEATHS = 5, 3
+_NOTES, _DEATHS, _GAINS = 5, 3, 16
 _VERDICT = ("bound", "measured", "")
 
 
@@ -281,6 +288,12 @@ def print_result(trace: Trace, console: Console, files: list[Path], again: str) 
             table.add_row(title(one.name), bound, value, mark)
         console.print(table)
         console.print()
+    if compared := gains(trace, _GAINS):
+        first, *others = map(Text, compared.head)
+        table = _table(Column(first), *(Column(head, justify="right") for head in others))
+        for row in compared.rows:
+            table.add_row(*row.cells)
+        console.print(Text(compared.verdict), table, "")
     for name, exit_report in list(trace.deaths.items())[:_DEATHS]:
         console.print(Text(f"{name} exited unexpectedly", "bold red"))
         lines = exit_report.splitlines()[-12:]

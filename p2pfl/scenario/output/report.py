@@ -25,6 +25,7 @@ import tomli_w
 import p2pfl
 from p2pfl.dashboard.view import FIELDS, FORMAT
 from p2pfl.scenario.checks import check_expectations
+from p2pfl.scenario.output.gains import gains
 from p2pfl.scenario.output.tables import series, summary
 from p2pfl.scenario.output.wording import (
     UNKNOWN,
@@ -44,6 +45,7 @@ CELLS = 60_000
 """Maximum samples times nodes, which keeps a report of thousands of nodes to a few megabytes."""
 PRESENCE = ("not there yet", "up", "paused", "down")
 """Labels of the values of `Presence`."""
+_GAINS = 32
 _RATE_SHARE = 0.1
 """The traffic curve is a moving average over this share of the run."""
 _REFERENCES = {
@@ -121,7 +123,8 @@ def recording(trace: Trace, command: str) -> dict[str, Any]:
         "bytes_out": trace.sent,
     }
     result = summary(trace, command)
-    whole = scenario.model_dump(mode="json", by_alias=True, exclude_none=True)
+    idle = {"task" if scenario.program else "arguments"}
+    whole = scenario.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=idle)
     return {
         "view": {
             "format": FORMAT,
@@ -148,6 +151,7 @@ def recording(trace: Trace, command: str) -> dict[str, Any]:
         },
         "links": [links[at] for at in _evenly(len(links), LINKS)],
         **_curves(trace),
+        "gains": _gains(trace),
         "marks": [
             {"id": at, "at": float(f"{mark.at:.4g}"), "until": mark.until, "detail": mark.text}
             for at, mark in enumerate(trace.marks[:MARKS])
@@ -155,7 +159,9 @@ def recording(trace: Trace, command: str) -> dict[str, Any]:
         "texts": {
             "state": "passed" if result.pop("ok") else "failed",
             "about": scenario.description,
-            "averaged": "Accuracies and distances are means over the last "
+            "averaged": "Accuracies and distances are those with which the nodes ended."
+            if trace.has_ended
+            else "Accuracies and distances are means over the last "
             f"{scenario.measure.last_share:.0%} of the run.",
             "command": result.pop("command"),
             "config": _toml(result["config"], scenario),
@@ -185,6 +191,25 @@ def _curves(trace: Trace) -> dict[str, Any]:
             for name, curve in baseline_curves(trace).items()
         },
         "rates": [_rounded(row, 5) for row in rates[1:]],
+    }
+
+
+def _gains(trace: Trace) -> dict[str, Any] | None:
+    """The table of scores alone and in the swarm, with their places from 0 to 1 on one axis."""
+    compared = gains(trace, _GAINS)
+    if compared is None:
+        return None
+    scores = np.array([(row.alone, row.together) for row in compared.rows])
+    known = scores[np.isfinite(scores)]
+    low, high = known.min(initial=0.0), known.max(initial=0.0)
+    return {
+        "verdict": compared.verdict,
+        "head": compared.head,
+        "axis": f"from {low:.3g} to {high:.3g}",
+        "rows": [
+            {"cells": row.cells, "places": _rounded((pair - low) / (high - low or 1), 3)}
+            for row, pair in zip(compared.rows, scores, strict=True)
+        ],
     }
 
 
@@ -221,7 +246,8 @@ def _checks(trace: Trace) -> list[Sequence[str]]:
         if (name := title(key)) in others
     ]
     if not baseline_curves(trace) and np.isfinite(trace.accuracy).any():
-        references.append(("to compare with", UNKNOWN, "add --set measure.pooled=true"))
+        key = "alone" if trace.scenario.program else "pooled"
+        references.append(("to compare with", UNKNOWN, f"add --set measure.{key}=true"))
     return [*expected, *references, *others.items()]
 
 

@@ -35,6 +35,7 @@ from p2pfl.scenario.checks import (
     worst_tenth,
 )
 from p2pfl.scenario.load import dump
+from p2pfl.scenario.output.gains import both_scores
 from p2pfl.scenario.replay import versions
 from p2pfl.scenario.trace import STALENESS_EDGES, Floats, Presence, Trace
 
@@ -138,6 +139,7 @@ def summary(trace: Trace, command: str) -> dict[str, Any]:
             {"at": mark.at, "until": mark.until, "kind": mark.kind, "text": mark.text}
             for mark in trace.marks
         ],
+        **_by_node(trace),
         "deaths": dict(trace.deaths),
         "unready": list(trace.unready),
         "notes": list(trace.notes),
@@ -150,6 +152,19 @@ def summary(trace: Trace, command: str) -> dict[str, Any]:
         "cores": os.cpu_count(),
         "config": dump(scenario),
     }
+
+
+def _by_node(trace: Trace) -> dict[str, Any]:
+    """The entries that only a run with an end, or with `measure.alone`, has."""
+    scores = {
+        name: {
+            side: {key: json_number(value) for key, value in one.items()}
+            for side, one in zip(("alone", "swarm"), pair, strict=True)
+        }
+        for name, pair in both_scores(trace).items()
+    }
+    found = {"ended_s": dict(trace.ended_s), "scores": scores}
+    return {key: value for key, value in found.items() if value}
 
 
 def json_number(value: float | None) -> float | str | None:

@@ -15,7 +15,7 @@ from p2pfl.learning.data.data import labels
 from p2pfl.learning.task import BUILT_IN, find_task, read_data
 from p2pfl.node.config_checks import unused_by
 from p2pfl.scenario.engine.churn import initially_absent
-from p2pfl.scenario.load import common_config, topology_rule
+from p2pfl.scenario.load import common_config, node_settings, topology_rule
 from p2pfl.scenario.process_engine.faulty_transport import HOST
 from p2pfl.scenario.sim_engine.learners import NO_CLASSES, Learners
 from p2pfl.scenario.spec import FAULTS, MODELLED, Scenario
@@ -81,7 +81,7 @@ def as_simulated(scenario: Scenario) -> tuple[Scenario, list[str]]:
         TaskError: the task cannot be used.
     """
     spec, notes = scenario.task, list[str]()
-    if not scenario.node.train.is_auto("share_moments"):
+    if scenario.program is None and not scenario.node.train.is_auto("share_moments"):
         with closing(Learners(scenario)) as learners:
             notes += unused_by(learners.create(0, 0), scenario.node)
     if spec.has_usual_partition and not (spec.has_tables or spec.name in BUILT_IN):
@@ -111,6 +111,12 @@ def needs_network(scenario: Scenario) -> bool:
     )
 
 
+def program_settings(scenario: Scenario, index: int) -> dict[str, Any]:
+    """Return the keys of one node that do not concern a task."""
+    seed = np.random.SeedSequence([scenario.seed, index]).generate_state(1)[0]
+    return {"bind": HOST, "interfaces": [HOST], "seed": int(seed), **node_settings(scenario)}
+
+
 def node_config(scenario: Scenario, index: int, step_s: float) -> dict[str, Any]:
     """Return the configuration of one node: the keys that the scenario sets, and its own.
 
@@ -118,9 +124,7 @@ def node_config(scenario: Scenario, index: int, step_s: float) -> dict[str, Any]
         step_s: the duration of its local steps.
     """
     node, task = common_config(scenario), scenario.task
-    values: dict[str, Any] = node.model_dump(
-        mode="json", exclude_unset=True, exclude_none=True, exclude={"swarm", "name"}
-    )
+    values = program_settings(scenario, index)
     if "evaluate_every_s" not in node.train.model_fields_set:
         # evaluate as often as the swarm is sampled
         seconds = scenario.duration.seconds or 0.0
@@ -129,15 +133,11 @@ def node_config(scenario: Scenario, index: int, step_s: float) -> dict[str, Any]
         )
         values["train"] = {**values.get("train", {}), "evaluate_every_s": every_s}
     own = {"learning_rate": task.learning_rate, "batch_size": task.batch_size}
-    seed = np.random.SeedSequence([scenario.seed, index]).generate_state(1)[0]
     return {
         **{key: value for key, value in own.items() if value is not None},
-        "bind": HOST,
-        "interfaces": [HOST],
         "shard": f"{index + 1}/{scenario.nodes}",
         "partition": str(task.split()),
         "data_seed": scenario.seed,
-        "seed": int(seed),
         "step_s": step_s,
         **values,
     }

@@ -72,9 +72,13 @@ class Poller:
                         reply = await response.json()
                     # an address may be another program's by now
                     if (reply["name"], reply["swarm"]) == (node.name, self._swarm):
-                        reply["bytes_out"] -= self._pulled[reply["node"], reply["incarnation"]]
-                        node.update_status(time.monotonic(), reply)
+                        self.take_status(node, reply)
             await asyncio.sleep(STATUS_S)
+
+    def take_status(self, node: NodeProcess, status: dict[str, Any]) -> None:
+        """Store a node's status."""
+        status["bytes_out"] -= self._pulled[status["node"], status["incarnation"]]
+        node.update_status(time.monotonic(), status)
 
     async def poll_distance(self) -> None:
         """Periodically pull all models, if small enough, and compute the consensus distance."""

@@ -6,6 +6,7 @@
                           KILLED ── start ──► RUNNING        continues from its checkpoint
                             ·
                           STOPPED  shut down on request      DIED  exited unexpectedly
+                          ENDED    its program or its epochs are over
 
 This module sends signals and keeps the latest status; the stage makes all decisions.
 """
@@ -44,6 +45,7 @@ class Condition(StrEnum):
     KILLED = "killed"
     STOPPED = "stopped"
     DIED = "died"
+    ENDED = "ended"
 
 
 class NodeProcess:

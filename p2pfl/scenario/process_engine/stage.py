@@ -20,6 +20,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -29,7 +30,11 @@ import numpy as np
 import tomli_w
 
 from p2pfl.config import StopConfig
+from p2pfl.core.exchange.mixing import consensus_distance
+from p2pfl.core.parameters import Vector
 from p2pfl.errors import ConfigError, NetworkError
+from p2pfl.lan.storage.kept_models import choose_model
+from p2pfl.ports import Evaluation
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.churn import scenario_step_times
 from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, from_journals
@@ -72,13 +77,19 @@ PROGRAM = (sys.executable, "-P", "-m", "p2pfl", "-v")
 """The command line of p2pfl, without a subcommand."""
 
 
-async def run_processes(scenario: Scenario, folder: Path, show: Show | None = None) -> Trace:
+async def run_processes(
+    scenario: Scenario,
+    folder: Path,
+    show: Show | None = None,
+    make_stage: Callable[..., ProcessStage] | None = None,
+) -> Trace:
     """Run a scenario with real nodes; whatever happens, no process is left.
 
     Args:
         scenario: the experiment.
         folder: state directories, logs and configuration files of the nodes go there.
         show: progress callback.
+        make_stage: in place of `ProcessStage`.
 
     Raises:
         ConfigError: the scenario is unsupported, or a node failed to start; its log is quoted.
@@ -97,7 +108,8 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
             aiohttp.ClientSession(timeout=timeout) as session,
             asyncio.TaskGroup() as tasks,
         ):
-            stage = ProcessStage(played, folder, step_s, guard, tasks, session, program)
+            make_stage = make_stage or ProcessStage
+            stage = make_stage(played, folder, step_s, guard, tasks, session, program)
             run = Run(scenario, stage, step_s, show)
             try:
                 await run.play()
@@ -120,7 +132,7 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
         wall_s=time.monotonic() - began,
         deaths=stage.deaths,
         unready=unready,
-        models=final_models(node.state_dir for node in stage.nodes),
+        models=final_models((node.state_dir for node in stage.nodes), sealed=stage.may_end),
         latest_accuracy=known_mean(np.array(own, np.float64)),
         epsilon=max(node.status.get("epsilon_spent") or 0 for node in stage.nodes) or None,
         notes=(*notes, *stage.notes, *run.notes, *stage.device_notes(events)),
@@ -187,6 +199,7 @@ class ProcessStage(Stage):
         self.deaths: dict[str, str] = {}
         self.notes: list[str] = []
         self.ended = {}
+        self._final: dict[int, Vector] = {}  # the results of those that have ended
         self.sample_s = SAMPLE_S if scenario.duration.cycles is None else STATUS_S
         self._scenario = scenario
         self._tasks = tasks
@@ -259,9 +272,13 @@ class ProcessStage(Stage):
         """Whether it has a process that was not asked to end."""
         return self.nodes[index].is_alive
 
+    def is_busy(self, index: int) -> bool:
+        """Whether its process runs, or is about to be started."""
+        return self.is_up(index) or index in self._restarting
+
     def start(self, index: int, *, wiped: bool = False) -> bool:
         """Start a process for a node that has none, as soon as its earlier one has ended."""
-        if self.is_alive(index) or index in self._restarting:
+        if self.is_alive(index) or index in self._restarting or index in self.ended:
             return False
         if self.nodes[index].starts:
             self._restarting.add(index)
@@ -409,8 +426,7 @@ class ProcessStage(Stage):
             answering = [node for node in nodes if node.status]
             others = [_alive_peers(node.status) for node in answering]
             ready = sum(
-                found == len(nodes) - 1
-                and (node.status["cycles"] > 0 or node.status["state"] == "waiting")
+                found == len(nodes) - 1 and self._is_ready(node.status)
                 for node, found in zip(answering, others, strict=True)
             )
             if ready == len(nodes):
@@ -440,6 +456,9 @@ class ProcessStage(Stage):
                 self._network.conditions.latency_s = 0.0
             self._publish()
         announce(f"all {len(nodes)} nodes train and know each other")
+
+    def _is_ready(self, status: Mapping[str, Any]) -> bool:
+        return bool(status["cycles"] > 0 or status["state"] == "waiting")
 
     def starting(self) -> list[str]:
         """Nodes that an event started, until they have caught up or had the time to."""
@@ -493,6 +512,7 @@ class ProcessStage(Stage):
         """Build a sample from the latest statuses, after checking for exits and recoveries."""
         self._detect_changes()
         status = [fresh_status(node) for node in self.nodes]
+        scores = [self._score(index) for index in range(len(self.nodes))]
         started = np.where([node.starts > 0 for node in self.nodes], 1.0, np.nan)
         first = next((node for node in self.nodes if node.is_alive), None)
         is_there = first is not None and first.status_at > first.began
@@ -500,17 +520,30 @@ class ProcessStage(Stage):
         return Sample(
             times=self.now(),
             presence=np.array([self._presence(node) for node in self.nodes], np.int8),
-            accuracy=np.array([reply.get("accuracy") for reply in status], np.float64),
-            loss=np.array([reply.get("test_loss") for reply in status], np.float64),
-            metrics=by_name([reply.get("metrics", {}) for reply in status]),
+            accuracy=np.array([one and one.accuracy for one in scores], np.float64),
+            loss=np.array([one and one.loss for one in scores], np.float64),
+            metrics=by_name([one.metrics if one else {} for one in scores]),
             age=np.array([reply.get("age") for reply in status], np.float64),
             peers=np.array([_alive_peers(reply) if reply else np.nan for reply in status]),
             cycles=started * [node.cycles for node in self.nodes],
             sent=started * [node.sent for node in self.nodes],
             messages=np.full(len(status), np.nan),
-            distance=self._poller.distance(),
+            distance=self._distance(),
             pending=float(max((reply["unresolved"] for reply in status if reply), default=np.nan)),
         )
+
+    def _score(self, index: int) -> Evaluation | None:
+        status = fresh_status(self.nodes[index])
+        loss = np.nan if status.get("test_loss") is None else status["test_loss"]
+        return Evaluation(loss, status.get("accuracy"), 0, status.get("metrics", {}))
+
+    def _distance(self) -> float:
+        """That of the running nodes; once there are none, that of the results."""
+        results = list(self._final.values())
+        are_comparable = len(results) > 1 and len({one.size for one in results}) == 1
+        if are_comparable and not any(map(self.is_up, range(len(self.nodes)))):
+            return consensus_distance(np.stack(results))
+        return self._poller.distance()
 
     @staticmethod
     def _presence(node: NodeProcess) -> Presence:
@@ -524,18 +557,33 @@ class ProcessStage(Stage):
 
     def _detect_changes(self) -> None:
         """Detect nodes that have exited, come up or recovered."""
-        may_end = self._scenario.node.stop != StopConfig()
         for index, node in enumerate(self.nodes):
-            if self._has_begun.is_set() and node.has_died(time.monotonic()):
-                if may_end and node.exit_code == 0:
-                    self._announce(f"{node.name} reached its stop condition")
-                else:
-                    self.deaths[node.name] = node.exit_report()
-                    self._announce(f"{node.name} exited unexpectedly")
+            has_exited = self._has_begun.is_set() and node.has_died(time.monotonic())
+            if has_exited and not self._is_planned_exit(index):
+                self.deaths[node.name] = node.exit_report()
+                self._announce(f"{node.name} exited unexpectedly")
             if status := fresh_status(node):
                 node.up_since = node.up_since or time.monotonic()
                 if index in self._recovering and status["state"] == "training":
                     self._announce_recovery(index, status)
+
+    def _is_planned_exit(self, index: int) -> bool:
+        """Whether a node's exit is no fault; it is announced if so."""
+        node = self.nodes[index]
+        if self._scenario.node.stop == StopConfig() or node.exit_code != 0:
+            return False
+        self._announce(f"{node.name} reached its stop condition")
+        return True
+
+    def _on_end(self, index: int, seconds: float) -> None:
+        """Note that a node has come to its own end; its process may take a moment to exit."""
+        node = self.nodes[index]
+        self.ended[index] = seconds
+        node.condition = Condition.ENDED
+        node.mark_down(self._zero + seconds)
+        with suppress(ConfigError):  # it has kept no model
+            self._final[index] = choose_model(node.state_dir, None).saved.weights
+        self._announce(f"{node.name} has ended")
 
     def _announce_recovery(self, index: int, status: Mapping[str, Any]) -> None:
         """Announce a node's return once a new evaluation is close to the others'."""

@@ -28,11 +28,15 @@ def order_ids(state_dirs: Sequence[Path], swarm: str) -> None:
         draft.rename(path)
 
 
-def final_models(state_dirs: Iterable[Path]) -> ByName[State]:
-    """The model that each node was scored by, if it has saved one; a seal would be older."""
+def final_models(state_dirs: Iterable[Path], *, sealed: bool = False) -> ByName[State]:
+    """The model that each node was scored by, if it has saved one.
+
+    Args:
+        sealed: whether seals count; in a run without an end, they are older than that model.
+    """
     models = ByName[State]()
     for path in state_dirs:
         with suppress(ConfigError, StateError):
-            found = choose_model(path, list_models(path).choose(sealed=False).name)
+            found = choose_model(path, list_models(path).choose(sealed=sealed).name)
             models[path.name] = named_arrays(found.layout, found.saved.weights, found.saved.learner)
     return models

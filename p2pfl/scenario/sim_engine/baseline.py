@@ -16,10 +16,12 @@ import numpy as np
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
 from p2pfl.ports import Clock, Evaluation, Learner
+from p2pfl.scenario.engine.alone import with_scores_alone
 from p2pfl.scenario.load import common_config
 from p2pfl.scenario.sim_engine import central
 from p2pfl.scenario.sim_engine.learners import Learners
-from p2pfl.scenario.trace import Trace
+from p2pfl.scenario.spec.measures import METRIC
+from p2pfl.scenario.trace import Scores, Trace
 from p2pfl.sim.host import Batchable
 
 STEPS_MAX = 2000
@@ -38,7 +40,7 @@ def with_baselines(trace: Trace, clock: Clock = time.monotonic) -> Trace:
         TaskError: the task cannot be used.
     """
     measure = trace.scenario.measure
-    if measure.alone:
+    if measure.alone and not trace.may_end:  # else see `engine/alone.py`
         trace = with_baseline(trace)
     if measure.pooled or measure.fedavg:
         trace = _with_central(trace, clock)
@@ -117,38 +119,50 @@ def with_baseline(trace: Trace) -> Trace:
     with closing(Learners(scenario)) as learners:
         training = [at for at in range(scenario.nodes) if at not in scenario.without_data]
         honest = [index for index in training if index not in scenario.byzantine]
-        steps, found = train_alone(
-            [learners.create(index, 0) for index in honest],
-            min(trace.steps // len(training), STEPS_MAX),
-        )
-    accuracy, loss = central.mean_scores(found)
-    if math.isnan(accuracy) and math.isnan(loss):
+        taken = trace.node_steps or [trace.steps // len(training)] * scenario.nodes
+        steps = [min(taken[index], STEPS_MAX) for index in honest]
+        _, found = train_alone([learners.create(index, 0) for index in honest], steps)
+    names = scenario.names
+    scores = {names[index]: _scores(one) for index, one in zip(honest, found, strict=False)}
+    if not any(scores.values()):
         return replace(trace, notes=(*trace.notes, "accuracy alone could not be measured"))
-    note = f"alone: each node learnt from its own data for {steps:,} steps, same test set"
-    losses = {**trace.baseline_losses, "alone": np.full(len(trace.times), loss)}
-    return replace(trace, alone=accuracy, baseline_losses=losses, notes=(*trace.notes, note))
+    count = " to ".join(f"{one:,}" for one in sorted({min(steps), max(steps)}))
+    note = f"alone: each node learnt from its own data for {count} steps, same test set"
+    if max(taken) > STEPS_MAX:
+        note += f"; in the swarm it took up to {max(taken):,}"
+    return with_scores_alone(trace, scores, note)
 
 
-def train_alone(learners: Sequence[Learner], steps: int) -> tuple[int, list[Evaluation]]:
-    """Train each learner separately; return the steps taken and each one's scores.
+def _scores(found: Evaluation) -> Scores:
+    scores = {"accuracy": found.accuracy, "loss": found.loss}
+    scores |= {METRIC + name: value for name, value in found.metrics.items()}
+    return {name: one for name, one in scores.items() if one is not None and not math.isnan(one)}
+
+
+def train_alone(
+    learners: Sequence[Learner], steps: int | Sequence[int]
+) -> tuple[int, list[Evaluation]]:
+    """Train each learner separately; return the most steps taken and each one's scores.
 
     Args:
-        learners: they advance in lockstep, so that all take the same number of steps.
-        steps: per learner.
+        learners: they advance together, so that their steps can be batched.
+        steps: of all learners, or of each.
 
     Returns:
         No scores if a learner failed.
     """
     weights, done = [learner.initial() for learner in learners], 0
+    wanted = [steps] * len(learners) if isinstance(steps, int) else steps
     try:
-        while done < steps:
-            block = min(_BLOCK, steps - done)
-            for learner, own in zip(learners, weights, strict=True):
-                if isinstance(learner, Batchable):
-                    learner.begin(own, block, None)
-            for index, learner in enumerate(learners):
-                weights[index] = weights[index] + learner.step(weights[index], block, None).delta
-            done += block
+        while blocks := {
+            at: min(_BLOCK, own - done) for at, own in enumerate(wanted) if own > done
+        }:
+            for at, block in blocks.items():
+                if isinstance(learner := learners[at], Batchable):
+                    learner.begin(weights[at], block, None)
+            for at, block in blocks.items():
+                weights[at] = weights[at] + learners[at].step(weights[at], block, None).delta
+            done += max(blocks.values())
         return done, [learner.evaluate(own) for learner, own in zip(learners, weights, strict=True)]
     except LearnerError:
         return done, []

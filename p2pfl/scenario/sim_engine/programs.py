@@ -60,6 +60,8 @@ class ProgramStage(HostStage):
         is_alone: see `Runtime`.
     """
 
+    may_end = True
+
     def __init__(
         self,
         scenario: Scenario,
