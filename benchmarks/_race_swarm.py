@@ -34,10 +34,10 @@ class _NoRecorder:
 
 def run(course: Course, config: NodeConfig) -> dict[str, list[Sample]]:
     """Return a curve for each of `VIEWS`."""
-    return play(course, world_of(course, config), VIEWS)
+    return play(course, world_of(course, config, is_stepwise=True), VIEWS)
 
 
-def world_of(course: Course, config: NodeConfig) -> World:
+def world_of(course: Course, config: NodeConfig, **options: bool) -> World:
     devices = course.devices
     for device in devices:  # no runner spends time on the test data, or chooses a model by them
         device.learner.evaluation_steps = None
@@ -50,6 +50,7 @@ def world_of(course: Course, config: NodeConfig) -> World:
         jitter=JITTER,
         conditions=Conditions(latency_s=course.fleet.latency_s),
         recorder=_NoRecorder(),
+        **options,
     )
 
 

@@ -1,6 +1,7 @@
 """Emulates a slower device: K local steps last at least K x `step_s` seconds.
 
-Results are unchanged, and evaluation is not slowed down.
+A learner with cues waits after each step, so that calls and flows reach it within a cycle as they
+would on that device. Evaluation is not slowed down.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from p2pfl.core.cycle.cues import Cues
 from p2pfl.core.parameters import Vector
 from p2pfl.ports import Clock, Learner, Update, Wrapper
 
@@ -34,12 +36,24 @@ class SlowDevice(Wrapper):
     ) -> None:
         super().__init__(inner)
         self._step_s, self._clock, self._wait = step_s, clock, wait
+        self._began, self._steps = 0.0, 0
+        if self.cues is not None:
+            self.cues.between_steps = lambda: self._wait_for(self._steps + 1)
+
+    @property
+    def cues(self) -> Cues | None:
+        """Those of the inner learner, which gets the very weights that they move."""
+        return getattr(self._inner, "cues", None)
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
         """Run the inner learner's steps, then wait until `steps` x `step_s` have passed."""
-        began = self._clock()
+        self._began, self._steps = self._clock(), 0
         update: Update = self._inner.step(weights, steps, momentum)
-        left = update.steps * self._step_s - (self._clock() - began)
+        self._wait_for(update.steps)
+        return update
+
+    def _wait_for(self, steps: int) -> None:
+        self._steps = steps
+        left = steps * self._step_s - (self._clock() - self._began)
         if left > 0:
             self._wait(left)
-        return update

@@ -86,6 +86,8 @@ class GossipLoop:
         if self._thread.is_running:
             self.put_back()
             self._advance(1, loss)
+        else:
+            self._on_steps(1)
 
     def take_arrays(self, arrays: Any, steps: int, loss: Any) -> bool:
         """Take the place of `step` for a program that passes arrays; see `Swarm.mix`.
@@ -98,6 +100,7 @@ class GossipLoop:
         is_unseen, self._has_unseen_weights = self._has_unseen_weights, False
         if self._is_closed or not self._thread.is_running:
             self._weights.take(arrays)
+            self._on_steps(steps)
             return False
         if not is_unseen:
             self._weights.take(arrays)

@@ -387,6 +387,8 @@ class Swarm:
             with self._checked(is_step=True) as loop:
                 loop.step(loss)
             self._after_steps(1)
+        else:
+            self._runtime.on_steps(1)
 
     def private_backward(self) -> bool:
         """Wait until a private step is due and set the model's gradients; False once all is spent.

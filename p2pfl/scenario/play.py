@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -79,9 +81,17 @@ def _run(
         from p2pfl.scenario.sim_engine.stage_sim import simulate
 
         return simulate(scenario, show, events=events, folder=folder, is_alone=is_alone)
+    from p2pfl.scenario.process_engine.config import has_epochs
+    from p2pfl.scenario.process_engine.epochs import EpochProcesses
     from p2pfl.scenario.process_engine.programs import ProgramProcesses
-    from p2pfl.scenario.process_engine.stage import run_processes
+    from p2pfl.scenario.process_engine.stage import ProcessStage, run_processes
 
     assert folder is not None
-    stage = partial(ProgramProcesses, is_alone=is_alone) if scenario.program else None
-    return asyncio.run(run_processes(scenario, folder, show, stage))
+    notes: list[str] = []
+    stage: Callable[..., ProcessStage] = ProcessStage
+    if scenario.program is not None:
+        stage = partial(ProgramProcesses, is_alone=is_alone)
+    elif has_epochs(scenario, notes):
+        stage = EpochProcesses
+    trace = asyncio.run(run_processes(scenario, folder, show, stage))
+    return replace(trace, notes=(*notes, *trace.notes))

@@ -91,6 +91,7 @@ class Trace:
         final_accuracy, latest_accuracy, records_read, epsilon: as in `spec.Expect`; None where they
             do not apply.
         may_end: the nodes run a program, or a task with epochs.
+        has_ended: they have ended the run, and not its duration.
         ended_s: when each node's program returned, or its epochs ended, by name. From then on it
             is down, and keeps its last score.
         results: what those programs returned; in the simulator only.
@@ -140,14 +141,10 @@ class Trace:
     records_read: int | None = None
     epsilon: float | None = None
     may_end: bool = False
+    has_ended: bool = False
     scores_alone: Mapping[str, Scores] = field(default_factory=dict)
     ended_s: Mapping[str, float] = field(default_factory=dict)
     results: Mapping[str, Any] = field(default_factory=dict)
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether the nodes have ended the run, and not its duration."""
-        return bool(self.ended_s) and not (self.presence[-1] == Presence.UP).any()
 
     @property
     def names(self) -> tuple[str, ...]:

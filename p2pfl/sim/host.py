@@ -12,16 +12,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast, runtime_checkable
 
 import numpy as np
 
 from p2pfl.core.events import Event
 from p2pfl.core.parameters import Vector
 from p2pfl.node import Node
-from p2pfl.ports import Executor, Learner, Wrapper
+from p2pfl.ports import Executor, Learner, Update, Wrapper
 from p2pfl.sim.disk import Disk
 from p2pfl.sim.loop import HostContext
+from p2pfl.sim.stepwise import take_steps
 
 if TYPE_CHECKING:
     from p2pfl.sim.network import MemoryTransport
@@ -89,12 +90,24 @@ class Device:
         batchable, steps = self._batchable, 0
         if args and args[0] is self._learner:
             _, weights, steps, momentum = args
+            if getattr(self._learner, "cues", None) is not None:
+                return cast(T, await self._stepwise(function, weights, steps, momentum))
             if batchable is not None:
                 batchable.begin(weights, steps, momentum)
         elif function == self._learner.evaluate:
             steps = EVALUATION_STEPS
         await asyncio.sleep(self.seconds(steps))
         return function(*args)
+
+    async def _stepwise(
+        self, job: Callable[..., Any], weights: Vector, steps: int, momentum: Vector | None
+    ) -> tuple[Update, float]:
+        """Run the trainer's job, which returns an update and its wait for a processor."""
+
+        def step(start: Vector, count: int) -> Update:
+            return cast(Update, job(self._learner, start, count, momentum)[0])
+
+        return await take_steps(step, self._learner, weights, steps, self.seconds(1)), 0.0
 
     def seconds(self, steps: int) -> float:
         """Draw the duration of a job of so many local steps."""
@@ -105,7 +118,7 @@ class Device:
 
 
 def without_cues(learner: Learner) -> None:
-    """A `Device` takes a cycle's steps in one instant, so nothing can happen between them."""
+    """Have a `Device` take a cycle's steps in one instant, so that nothing happens between them."""
     while isinstance(learner, Wrapper):
         learner = learner._inner
     if getattr(learner, "cues", None) is not None:

@@ -90,12 +90,14 @@ class World:
         signs: every node signs its snapshots and checks those of others.
         is_lean: nodes keep no models besides their checkpoints, and gossip no documents.
         has_ordered_ids: the nodes' ids sort as `names` are listed.
+        is_stepwise: learners keep their cues, as on devices; see `stepwise.py`.
 
     Raises:
         ConfigError: `config` names an unknown rule, or its window is too small for the rule.
 
     Attributes:
         deaths: host name -> error, for nodes that ended unexpectedly.
+        on_finished: is told of each host whose node has stopped by itself, without an error.
         wrap_transport: optionally wraps the transport of each new process; see `byzantine.py`.
     """
 
@@ -113,6 +115,7 @@ class World:
         signs: bool = False,
         is_lean: bool = False,
         has_ordered_ids: bool = False,
+        is_stepwise: bool = False,
     ) -> None:
         check_config(config)
         self.seed = seed
@@ -125,6 +128,9 @@ class World:
         self.wrap_transport: Callable[[Host, MemoryTransport], Transport] | None = None
         self._signs = signs
         self._is_lean = is_lean
+        self._is_stepwise = is_stepwise
+        self._may_seal = config.seal
+        self.on_finished: Callable[[Host], None] = lambda host: None
         self._has_ordered_ids = has_ordered_ids
         self._config = config
         if "status" not in config.model_fields_set:
@@ -239,7 +245,9 @@ class World:
         config = (program.config or self._config).model_copy(update={"name": host.name})
         if not learner.has_data:
             config = config.model_copy(update={"privacy": PrivacyConfig()})
-        if program.learner_executor is None:
+        if learner.plan is not None and program.config is None:  # its epochs end with a seal
+            config = config.model_copy(update={"seal": self._may_seal})
+        if program.learner_executor is None and not self._is_stepwise:
             without_cues(learner)
         device_rng = self.rng("device", host.place, host.starts)
         device = process.device = Device(
@@ -383,6 +391,8 @@ class World:
     async def _run_process(self, host: Host, process: Process, running: Awaitable[str]) -> None:
         try:
             reason = await running
+            if host.process is process:
+                self.on_finished(host)
         except asyncio.CancelledError:
             reason = "cancelled"
         except (P2pflError, ExceptionGroup, ValueError, ArithmeticError, LookupError) as error:

@@ -8,6 +8,7 @@ import pytest
 from p2pfl.errors import LearnerError
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.slow_device import SlowDevice
+from p2pfl.learning.task import build_learner, find_task
 
 START = np.zeros(3, np.float32)
 INNER = Quadratic(START + 1, START, 0.1)
@@ -31,3 +32,18 @@ def test_a_failed_step_raises_without_waiting() -> None:
     with pytest.raises(LearnerError, match="nan"):
         SlowDevice(INNER, 9.0, wait=waited.append).step(START + np.float32(np.nan), 4, None)
     assert waited == []
+
+
+def test_a_call_ends_the_cycle_of_a_slow_torch_learner_after_its_present_step() -> None:
+    pytest.importorskip("torch")
+    waited = list[float]()
+
+    def wait(seconds: float) -> None:
+        waited.append(seconds)
+        slow.cues.is_called = len(waited) >= 3
+
+    inner = build_learner(find_task("digits"), swarm="slow", seed=0)
+    slow = SlowDevice(inner, 0.25, lambda: sum(waited), wait)
+    slow.cues.follow = lambda at: START
+    assert slow.step(slow.initial(), 8, None).steps == 3
+    assert waited == [0.25] * 3

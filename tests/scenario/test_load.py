@@ -220,7 +220,7 @@ EVERYTHING = {
 
 @pytest.mark.parametrize("name", [*(path.stem for path in Path("scenarios").glob("*.toml")), ""])
 def test_a_scenario_round_trips_through_json(name: str) -> None:
-    scenario = load(name) if name else Scenario.model_validate(EVERYTHING)
+    scenario = load(name, allow_code=True) if name else Scenario.model_validate(EVERYTHING)
     again = from_mapping(json.loads(json.dumps(dump(scenario))), Scenario)
     assert again == scenario
     assert dump(again) == dump(scenario)

@@ -250,3 +250,7 @@ def test_each_program_is_compared_with_itself_alone_in_score_and_time(capsys):
     assert "better in the swarm than alone for 2 of 2 nodes" in printed
     assert "n2 0.500 1.000 +0.500 2." in printed
     assert recording(trace, "")["gains"]["rows"][1]["places"] == [0.5, 1]
+
+
+def test_a_loop_that_goes_on_after_its_node_has_stopped_still_takes_time():
+    assert ended(node={"stop": {"cycles": 1}}).ended_s["n1"] >= 1

@@ -54,7 +54,7 @@ def in_tiers(names):
 
 def holds(name: str, *changes: str, samples: int | None = 30) -> None:
     sampling = [f"measure.samples={samples}"] if samples else []
-    trace = simulate(load(name, [*changes, *sampling, "measure.pooled=false"]))
+    trace = simulate(load(name, [*changes, *sampling, "measure.pooled=false"], allow_code=True))
     verdicts = check_expectations(trace)
     missed = [f"{v.name} {v.bound}: {v.value}" for v in verdicts if not v.held]
     assert verdicts
@@ -81,7 +81,7 @@ def test_a_quarter_of_the_model_in_near_keeps_the_bars_of_churn_30() -> None:
 
 @pytest.mark.parametrize("name", SHIPPED)
 def test_every_shipped_scenario_loads_and_expects_something(name: str) -> None:
-    scenario = load(name)
+    scenario = load(name, allow_code=True)
     assert scenario.name == name
     assert scenario.description.endswith(".")
     assert scenario.expect.bounds()

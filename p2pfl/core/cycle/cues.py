@@ -41,6 +41,7 @@ class Cues:
         is_called: a peer's exchange waits, so the learner is to return the steps that it has.
         plan: of the present cycle, for a loop.
         follow: of the present cycle, for any other learner.
+        between_steps: such a learner calls it before it looks; an emulated device waits there.
         work: runs while the learner hands over or takes flows in.
     """
 
@@ -48,6 +49,7 @@ class Cues:
         self.is_called = False
         self.plan = LoopPlan()
         self.follow: Follow | None = None
+        self.between_steps: Callable[[], None] = lambda: None
         self.work = Stopwatch(cpu_clock)
         self._size = size
         self._flows = np.zeros(units_in(size), np.int64)  # only the node writes these

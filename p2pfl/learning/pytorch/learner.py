@@ -274,6 +274,7 @@ class TorchLearner(Learner):
         cues = self.cues
         if cues is None or cues.follow is None:
             return True
+        cues.between_steps()
         if not cues.is_called and (has_changed := cues.take_flows()):
             with cues.work:
                 self._weights.move(cues.follow, has_changed)

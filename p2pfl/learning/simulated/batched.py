@@ -194,7 +194,12 @@ class BatchedTrainer:
         return self._initial.copy()
 
     def learner(
-        self, *, seed: int, rows: NDArray[np.intp], mechanism: Mechanism | None = None
+        self,
+        *,
+        seed: int,
+        rows: NDArray[np.intp],
+        mechanism: Mechanism | None = None,
+        needs_cues: bool = False,
     ) -> Learner:
         """One node's learner.
 
@@ -202,13 +207,15 @@ class BatchedTrainer:
             seed: of its batch order, >= 0.
             rows: (m,) its training samples.
             mechanism: of a private task.
+            needs_cues: a torch module gets the learner of a device, which has them.
 
         Raises:
             TaskError: there are no rows.
         """
         if len(rows) == 0:
             raise TaskError("rows is empty, a learner needs at least one sample")
-        if self._queue is not None and self._fills_batch(len(rows)):
+        is_single = self.task.epochs or (needs_cues and self._single.cues is not None)
+        if self._queue is not None and self._fills_batch(len(rows)) and not is_single:
             return BatchedLearner(self, self._queue, rows, seed)
         return self._parts.learner(subset(self.train, rows), seed, mechanism=mechanism)
 

@@ -71,7 +71,7 @@ class Run:
         self._last: Sample | None = None
         self._starting_at: dict[str, float] = {}  # when each node was last seen starting
         self._disturbed_at_age = 0.0  # of the oldest model, when a node last came or went
-        self._has_begun = False
+        self._has_begun = self._has_ended = False
         privacy = scenario.node.privacy
         if privacy.is_on and 3600 * privacy.hours > self._seconds:
             self.notes.append(f"node.privacy.hours is {privacy.hours:g}, longer than the run")
@@ -107,6 +107,7 @@ class Run:
             await self._sleep_until(min(due_s, limit_s))
             self.samples.append(self._sample())
             if self._is_over():
+                self._has_ended = bool(stage.ended)
                 return
             if due_s >= limit_s * (1 - 1e-9) or stage.cycles() >= (duration.cycles or math.inf):
                 break
@@ -117,10 +118,11 @@ class Run:
 
     def _is_over(self) -> bool:
         """Whether all nodes have ended, but for those that are gone for good."""
-        stage, nodes = self._stage, self._scenario.nodes
-        if len(stage.ended) == nodes:
+        stage, scenario = self._stage, self._scenario
+        ending = {*range(scenario.nodes)} - scenario.without_data - {*scenario.byzantine}
+        if ending <= stage.ended.keys():
             return True
-        return not (any(map(stage.is_busy, range(nodes))) or self.director.expects_return())
+        return not (any(map(stage.is_busy, ending)) or self.director.expects_return())
 
     async def _play_for_duration(self) -> None:
         stage = self._stage
@@ -190,6 +192,7 @@ class Run:
             done=dict(self.director.done),
             byzantine=scenario.byzantine,
             ended_s=ByName({scenario.names[at]: s for at, s in sorted(self._stage.ended.items())}),
+            has_ended=self._has_ended,
             may_end=self._stage.may_end,
             **facts,
         )

@@ -15,6 +15,7 @@ from p2pfl.learning.data.data import labels
 from p2pfl.learning.task import BUILT_IN, find_task, read_data
 from p2pfl.node.config_checks import unused_by
 from p2pfl.scenario.engine.churn import initially_absent
+from p2pfl.scenario.engine.epochs import ends_by_epochs
 from p2pfl.scenario.load import common_config, node_settings, topology_rule
 from p2pfl.scenario.process_engine.faulty_transport import HOST
 from p2pfl.scenario.sim_engine.learners import NO_CLASSES, Learners
@@ -91,6 +92,14 @@ def as_simulated(scenario: Scenario) -> tuple[Scenario, list[str]]:
             notes.append(NO_CLASSES)
             spec = spec.model_copy(update={"partition": str(partition)})
     return scenario.model_copy(update={"task": spec}), notes
+
+
+def has_epochs(scenario: Scenario, notes: list[str]) -> bool:
+    """As `ends_by_epochs`, for which the task file is run."""
+    if scenario.program is not None or not scenario.may_end:
+        return False
+    task = find_task(scenario.task.name, allow_code=True, seed=scenario.seed)
+    return ends_by_epochs(scenario, task.epochs, notes)
 
 
 def needs_network(scenario: Scenario) -> bool:

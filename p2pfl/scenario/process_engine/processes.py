@@ -98,15 +98,18 @@ class NodeProcess:
         paths = (folder / JOURNAL for folder in (*self._lost, self.state_dir))
         return [path for path in paths if path.is_file()]
 
-    def start(self, now: float) -> None:
+    def start(self, now: float, options: Iterable[str] = ()) -> None:
         """Start or restart the process; a restart resumes from the checkpoint.
+
+        Args:
+            options: are added to the command, for this start only.
 
         Raises:
             NetworkError: this device cannot start a process.
         """
         try:
             with self.log.open("ab") as out:
-                self._process = self._guard.start(self._command, out=out)
+                self._process = self._guard.start((*self._command, *options), out=out)
         except OSError as error:
             raise NetworkError(f"{self.name} cannot be started: {error.strerror}") from None
         self.condition, self.began = Condition.RUNNING, now

@@ -31,12 +31,12 @@ import tomli_w
 
 from p2pfl.config import StopConfig
 from p2pfl.core.exchange.mixing import consensus_distance
-from p2pfl.core.parameters import Vector
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.storage.kept_models import choose_model
-from p2pfl.ports import Evaluation
+from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.churn import scenario_step_times
+from p2pfl.scenario.engine.epochs import partial_seals
 from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, from_journals
 from p2pfl.scenario.engine.run import Run, Show, first_exception
 from p2pfl.scenario.engine.stage import Stage, Undo
@@ -199,7 +199,7 @@ class ProcessStage(Stage):
         self.deaths: dict[str, str] = {}
         self.notes: list[str] = []
         self.ended = {}
-        self._final: dict[int, Vector] = {}  # the results of those that have ended
+        self._final: dict[int, Checkpoint] = {}  # the results of those that have ended
         self.sample_s = SAMPLE_S if scenario.duration.cycles is None else STATUS_S
         self._scenario = scenario
         self._tasks = tasks
@@ -420,8 +420,10 @@ class ProcessStage(Stage):
         nodes, best, progressed_at = [self.nodes[index] for index in first], -1, time.monotonic()
         announce(f"{len(nodes)} nodes start and look for each other")
         while True:
-            for node in nodes:
-                if node.has_died(time.monotonic()):
+            for index, node in zip(first, nodes, strict=True):
+                if node.has_died(time.monotonic()) and not (
+                    self.may_end and self._is_planned_exit(index)
+                ):
                     raise ConfigError(node.exit_report())
             answering = [node for node in nodes if node.status]
             others = [_alive_peers(node.status) for node in answering]
@@ -429,7 +431,7 @@ class ProcessStage(Stage):
                 found == len(nodes) - 1 and self._is_ready(node.status)
                 for node, found in zip(answering, others, strict=True)
             )
-            if ready == len(nodes):
+            if ready == len(nodes) or self.ended:
                 break
             if (progress := len(answering) + ready + sum(others)) > best:
                 best, progressed_at = progress, time.monotonic()
@@ -447,7 +449,7 @@ class ProcessStage(Stage):
         )
         self._zero, self._wall_zero = time.monotonic(), time.time()
         for node in nodes:
-            node.cycles, node.sent, node.up_since = 0, 0, self._zero
+            node.cycles, node.sent, node.up_since = 0, 0, self._zero if node.is_alive else None
         self._announce = announce
         self._has_begun.set()
         if self._network is not None:
@@ -501,6 +503,7 @@ class ProcessStage(Stage):
             node.mark_down(time.monotonic())
             self.stop(index)
         await asyncio.gather(*(self._reap(index) for index in range(len(self.nodes))))
+        self.notes += partial_seals(self._final, self._scenario.names)
         if self._late:
             self.notes.append(
                 f"killed, because they did not end when asked to: {', '.join(self._late)}"
@@ -539,7 +542,7 @@ class ProcessStage(Stage):
 
     def _distance(self) -> float:
         """That of the running nodes; once there are none, that of the results."""
-        results = list(self._final.values())
+        results = [final.weights for final in self._final.values()]
         are_comparable = len(results) > 1 and len({one.size for one in results}) == 1
         if are_comparable and not any(map(self.is_up, range(len(self.nodes)))):
             return consensus_distance(np.stack(results))
@@ -582,7 +585,7 @@ class ProcessStage(Stage):
         node.condition = Condition.ENDED
         node.mark_down(self._zero + seconds)
         with suppress(ConfigError):  # it has kept no model
-            self._final[index] = choose_model(node.state_dir, None).saved.weights
+            self._final[index] = choose_model(node.state_dir, None).saved
         self._announce(f"{node.name} has ended")
 
     def _announce_recovery(self, index: int, status: Mapping[str, Any]) -> None:

@@ -56,12 +56,15 @@ def _with_central(trace: Trace, clock: Clock) -> Trace:
     steps = central.steps_so_far(trace, nodes)
     with closing(Learners(scenario)) as learners:
         if measure.pooled:
-            pooled = learners.pooled(nodes)
+            pooled = central.on_schedule(learners.pooled(nodes), int(steps[-1].sum()))
             how = f"pooled: one model took {steps[-1].sum():,} steps on the data of all nodes"
             models = central.train_pooled(pooled, steps)
             trace = _with_curve(trace, "pooled", how, models, [pooled], clock)
         if measure.fedavg:
-            clients = [learners.create(index, 0) for index in nodes]
+            clients = [
+                central.on_schedule(learners.create(index, 0), trace.node_steps[index])
+                for index in nodes
+            ]
             round_steps = measure.fedavg_steps or _steps_per_exchange(trace, nodes)
             name = f"FedProx (mu {measure.fedprox_mu:g})" if measure.fedprox_mu else "FedAvg"
             how = f"{name}: the same steps, in synchronous rounds of about {round_steps:.0f} steps"
@@ -130,6 +133,8 @@ def with_baseline(trace: Trace) -> Trace:
     note = f"alone: each node learnt from its own data for {count} steps, same test set"
     if max(taken) > STEPS_MAX:
         note += f"; in the swarm it took up to {max(taken):,}"
+    if scenario.task.has_tables and trace.engine != "virtual":
+        note += "; that set has the rows of all sites, unlike a real node's own"
     return with_scores_alone(trace, scores, note)
 
 

@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector, read_only
-from p2pfl.ports import Evaluation, Learner
+from p2pfl.ports import Evaluation, Learner, Update, Wrapper
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.sim.host import Batchable
@@ -40,6 +41,23 @@ def steps_so_far(trace: Trace, nodes: Sequence[int]) -> Steps:
     totals = np.array(trace.node_steps)[list(nodes)]
     steps: Steps = np.rint(cycles / np.maximum(cycles[-1], 1) * totals).astype(np.int64)
     return steps
+
+
+def on_schedule(learner: Learner, steps: int) -> Learner:
+    """Stretch the schedule of a learner with epochs over so many steps, as a swarm does."""
+    return learner if learner.plan is None else cast(Learner, _Stretched(learner, steps))
+
+
+class _Stretched(Wrapper):
+    def __init__(self, inner: Learner, steps: int) -> None:
+        super().__init__(inner)
+        self._done = 0
+        self.plan.position = lambda taken: (self._done + taken) * self.plan.batches // max(steps, 1)
+
+    def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
+        update: Update = self._inner.step(weights, steps, momentum)
+        self._done += update.steps
+        return update
 
 
 def train_pooled(learner: Learner, steps: Steps) -> Iterator[Vector]:

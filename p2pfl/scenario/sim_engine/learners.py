@@ -34,6 +34,7 @@ from p2pfl.learning.task import find_task, prepare, with_hyperparameters
 from p2pfl.learning.task.loading import owners_of
 from p2pfl.node.config_checks import unused_by
 from p2pfl.ports import Checkpoint, Evaluation, Learner, State
+from p2pfl.scenario.engine.epochs import ends_by_epochs
 from p2pfl.scenario.engine.observe import named_arrays
 from p2pfl.scenario.sim_engine.curious import Curious
 from p2pfl.scenario.sim_engine.table_learners import TableLearners
@@ -58,6 +59,7 @@ class Learners:
         optimum: (d,) the target of the mean model; None if unknown.
         budgets: of private nodes by index; they outlive crashes and wiped disks.
         initial: (n, d) the models that averaging begins with; None for other tasks.
+        may_end: the task's epochs end the run.
 
     Raises:
         TaskError: the task or its data cannot be used.
@@ -77,6 +79,7 @@ class Learners:
         self._config = scenario.node
         self._faults: set[str] = set()
         self._without_data = scenario.without_data
+        self.may_end = False
         self.has_data = spec.name not in MODELLED
         if spec.name in MODELLED:
             if self._trains in poison.KINDS:
@@ -87,7 +90,7 @@ class Learners:
                 raise TaskError(f"{scenario.adversary.attack} is not simulated on tables")
             self._tables = TableLearners(scenario)
         else:
-            self._init_with_data(scenario.nodes, spec, f"{SWARM} {scenario.seed}")
+            self._init_with_data(scenario)
 
     def _init_synthetic(self, nodes: int, spec: TaskSpec) -> None:
         rng = np.random.default_rng([self._seed, 0x0B5E])
@@ -99,13 +102,15 @@ class Learners:
         self._rate = _RATE if spec.learning_rate is None else spec.learning_rate
         self.optimum = points.mean(axis=0, dtype=np.float64).astype(np.float32)
 
-    def _init_with_data(self, nodes: int, spec: TaskSpec, swarm: str) -> None:
+    def _init_with_data(self, scenario: Scenario) -> None:
+        nodes, spec, swarm = scenario.nodes, scenario.task, f"{SWARM} {scenario.seed}"
         task = with_hyperparameters(
             find_task(spec.name, allow_code=True, seed=self._seed),  # `load` has allowed it
             learning_rate=spec.learning_rate,
             batch_size=spec.batch_size,
             is_private=self._privacy.is_on,
         )
+        self.may_end = ends_by_epochs(scenario, task.epochs, self._notes)
         if self._trains == "backdoor":
             parts = prepare(poison.triggered_test(task), swarm, test_rows=TEST_ROWS)
             self._trigger = parts.learner(parts.train, 0, parts.model)
@@ -137,7 +142,7 @@ class Learners:
             for index, rows in enumerate(self._rows):
                 x[rows] = shifted(x[rows], Shard(index, nodes, partition, self._seed))
 
-    def create(self, index: int, starts: int) -> Learner:
+    def create(self, index: int, starts: int, *, needs_cues: bool = False) -> Learner:
         """Create the learner of a node that was started `starts` times before."""
         learner: Learner
         source = self._tables or self._trainer
@@ -148,7 +153,9 @@ class Learners:
             learner = self._tables.create(index, seed, self._mechanism(index, seed))
         elif self._trainer is not None:
             mechanism = self._mechanism(index, seed)
-            learner = self._trainer.learner(seed=seed, rows=self._rows[index], mechanism=mechanism)
+            learner = self._trainer.learner(
+                seed=seed, rows=self._rows[index], mechanism=mechanism, needs_cues=needs_cues
+            )
         else:
             start = self._points[index] if self.initial is not None else self._zero
             learner = Quadratic(self._points[index], start.copy(), self._rate)

@@ -26,6 +26,7 @@ from p2pfl.learning.torch_threads import set_torch_threads
 from p2pfl.loop.runtime import RUNTIME, Attend, Runner
 from p2pfl.loop.simulated import runtime_of
 from p2pfl.ports import Evaluation, State
+from p2pfl.scenario.engine.epochs import partial_seals
 from p2pfl.scenario.engine.observe import Recorder, Sample, named_arrays
 from p2pfl.scenario.engine.program import Call, Reports, Stopped, score_of
 from p2pfl.scenario.engine.stage import Undo
@@ -235,7 +236,7 @@ class ProgramStage(HostStage):
     def facts(self) -> dict[str, Any]:
         """See `HostStage`."""
         names = self._scenario.names
-        notes = self._reports.notes(self._scored())
+        notes = self._reports.notes(self._scored()) + partial_seals(self._final, names)
         if self._budgets:
             notes.append("a private program draws secret noise, so its figures vary between runs")
         models = {host.name: _result_of(host) for host in self._world.hosts}

@@ -30,6 +30,7 @@ from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.node import Node
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.churn import scenario_step_times
+from p2pfl.scenario.engine.epochs import partial_seals
 from p2pfl.scenario.engine.observe import Recorder, Sample
 from p2pfl.scenario.engine.run import Run, Show, first_exception
 from p2pfl.scenario.load import common_config, topology_rule
@@ -45,6 +46,9 @@ from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Host
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import World
+
+STEPWISE_NODES = 8
+"""Up to so many nodes run the cycle of a device's torch learner, which rules batches out."""
 
 
 def simulate(
@@ -143,12 +147,17 @@ class Simulation:
         self._at_end: dict[str, Any] = {}
         step_s = scenario_step_times(scenario)
         self.recorder = Recorder(scenario.nodes, lambda: self.world.loop.now_ns, log)
+        is_stepwise = scenario.nodes <= STEPWISE_NODES
+        config, create = _node_config(scenario), None
+        if not callable(learners):  # loading a model may take threads
+            create = outside()(partial(learners.create, needs_cues=is_stepwise))
+            if learners.may_end:  # members without data have no plan, and seal too
+                config = config.model_copy(update={"seal": True})
         self.world = World(
             seed=scenario.seed,
             names=scenario.names,
-            config=_node_config(scenario),
-            # loading a model may take threads
-            learner=None if callable(learners) else outside()(learners.create),
+            config=config,
+            learner=create,
             step_s=step_s,
             jitter=scenario.compute.jitter,
             conditions=conditions(scenario),
@@ -156,6 +165,7 @@ class Simulation:
             signs=scenario.adversary.definition.equivocates,
             is_lean=scenario.lean,
             has_ordered_ids=topology_rule(scenario).follows_ids,
+            is_stepwise=is_stepwise,
         )
         self.world.network.is_keyed = scenario.adversary.keyed
         self._stage: HostStage
@@ -225,6 +235,9 @@ class SimulatedStage(HostStage):
     ) -> None:
         super().__init__(scenario, world, recorder)
         self._learners = learners
+        self.may_end = learners.may_end
+        if self.may_end:
+            world.on_finished = self._on_end
         adversary = scenario.adversary
         reads = adversary.definition.reads
         self._curious = learners.curious(world, scenario) if reads else None
@@ -264,7 +277,7 @@ class SimulatedStage(HostStage):
         """See `HostStage`."""
         learners, names, models = self._learners, self._scenario.names, self.models()
         return {
-            "notes": learners.notes(models),
+            "notes": [*learners.notes(models), *partial_seals(self._final, names)],
             "models": ByName({names[at]: learners.arrays(at, one) for at, one in models.items()}),
             "latest_accuracy": self.latest_accuracy(),
             "records_read": self._curious and self._curious.records_read,

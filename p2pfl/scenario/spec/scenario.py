@@ -198,8 +198,8 @@ class Scenario(Table):
 
     @property
     def may_end(self) -> bool:
-        """Whether the nodes have an end of their own, with which the run ends too."""
-        return self.program is not None
+        """Whether the nodes may have an end of their own; only a task file can have epochs."""
+        return self.program is not None or self.task.name.endswith(".py")
 
     @property
     def program_file(self) -> str | None:
