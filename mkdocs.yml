@@ -56,6 +56,7 @@ nav:
           - Changelog: changelog.md
       - Experiments:
           - Scenarios: scenarios.md
+          - Your own script: programs.md
           - Scenario keys: scenario-keys.md
           - Sweeps, replays and recordings: sweeps.md
           - Simulator: simulator.md

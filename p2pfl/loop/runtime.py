@@ -20,7 +20,7 @@ from p2pfl.lan.worker import background
 from p2pfl.loop.timing import Timing
 from p2pfl.node import Node
 from p2pfl.ports import Evaluation
-from p2pfl.support import system
+from p2pfl.support import spool, system
 
 log = logging.getLogger(__name__)
 
@@ -166,6 +166,7 @@ class Runtime:
             again.
         configure: returns the configuration, key and invitation to use in place of the program's.
         on_report: is told of each `Swarm.report`, also after the node has stopped.
+        tell: prints a line for the node, from the node's thread.
         is_alone: the program is run as a baseline, so it waits for no other member.
     """
 
@@ -176,6 +177,7 @@ class Runtime:
     joined: dict[Hashable, Any] = field(default_factory=dict)
     configure: Configure = lambda config, key, invitation: (config, key, invitation)
     on_report: Callable[[Evaluation], None] = lambda report: None
+    tell: Callable[[str], object] = spool.tell
     is_alone: bool = False
 
 

@@ -64,6 +64,7 @@ class NodeThread:
     ) -> None:
         self._watch = watch
         self._quiet = quiet
+        self._print = runtime.tell
         self.pid = os.getpid()
         self.is_finished = False
         self._learner = learner
@@ -151,7 +152,7 @@ class NodeThread:
         attendance = Attendance()
         for watches in itertools.count(1):
             if not self._quiet and watches % _WATCHES_PER_NEWS == 0:
-                _tell(attendance.changes(member_status.rows(node), node.clock()))
+                _tell(attendance.changes(member_status.rows(node), node.clock()), self._print)
             self._learner.has_peers = node.peers.has_partner()
             self._learner.has_met_peers |= self._learner.has_peers or node.state.mixes > 0
             self.is_finished |= _is_met(self.until, node)
@@ -161,9 +162,9 @@ class NodeThread:
                 self._watch(node)
 
 
-def _tell(news: str) -> None:
+def _tell(news: str, print_line: Callable[[str], object] = tell) -> None:
     if news:
-        tell(f"p2pfl: {printable(news)}")
+        print_line(f"p2pfl: {printable(news)}")
 
 
 def _is_met(until: StopConfig, node: Node) -> bool:

@@ -18,7 +18,7 @@ from p2pfl.core.topology import parse_rule
 from p2pfl.errors import ConfigError
 from p2pfl.ports import DeviceMonitor, Learner
 
-log = logging.getLogger(__name__), Learner
+log = logging.getLogger(__name__)
 
 
 def check_config(config: NodeConfig) -> None:

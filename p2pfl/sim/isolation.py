@@ -30,6 +30,8 @@ _MAY_READ_CLOCKS = frozenset(
     {"logging", "torch", "numpy", "rich", "threading", "concurrent", "queue", "gc", "ray"}
 )
 """Packages whose clock reads do not affect results, such as log timestamps and lock timeouts."""
+_PRINTER = "p2pfl.support.spool"
+"""Once a real node has run in this process, the first warning starts a thread there."""
 
 _here = threading.local()
 """Holds the `loop` of the world running in this thread; other threads are unrestricted."""
@@ -68,8 +70,9 @@ def _guarded(original: Callable[..., Any], what: str, *, is_clock: bool) -> Call
     def guarded(*args: Any, **named: Any) -> Any:
         if getattr(_here, "loop", None) is not None:
             frame = sys._getframe(1)
-            package = str(frame.f_globals.get("__name__", "")).partition(".")[0]
-            if not (is_clock and package in _MAY_READ_CLOCKS):
+            module = str(frame.f_globals.get("__name__", ""))
+            is_harmless = is_clock and module.partition(".")[0] in _MAY_READ_CLOCKS
+            if not (is_harmless or module == _PRINTER):
                 _escape(what, frame)
         return original(*args, **named)
 

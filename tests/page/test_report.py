@@ -152,3 +152,12 @@ def test_the_parts_of_the_script_have_no_name_in_common() -> None:
         name for path in ASSETS.glob("*.js") for name in re.findall(named, path.read_text(), re.M)
     ]
     assert len(names) == len(set(names))
+
+
+def test_each_nodes_score_alone_is_drawn_beside_that_in_the_swarm(browser, tmp_path) -> None:
+    trace = made(5)
+    alone = {name: {"accuracy": 0.1} for name in trace.names}
+    with opened(browser, replace(trace, scores_alone=alone), tmp_path) as page:
+        assert "better in the swarm than alone for 5 of 5 nodes" in page.text_content("#gains")
+        ring, dot = (page.locator("#gains circle").nth(at).bounding_box() for at in (0, 1))
+        assert ring["x"] + 100 < dot["x"]

@@ -204,6 +204,7 @@ class ProgramStage(HostStage):
                         start=start,
                         configure=running.call.configure,
                         on_report=on_report,
+                        tell=partial(print, file=sys.stderr),  # in this turn, the program's own
                         is_alone=self._is_alone,
                     )
                 )

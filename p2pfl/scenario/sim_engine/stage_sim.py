@@ -47,8 +47,9 @@ from p2pfl.sim.host import Host
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import World
 
-STEPWISE_NODES = 8
-"""Up to so many nodes run the cycle of a device's torch learner, which rules batches out."""
+STEPWISE_NODES = 5
+"""Up to so many nodes run the cycle of a device's torch learner. That rules batches out, without
+which eight nodes with a small model take four times as long."""
 
 
 def simulate(

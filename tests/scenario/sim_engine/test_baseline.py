@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import count
 
 import numpy as np
@@ -14,6 +15,7 @@ from p2pfl.learning.task import BUILT_IN, build_learner
 from p2pfl.ports import Learner
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.load import load
+from p2pfl.scenario.output.gains import gains
 from p2pfl.scenario.output.report import recording
 from p2pfl.scenario.sim_engine.baseline import (
     train_alone,
@@ -116,3 +118,12 @@ def test_a_run_reports_and_draws_its_baselines_unless_they_are_given_up():
 def test_the_proximal_term_needs_fedavg():
     with pytest.raises(ConfigError, match="fedprox_mu does nothing without fedavg = true"):
         load("hello-8", ["measure.fedprox_mu=0.1"])
+
+
+def test_a_slow_node_takes_only_its_own_steps_alone_and_many_nodes_are_thinned() -> None:
+    scenario = load("hello-8", ["task=digits-numpy", "task.partition=iid", "nodes=3"])
+    trace = with_baseline(replace(made(3), scenario=scenario, node_steps=(150, 150, 1)))
+    assert trace.scores_alone["n3"]["accuracy"] < 0.5 < trace.scores_alone["n1"]["accuracy"]
+    shown = gains(trace, 2)
+    assert (len(shown.rows), shown.rows[-1].cells[0]) == (2, "n3")
+    assert "of 3 nodes" in shown.verdict
