@@ -4,7 +4,7 @@
     python benchmarks/recipes.py                          the usual cases, each with its reference
     python benchmarks/recipes.py resnet --runners ddp ddp-by-speed joined epochs
     python benchmarks/recipes.py resnet --more-epochs 5 7     the time to DDP's final score
-    python benchmarks/recipes.py waker --set train.momentum=0.5
+    python benchmarks/recipes.py waker --set gossip.staleness_exponent=0
     python benchmarks/recipes.py resnet transformer --sweep   is the rate the best alone?
 
 epochs        the script joins a swarm, and takes its epochs from `swarm.epochs`
@@ -51,7 +51,7 @@ FRESH_SEEDS, TUNING_SEEDS = range(301, 306), range(10, 12)
 QUICK_CASES = "unequal-rows", "resnet", "transformer"
 GOSSIPING = "epochs", "awake", "joined"
 RUNNERS = *GOSSIPING, "lockstep", *_recipes_references.RUNNERS
-SWEEP_FACTORS = 1, 0.5, 2, 4
+SWEEP_FACTORS = 1, 0.5, 2
 
 _SCRIPT = [HERE / f"_recipes_{part}.py" for part in ("work", "script", "references")]
 _DRIVERS = [HERE / f"_recipes_{part}.py" for part in ("swarm", "processes")]
