@@ -9,7 +9,8 @@ from __future__ import annotations
 import hashlib
 import json
 import zlib
-from os.path import commonprefix
+from itertools import takewhile
+from operator import eq
 
 from p2pfl.core.parameters import SQRT, Layout
 from p2pfl.core.wire.messages import DESCRIPTION_BYTES_MAX
@@ -46,7 +47,7 @@ def difference(layout: Layout, description: bytes) -> str:
         if key.startswith(_SHAPE) and not (yours and other):
             who = "you" if yours else "they"
             return f"other model: only {who} share {key.removeprefix(_SHAPE)[:_SHOWN]}"
-        equal = len(commonprefix([yours, other]))  # noqa: RUF071 (no paths)
+        equal = sum(takewhile(bool, map(eq, yours, other)))
         start = equal - _SHOWN // 3 if equal > 2 * _SHOWN // 3 else 0
         both = f"yours {_excerpt(yours, start)}, theirs {_excerpt(other, start)}"
         hint = _ROUNDING if key == _FROZEN and _has_other_frozen_values(ours, theirs) else ""
