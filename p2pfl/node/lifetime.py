@@ -151,6 +151,7 @@ class Lifetime:
                 del reserve
                 self.tasks.group = None
                 has_failed = isinstance(sys.exception(), Exception)
+                _drop_overtaken_cancellation()
                 try:
                     await self._shut_down(reason)
                 except asyncio.CancelledError:
@@ -160,6 +161,7 @@ class Lifetime:
                     await self.save(is_last=True)
                 finally:
                     self.tasks.close_unstarted()
+                    _drop_overtaken_cancellation()
         return reason
 
     async def save(self, *, is_last: bool = False) -> None:
@@ -253,3 +255,15 @@ class Lifetime:
             for peer in peers:
                 self.tasks.start(group, self.peering.send_leave(peer), name=f"goodbye {peer[:8]}")
         node.recorder.record(events.Stopped(node.clock(), reason))
+
+
+def _drop_overtaken_cancellation() -> None:
+    """Forget a request to cancel a node that is ending by an error or a stop condition.
+
+    From Python 3.13 on, a `TaskGroup` that raises an error repeats such a request. That would cut
+    the shutdown short, and take the place of the error.
+    """
+    if not isinstance(sys.exception(), asyncio.CancelledError | GeneratorExit):
+        task = asyncio.current_task()
+        while task is not None and task.cancelling():
+            task.uncancel()

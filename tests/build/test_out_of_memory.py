@@ -85,6 +85,15 @@ async def test_a_failing_node_saves_although_its_program_ends_meanwhile(tmp_path
     assert newest(tmp_path).saved.is_last
 
 
+async def test_a_program_learns_that_its_node_has_failed_at_the_last_save(tmp_path, monkeypatch):
+    is_up = asyncio.Event()
+    monkeypatch.setattr("p2pfl.node.lifetime.OneWayLinks.tick", lambda _: is_up.set())
+    monkeypatch.setattr("p2pfl.node.lifetime.Lifetime.save", exhaust)
+    with pytest.raises(OutOfMemoryError):
+        async with start(tmp_path):
+            await is_up.wait()
+
+
 def test_a_checkpoint_that_does_not_fit_is_not_damaged_and_stays(tmp_path, monkeypatch):
     asyncio.run(run(tmp_path, cycles=2))
     before = {path: path.read_bytes() for path in tmp_path.rglob("*.safetensors")}
