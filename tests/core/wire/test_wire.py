@@ -185,9 +185,9 @@ def same(a: Packet, b: Packet) -> bool:
     if first is not None and second is not None:
         if not np.array_equal(first.data, second.data):
             return False
-        # arrays have no truth value: one and the same array is compared as an object
-        first = replace(first, data=second.data)
-        a = replace(a, body=replace(a.body, payload=first))
+        # a comparison of arrays has no truth value
+        a = replace(a, body=replace(a.body, payload=replace(first, data=None)))
+        b = replace(b, body=replace(b.body, payload=replace(second, data=None)))
     return a == b
 
 

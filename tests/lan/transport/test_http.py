@@ -452,7 +452,10 @@ async def test_a_stopped_transport_sends_no_requests() -> None:
 
 @asynccontextmanager
 async def raw_server(reply: bytes, *, stays: bool = False) -> AsyncIterator[str]:
-    """A server that replies with these bytes; gives its address."""
+    """A server that replies with these bytes; gives its address.
+
+    From Python 3.12 on its end waits for the connections, so close the client first.
+    """
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(64)
@@ -511,7 +514,7 @@ POISON = wire.encode(
     ],
 )
 async def test_a_malformed_reply_is_a_wire_error(reply: bytes, complaint: str) -> None:
-    async with serving() as client, raw_server(reply, stays=True) as address:
+    async with raw_server(reply, stays=True) as address, serving() as client:
         with pytest.raises(WireError) as error:
             await client.request(address, packet(Probe()))
     assert complaint in str(error.value)
@@ -519,7 +522,7 @@ async def test_a_malformed_reply_is_a_wire_error(reply: bytes, complaint: str) -
 
 async def test_an_http_error_status_is_a_timeout_and_no_wire_error() -> None:
     reply = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 9\r\n\r\nno thanks"
-    async with serving() as client, raw_server(reply, stays=True) as address:
+    async with raw_server(reply, stays=True) as address, serving() as client:
         with pytest.raises(PeerTimeout, match="400: no thanks"):
             await client.request(address, packet(Probe()))
 
@@ -529,7 +532,7 @@ async def test_no_redirection_is_followed() -> None:
     async with serving(victim) as there:
         target = b"http://%s/v1/probe" % there.address.encode()
         reply = b"HTTP/1.1 307 Go\r\nLocation: %s\r\nContent-Length: 0\r\n\r\n" % target
-        async with serving() as client, raw_server(reply, stays=True) as address:
+        async with raw_server(reply, stays=True) as address, serving() as client:
             with pytest.raises(PeerTimeout, match="answered 307"):
                 await client.request(address, packet(Probe()))
     assert victim.received == []
