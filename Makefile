@@ -3,12 +3,23 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := .venv-lowest
+NEWEST := .venv-newest
+NEWEST_PYTHON := 3.15
 WITHOUT_TORCH := $(addprefix tests/,build cli core dashboard join_page lan lockstep node results scenario sim study sums support tables)
 STAMP := $(VENV)/.installed
 # what the demo needs, which is little, and a part of the whole
 DEMO_STAMP := $(VENV)/.installed-demo
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+# The pinned versions have no wheels for Python 3.15, and ray and onnxruntime have none at all.
+ifeq ($(shell $(firstword $(wildcard $(BIN)/python) $(PYTHON)) -c 'import sys; print(sys.version_info >= (3, 15))' 2>/dev/null),True)
+PINS :=
+EXTRAS := all,dev,docs,media
+TORCH := torch
+else
+PINS := -c constraints.txt
+EXTRAS := all,dev,docs,media,onnx,ray
 TORCH := $(shell grep '^torch==' constraints.txt)
+endif
 TORCH_CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 # Exit code 0 if .venv was made to its end (pip, then activate), here, by a Python that is still there.
@@ -16,7 +27,7 @@ IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; at = sys.prefix; \
 	text = open(at + "/bin/activate").read(); \
 	sys.exit(at not in text and shlex.quote(at) not in text)' 2>/dev/null
 
-.PHONY: install demo test test-slow test-lowest test-extended check format fuzz bench docs dist clean
+.PHONY: install demo test test-slow test-lowest test-newest test-extended check format fuzz bench docs dist clean
 .PHONY: check-lint check-security check-types check-types-windows
 ifneq ($(wildcard $(STAMP) $(DEMO_STAMP)),)
 ifneq ($(shell $(IS_WHOLE) && echo whole),whole)
@@ -47,7 +58,7 @@ $(STAMP): pyproject.toml constraints.txt
 		$(PIP_INSTALL) --no-compile --no-deps --no-index $(TORCH) 2>/dev/null || \
 		$(PIP_INSTALL) --no-compile --no-deps --index-url $(TORCH_CPU_INDEX) $(TORCH) || \
 		echo "no CPU build of torch was found; taking PyPI's, with several GB of CUDA"; fi
-	@$(PIP_INSTALL) --no-compile -c constraints.txt -e '.[all,dev,docs,media,onnx,ray]'
+	@$(PIP_INSTALL) --no-compile $(PINS) -e '.[$(EXTRAS)]'
 	@# an independent implementation that the tests compare with; what it asks for besides is not needed
 	@$(PIP_INSTALL) --no-deps byzfl==0.0.11
 	@$(BIN)/python -c 'import p2pfl.build, torch._dynamo, sklearn.linear_model, matplotlib.figure'
@@ -55,7 +66,7 @@ $(STAMP): pyproject.toml constraints.txt
 
 $(DEMO_STAMP): pyproject.toml constraints.txt
 	$(ENVIRONMENT)
-	@$(PIP_INSTALL) -c constraints.txt -e '.[demo]'
+	@$(PIP_INSTALL) $(PINS) -e '.[demo]'
 	@# what the first start would have to do, in six processes at once
 	@$(BIN)/python -m compileall -q p2pfl && $(BIN)/python -c 'import matplotlib.font_manager'
 	@touch $@
@@ -80,8 +91,18 @@ test-lowest:  ## the quick tests that need no torch, with the lowest versions th
 		hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 	$(LOWEST)/bin/pytest -n 3 --dist worksteal -m 'not slow' $(WITHOUT_TORCH)
 
+test-newest:  ## the same tests on the newest Python, with the newest libraries; micromamba fetches a missing Python
+	rm -rf $(NEWEST)
+	if python$(NEWEST_PYTHON) -V 2>/dev/null; then python$(NEWEST_PYTHON) -m venv $(NEWEST); \
+	elif command -v micromamba; then micromamba create -q -y -p ./$(NEWEST) -c conda-forge python=$(NEWEST_PYTHON) pip; \
+	else echo "install Python $(NEWEST_PYTHON) or micromamba"; exit 1; fi
+	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --prefer-binary \
+		-e '.[demo,watch]' loky mlxtend psutil pyarrow scikit-learn scipy \
+		hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
+	$(NEWEST)/bin/pytest -n 3 --dist worksteal --durations=$(SLOWEST) -m 'not slow' $(WITHOUT_TORCH)
+
 test-extended: install  ## before a release, about two hours of CPU: all scenarios, JAX, Keras, pretrained models
-	@$(PIP_INSTALL) -c constraints.txt -e '.[frameworks]'
+	@$(PIP_INSTALL) $(PINS) -e '.[frameworks]'
 	@# a part that fails does not hide the others
 	failed=0; \
 		$(BIN)/pytest -n 2 --dist worksteal --durations=$(SLOWEST) -m extended || failed=1; \
@@ -133,7 +154,7 @@ docs: install  ## the documentation as a site: site/index.html; asks nobody on t
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict && echo "site/index.html"
 
 clean:  ## remove everything that was made
-	rm -rf $(VENV) $(LOWEST) runs dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) $(LOWEST) $(NEWEST) runs dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 dist: install  ## a wheel in dist/: all that a device needs besides Python and pip

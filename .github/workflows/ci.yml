@@ -25,6 +25,17 @@ jobs:
       - uses: actions/checkout@v4
       - run: .ci/run
 
+  newest:
+    # The container above lacks micromamba, so .ci/run skips these tests there.
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.15"
+      - run: make test-newest
+
   without-torch:
     strategy:
       fail-fast: false
