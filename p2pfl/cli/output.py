@@ -135,7 +135,11 @@ def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
     """
     # pass the stream, or click treats an ASCII terminal as a misconfigured UTF-8 one
     out = sys.stderr if err else sys.stdout
-    click.echo(printable(text, lines=True), out, nl=nl)  # noqa: TID251
+    try:
+        click.echo(printable(text, lines=True), out, nl=nl)  # noqa: TID251
+    except OSError:
+        if not _spools():  # else a node's task has put a stream of its own in place of ours
+            raise
 
 
 def make_console(*, stderr: bool = False, quiet: bool = False) -> Console:
