@@ -33,6 +33,11 @@ _NO_DATE = re.compile(r"^(?!.*\bdate\b).+ at \w")
 """Quantities such as `weight_at_birth`, whose 3400 is no spreadsheet's date."""
 _TIME_WORDS = {"time", "ts", "epoch", "unix", "created", "updated"}
 _QUANTITY = re.compile(r"[-+]?\d[\d.,]* ?([^\W\d_][^\d]{0,7}|°.?)")
+_WITH_UNIT = re.compile(
+    r"([$€£¥]?) ?[-+<>≤≥~]? ?(\d[\d.,]*)\s*((?:[^\W\d_]|[°/$€£¥‰\"'])[^\d\s]{0,11}[23]?|)"
+)
+"""Wider than `_QUANTITY`, which decides a column's use and so must stay as it is."""
+_UNITS_MAX = 3
 
 
 def guess(column: Field, converter: Converter) -> Column | str:
@@ -65,7 +70,31 @@ def guess(column: Field, converter: Converter) -> Column | str:
             f"'NA' in {quoted(column.name)} counts as missing; if it is a code, give "
             f"{column.option('--not-missing', 'NA')}"
         )
-    return _category(levels, converter)
+    found = _category(levels, converter)
+    is_explained = isinstance(found, str) and _unit(levels.column.levels)
+    if not is_explained and (cause := unit_as_cause(levels.column)):
+        converter.warnings.append(
+            f"{cause}, or give {column.option('--kind', 'category')} if the values are codes"
+        )
+    return found
+
+
+def unit_as_cause(column: Categories) -> str | None:
+    """Say so if nearly all levels are numbers with a unit, and more than a scale has."""
+    if len(column.levels) <= _SCALE_STEPS:
+        return None
+    parts = [found for found in map(_WITH_UNIT.fullmatch, column.levels) if found]
+    examples = {unit: one[0] for one in reversed(parts) if (unit := one[1] or one[3])}
+    has_few_units = 0 < len(set(map(str.casefold, examples))) <= _UNITS_MAX
+    is_measured = len({one[2] for one in parts}) > _SCALE_STEPS
+    if not (has_few_units and is_measured and len(parts) >= 0.8 * len(column.levels)):
+        return None
+    unit, example = min(examples.items())
+    return (
+        f"{quoted(column.name)} is read as {len(column.levels):,} different texts and not as "
+        f"numbers, because of the unit {quoted(unit)} in cells such as {quoted(example)}; move the "
+        "unit to the header"
+    )
 
 
 def _special(column: Field, converter: Converter) -> Column | str | None:

@@ -14,7 +14,7 @@ from p2pfl.tables.cells.levels import count_levels
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import MISSING, Categories, Kind, Numbers, level_key
 from p2pfl.tables.readers.grid import quoted
-from p2pfl.tables.reading.features import has_slips, padded_code
+from p2pfl.tables.reading.features import has_slips, padded_code, unit_as_cause
 
 BINARY = ("negative", "positive")
 """The classes under `--negative`."""
@@ -58,6 +58,9 @@ def read_label(column: Field, kind: Kind | None, converter: Converter) -> Number
             f"the numbers in {quoted(column.name)} are taken as classes; --negative "
             f"{classes.levels[0]} makes two of them, {column.option('--kind', 'number')} a quantity"
         )
+    if kind is None and (cause := unit_as_cause(classes)):
+        option = column.option("--kind", "category")
+        converter.warnings.append(f"the label {cause}, or give {option} if the values are classes")
     return classes
 
 
@@ -79,13 +82,17 @@ def _are_codes(label: Numbers) -> bool:
 def _classes(column: Field, *, is_guess: bool, is_private: bool) -> Categories:
     levels = count_levels(column, is_private=is_private)
     found = levels.column
-    if not levels.is_whole or len(found.levels) > limits.CLASSES_MAX:
+    filled = int(found.counts.sum())
+    has_too_many = not levels.is_whole or len(found.levels) > limits.CLASSES_MAX
+    hardly_repeats = is_guess and filled >= 20 and len(found.levels) > 0.8 * filled
+    if is_guess and (has_too_many or hardly_repeats) and (cause := unit_as_cause(found)):
+        raise ConfigError(f"the label {cause}")
+    if has_too_many:
         raise ConfigError(
             f"the label {quoted(column.name)} has more than {limits.CLASSES_MAX:,} classes, which "
             "is the limit; group them, or name another column with --label"
         )
-    filled = int(found.counts.sum())
-    if is_guess and filled >= 20 and len(found.levels) > 0.8 * filled:
+    if hardly_repeats:
         raise ConfigError(
             f"the label {quoted(column.name)} has {len(found.levels):,} different texts in "
             f"{filled:,} rows, such as {quoted(found.levels[0])}, so they are neither classes "

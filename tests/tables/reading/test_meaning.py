@@ -151,3 +151,34 @@ def test_the_values_that_became_positive_are_named():
 def test_a_decimal_mark_that_the_column_contradicts_is_refused():
     with pytest.raises(TaskError, match=r"'1\.014' .* contradict --decimal ,"):
         with_column("dose", ["0.81", "1.014"], decimal=",")
+
+
+@pytest.mark.parametrize(
+    "form", ["{} mm", "{}mm", "<{} µg/l", "{} kg/m2", "{} °C", "{} millimetres", "{}\xa0mm"]
+)
+@pytest.mark.parametrize("others", [[], ["not measured", "7"]])
+def test_a_unit_is_named_as_the_reason_why_numbers_are_texts(form, others):
+    cells = [form.format(at % 57 / 10) for at in range(300)] + others
+    (warning,) = with_column("size", cells).warnings
+    assert f"because of the unit '{form.partition('}')[2].strip()}'" in warning
+    assert not with_column("size", cells, kind=("size=category",)).warnings
+
+
+def test_so_it_is_for_a_label_and_for_values_that_do_not_repeat():
+    cells = [f"{at / 10} mm" for at in range(57)]
+    assert "the unit 'mm'" in with_label(cells * 5).warnings[0]
+    assert "the unit 'mm'" in with_column("size", cells).warnings[0]
+    with pytest.raises(TaskError, match="the unit 'mm'"):
+        with_label(cells)
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        ["5 mg", "10 mg", "20 mg"],
+        [f"{floor}{wing}" for floor in range(8) for wing in "AB"],
+        [f"C{at}.1" for at in range(30)],
+    ],
+)
+def test_a_few_doses_and_codes_get_no_warning_of_a_unit(cells):
+    assert "unit" not in "".join(with_column("kind", cells * 20).warnings)
