@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 from pydantic import (
     Field,
@@ -10,6 +10,7 @@ from pydantic import (
 )
 
 from p2pfl.config.base import Frozen, Name, Positive
+from p2pfl.config.configuring import spelt
 from p2pfl.config.sections import (
     GossipConfig,
     LimitsConfig,
@@ -39,9 +40,8 @@ class NodeConfig(Frozen):
         max_length=64,
         description="display name of the node; need not be unique",
     )
-    study: str = Field(
+    study: Annotated[str, spelt("([0-9a-f]{32})?", "32 characters of 0 to 9 and a to f")] = Field(
         "",
-        pattern="^([0-9a-f]{32})?$",
         description="digest of the study that this site has approved; `p2pfl join` sets it",
     )
     topology: str = Field(

@@ -23,7 +23,7 @@ from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from p2pfl.config.configuring import explain
+from p2pfl.config.configuring import explain, spelt
 from p2pfl.core.trust import EquivocationProof, contradict, revocation_bytes, statement_bytes
 from p2pfl.core.wire.messages import Revocation, SignedDigest
 from p2pfl.errors import ConfigError, StateError
@@ -52,7 +52,9 @@ _HEX = ConfigDict(extra="forbid", strict=True, val_json_bytes="hex", ser_json_by
 class _Line(BaseModel):
     model_config = _HEX
 
-    node: Annotated[str, Field(pattern=rf"^[0-9a-f]{{{NODE_DIGITS}}}$")]
+    node: Annotated[
+        str, spelt(f"[0-9a-f]{{{NODE_DIGITS}}}", f"{NODE_DIGITS} characters of 0 to 9 and a to f")
+    ]
     at: Annotated[int, Field(ge=0, lt=2**53)]
     proof: Annotated[bytes, Field(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
 

@@ -33,7 +33,7 @@ import platformdirs
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
 
 from p2pfl.compat.checkpoints import is_convertible
-from p2pfl.config.configuring import explain
+from p2pfl.config.configuring import explain, spelt
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import StateError
 from p2pfl.lan.credentials.keys import NODE_KEY, NodeKey
@@ -80,7 +80,7 @@ class Identity(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     format: Literal[2] = 2
-    node: Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
+    node: Annotated[str, spelt("[0-9a-f]{32}", "32 characters of 0 to 9 and a to f")]
     incarnation: Annotated[int, Field(ge=0, lt=2**53)]
     swarm: str = Field(validation_alias=AliasChoices("swarm", "run"))  # "run" in p2pfl 0.1
     layout: str = ""

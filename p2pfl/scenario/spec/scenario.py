@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Annotated, Any
 
 from pydantic import (
     Field,
@@ -15,6 +15,7 @@ from pydantic import (
 )
 
 from p2pfl.config import NodeConfig
+from p2pfl.config.configuring import spelt
 from p2pfl.core.codecs import NEAR, standalone
 from p2pfl.scenario.spec.base import Table
 from p2pfl.scenario.spec.faults import (
@@ -54,7 +55,15 @@ def file_of_program(program: object) -> str | None:
 class Scenario(Table):
     """A complete experiment."""
 
-    name: str = Field("scenario", pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$", max_length=40)
+    name: Annotated[
+        str,
+        Field(max_length=40),
+        spelt(
+            "[A-Za-z0-9][A-Za-z0-9_.-]*",
+            "only letters from a to z, digits, '-', '_' and '.', with a letter or digit first, "
+            "such as 'my-run'",
+        ),
+    ] = "scenario"
     description: str = ""
     nodes: int = Field(ge=1, le=100_000)
     topology: str = Field(
