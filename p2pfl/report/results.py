@@ -78,7 +78,8 @@ def _by_site(report: Report) -> Element | None:
     overall = report.overall
     has_totals = len(sites) > 1 and bool(overall.scores)
     if has_totals:
-        trained = _count(sum(site.rows for site in sites))
+        is_known = all(site.rows for site in sites if site.test_rows)
+        trained = _count(sum(site.rows for site in sites) if is_known else 0)
         tested = _count(overall.test_rows) if report.subject.label else ""
         rows.append(["All sites", trained, tested, *cells(overall.scores)])
     header = ["Site", "Trained on", "Tested on", *(name for name, _ in styles)]

@@ -3,6 +3,8 @@
 with privacy        nothing but a signature; scores only of test data that are public
 --no-share-stats    nothing but a signature
 otherwise           its rows, tallies, scores and the figures for the report
+
+A task or a loop with `train.weighting = "equal"` leaves out its training rows.
 """
 
 from __future__ import annotations
@@ -69,7 +71,9 @@ class Answers:
         """The training rows that this site tells."""
         if not self._tells_figures:
             return 0
-        return self.learner.examiner.rows if self.learner.examiner else self.learner.samples
+        if self.learner.examiner:  # the statistics of its table have the count in any case
+            return self.learner.examiner.rows
+        return 0 if self.config.train.weighting == "equal" else self.learner.samples
 
     @property
     def _tells_figures(self) -> bool:

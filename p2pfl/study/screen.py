@@ -270,7 +270,7 @@ def _of_model(spec: Spec, config: DeviceConfig) -> Iterator[str]:
     if spec.backbones and not config.privacy.is_on:
         sent = "The weights and the mean embedding" if config.table.share_stats else "The weights"
         yield f"No image, text or file name. {sent} can still reveal embeddings and words."
-    yield _presence(config)
+    yield from _presence(config)
 
 
 def _statistics(spec: Spec) -> Iterator[str]:
@@ -340,19 +340,18 @@ def _of_task(config: DeviceConfig) -> Iterator[str]:
     yield "Whatever the program sends by itself. Besides, p2pfl sends the following."
     yield from _weights(config)
     if not config.privacy.is_on:
-        yield "The number of rows, and the model's scores."
+        yield "The number of rows, and the model's scores, with the number of held-out rows."
+        yield "If the program sets epochs, the steps that it plans and has taken."
     if config.shares_moments:
         yield (
             "If the program trains with Adam, its second moments, which show the classes and "
             "words that this site has."
         )
-    if config.shares_schedule:
-        yield "How far the learning rate has decayed."
     yield (
         "The names of classes and columns that the program gives and, if it sets swarm_scaling, "
         f"sums of squares, and counts and means of groups of {CELL_ROWS} rows or more."
     )
-    yield _presence(config)
+    yield from _presence(config)
 
 
 def _weights(config: DeviceConfig) -> Iterator[str]:
@@ -367,14 +366,20 @@ def _weights(config: DeviceConfig) -> Iterator[str]:
     )
 
 
-def _presence(config: DeviceConfig) -> str:
+def _presence(config: DeviceConfig) -> Iterator[str]:
+    yield "A description of the model, with the names of its layers, columns and classes."
     text = "This site's name, address and settings, and when and how fast it trains"
     if config.privacy.is_on:
-        return f"{text}, which shows roughly how many rows it has."
-    if not config.shares_stats:
-        return f"{text}."
-    rate = "its learning rate and " if config.train.share_schedule else ""
-    return f"{text}, with {rate}the size of its updates."
+        yield f"{text}, which shows roughly how many rows it has."
+        yield "How much of its privacy budget is spent."
+        return
+    figures = ["its training loss"]
+    if config.shares_stats:
+        figures += ["its optimizer", "its learning rate"] if config.train.share_schedule else []
+        figures.append("the size of its updates")
+    yield f"{text}, with {names_text(figures)}."
+    if config.shares_schedule:
+        yield "How far the learning rate has decayed."
 
 
 def _end(study: Study, config: DeviceConfig) -> Iterator[str]:
