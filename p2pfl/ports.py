@@ -202,6 +202,7 @@ class Learner(Protocol):
         lends_model: its loop's weights are float32 on the CPU, so a lean node reads them in place.
         is_game: its optimizers have turned out to play against each other, as in a GAN.
         is_plain_sgd: its steps are known to have no momentum of their own.
+        optimizer_name: its class in torch; members compare their rates only if it is the same.
         has_private: the model has values of its own, so equal weights give unequal models.
         cues: let it end a cycle when a peer calls, and take flows in between two steps. Without
             them, both have to wait for the end of `step`.
@@ -227,6 +228,7 @@ class Learner(Protocol):
     lends_model: bool = False
     is_game: bool = False
     is_plain_sgd: bool = False
+    optimizer_name: str = ""
     has_private: bool = False
     cues: Cues | None = None
     moments: SharedMoments | None = None

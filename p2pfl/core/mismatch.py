@@ -6,6 +6,7 @@ the training: the members may well mean it.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -19,11 +20,17 @@ _UPDATE_RATIO = 25.0
 
 
 class Rate(NamedTuple):
-    """A member's learning rate, and the highest that it has had; it is not warming up."""
+    """A member's learning rate, and the highest that it has had; it is not warming up.
+
+    Attributes:
+        steps, peak_steps: those that it has taken in all, and up to its peak.
+    """
 
     name: str
     now: float
     peak: float
+    steps: float = math.inf
+    peak_steps: int = 0
 
 
 def unequal_rates(rates: Sequence[Rate]) -> dict[str, str]:
@@ -33,6 +40,8 @@ def unequal_rates(rates: Sequence[Rate]) -> dict[str, str]:
         return {}
     low, high = moving[0], moving[-1]
     if high.peak < _RATE_RATIO * low.peak or high.now < _RATE_RATIO * low.now:
+        return {}
+    if low.steps < high.peak_steps:  # it may be on an earlier stair of the same warm-up
         return {}
     return {
         "rate": f"{high.name} trains at a learning rate of {high.now:.3g} and {low.name} at "
@@ -61,7 +70,11 @@ def in_statuses(own: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> 
         name = printable(str(state.get("name")))
         now, peak = state.get("learning_rate"), state.get("peak_rate")
         if isinstance(now, float) and isinstance(peak, float):
-            by_optimizer[str(state.get("optimizer"))].append(Rate(name, now, peak))
+            rate = Rate(name, now, peak)
+            steps, peak_steps = state.get("own_steps"), state.get("peak_steps")
+            if isinstance(steps, int) and isinstance(peak_steps, int):
+                rate = Rate(name, now, peak, steps, peak_steps)
+            by_optimizer[str(state.get("optimizer"))].append(rate)
         if state.get("has_lost_start") is True and state is not own:
             found["start"] = (
                 f"{name} has joined with resume=False, but has got the model of the run that is "

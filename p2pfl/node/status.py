@@ -115,14 +115,11 @@ def read_fields(node: Components) -> dict[str, Value]:
 
 def gossiped_fields(node: Components) -> dict[str, Value]:
     """`read_fields`, and what only `core/mismatch.py` reads; a lockstep compares its rounds."""
-    fields, schedule = read_fields(node), node.learner.schedule
-    if (
-        fields["learning_rate"]
-        and schedule
-        and not schedule.is_rising
-        and node.mode.takes_exchanges
-    ):
-        fields |= {"peak_rate": schedule.peak, "optimizer": schedule.kind}
+    fields, schedule = read_fields(node), node.state.rule.schedule.own
+    if fields["learning_rate"] and not schedule.is_rising and node.mode.takes_exchanges:
+        name = "SGD" if node.learner.is_plain_sgd else node.learner.optimizer_name
+        fields["optimizer"] = schedule.kind or f"{name} {node.layout.trained_size}"
+        fields |= {"peak_rate": float(schedule.peak), "peak_steps": schedule.peak_steps}
     return fields | {"has_lost_start": node.progress.has_lost_start or None}
 
 

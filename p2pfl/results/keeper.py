@@ -293,7 +293,7 @@ class Keeper:
 
     def _tell_of_idle(self) -> None:
         """Say once why the result stands still, although a member is here and takes steps."""
-        untold = self.shared.idle() - self._told_idle
+        untold = self._state.rule.schedule.out_of_step(self._me) - self._told_idle
         if not (untold and self.latest().has_drifted and self.choose(sealed=False).name == SHARED):
             return
         self._told_idle |= untold

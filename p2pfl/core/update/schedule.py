@@ -9,6 +9,9 @@ exchanges, and decide two things:
 - It can do so down to `LEVEL_MIN` of the highest level. A node below that is *idle*: it has in
   effect left, and says so in every packet until its steps have made up for the shortfall.
 
+Equal schedules never end at the same moment either, so users are told only of an idle node that is
+*out of step*: it has been below for several updates, and for a tenth of its steps.
+
 A loop may have missed its peak, as when it resumes. So loops also tell their rates, and one whose
 rate is above `LEVEL_MIN` of theirs is never idle.
 """
@@ -32,6 +35,10 @@ _PAUSED_CYCLES = 10
 _ALIKE = 2.0
 """What was learnt at one rate is safe at up to so many times that rate."""
 _LEVEL_EXTENSION, _IDLE_EXTENSION = "level", "idle"
+_OUT_OF_STEP, _IN_STEP = b"\x01", b"\x00"
+"""What an idle node says; releases up to 0.8 always send the first, and read neither."""
+_LAG_UPDATES, _LAG_SHARE = 4, 0.1
+"""A level is that of a past update and is compared at the next, so it is a few updates old."""
 _FORMAT = struct.Struct("<fQ")
 """The level, and a count of steps that only releases up to 0.6 read."""
 _RATE_EXTENSION, _RATE_FORMAT = "rate", struct.Struct("<d")
@@ -49,6 +56,7 @@ class SharedSchedule:
         rate: the mean of the latest update's steps.
         peak: the highest `rate` so far, or the argument.
         is_rising: the latest update has raised the peak, as in a warm-up.
+        peak_steps: how many steps it took to reach the peak.
         kind: names the optimizer and what it trains; empty if that is not known.
     """
 
@@ -58,6 +66,7 @@ class SharedSchedule:
         self._steps = 0
         self._mean = 0.0
         self.is_rising = True
+        self.peak_steps = self._all_steps = 0
         self.kind = self._next_kind = ""
 
     def begin_anew(self, kind: str) -> None:
@@ -75,6 +84,9 @@ class SharedSchedule:
         peak = self.peak if self.kind in ("", self._next_kind) else 0.0
         self.rate, self.kind = self._mean, self._next_kind
         self.peak, self.is_rising = max(peak, self.rate), self.rate > 1.001 * peak
+        self._all_steps += self._steps
+        if self.is_rising:
+            self.peak_steps = self._all_steps
         self._steps, self._mean = 0, 0.0
 
 
@@ -88,7 +100,7 @@ class Schedule(Stage):
         limit: how many peers are remembered.
 
     Attributes:
-        idle_peers: its keys are the peers whose latest packet said that they are idle.
+        idle_peers: those whose latest packet said that they are idle, and whether out of step.
     """
 
     def __init__(
@@ -100,7 +112,7 @@ class Schedule(Stage):
         limit: int = 1,
     ) -> None:
         self.is_shared = is_shared
-        self.idle_peers: dict[str, None] = {}
+        self.idle_peers: dict[str, bool] = {}
         self._own = own or SharedSchedule()
         self._reads_updates = own is None
         self._saved = saved
@@ -110,6 +122,8 @@ class Schedule(Stage):
         self._level_until = math.inf
         self._steps = self._update_steps = 0
         self._shortfall = 0.0
+        self._lag_updates = self._lag_steps = 0
+        self._is_out_of_step = False
         # of the exchanges since the previous update; without any, of the latest that had some
         self._peers_level = self._peers_rate = 0.0
         self._has_silent_peer = False
@@ -123,6 +137,17 @@ class Schedule(Stage):
             # But learners without a rate state 0 on every node.
             return self._peers_level > 0 or not self._has_exchanged
         return self._shortfall > 0
+
+    def out_of_step(self, me: str) -> set[str]:
+        """Return the idle members whose schedule is not that of the others; `me` is this one."""
+        return {
+            one for one, holds in {**self.idle_peers, me: self._is_out_of_step}.items() if holds
+        }
+
+    @property
+    def own(self) -> SharedSchedule:
+        """The rates of this node's learner."""
+        return self._own
 
     @property
     def rates(self) -> tuple[float, float] | None:
@@ -148,13 +173,20 @@ class Schedule(Stage):
 
     def adjust(self, factors: Factors, swarm: SwarmView) -> None:
         """Compare the own level with the highest."""
-        self._has_news = False
+        had_news, self._has_news = self._has_news, False
         if not swarm.trainers:
             self._peers_level = 0.0
         peak = self._own.peak
         ahead = min(self._peers_level, self._peers_rate / peak if peak else 1.0)
         missing = self._update_steps * (_IDLE_BELOW * ahead - self._level)
         self._shortfall = max(self._shortfall + missing, 0.0)
+        if not self._shortfall:
+            self._lag_updates, self._lag_steps, self._is_out_of_step = 0, 0, False
+        elif missing > 0:
+            self._lag_updates += had_news
+            self._lag_steps += self._update_steps
+            is_long = self._lag_steps > _LAG_SHARE * self._steps
+            self._is_out_of_step |= is_long and self._lag_updates > _LAG_UPDATES
         is_known = self.is_shared and not self._has_silent_peer
         highest = max(self._level, self._peers_level, LEVEL_MIN) if is_known else 1.0
         factors.rate = highest / self._level if self._level else 0.0
@@ -165,7 +197,8 @@ class Schedule(Stage):
 
     def extensions(self, body: Body, request: Packet | None, now: float) -> dict[str, bytes]:
         """The level with the weights, and in any packet that the node is idle."""
-        found = {_IDLE_EXTENSION: b"\x01"} if self.is_idle else {}
+        lag = _OUT_OF_STEP if self._is_out_of_step else _IN_STEP
+        found = {_IDLE_EXTENSION: lag} if self.is_idle else {}
         has_level = self._steps > 0 and now <= self._level_until
         if self.is_shared and has_level and isinstance(body, Exchange | Flow):
             found[_LEVEL_EXTENSION] = _FORMAT.pack(self._level, self._steps)
@@ -176,7 +209,8 @@ class Schedule(Stage):
     def on_packet(self, packet: Packet, now: float) -> None:
         """Note the sender's level. One that tells none, as a host, may pass on the highest."""
         if _IDLE_EXTENSION in packet.extensions and self.is_shared:
-            put_bounded(self.idle_peers, packet.sender, None, self._limit)
+            is_out_of_step = packet.extensions[_IDLE_EXTENSION] != _IN_STEP
+            put_bounded(self.idle_peers, packet.sender, is_out_of_step, self._limit)
         else:
             self.idle_peers.pop(packet.sender, None)
         if not (self.is_shared and isinstance(packet.body, Exchange | Flow)):

@@ -137,6 +137,7 @@ class TorchLearner(Learner):
             self._optimizer = Optimizer(task, module, self._device.scaler, self._plan)
         if self._plan is not None:
             self._plan.has_momentum = has_momentum(self._optimizer.inner)
+        self.optimizer_name = type(self._optimizer.inner).__name__.replace("PlainSGD", "SGD")
         self.training_bytes = training_bytes(self._optimizer.inner)
         self.moments = shared_moments(lambda: [self._optimizer.inner], self._weights)
         self._rng = np.random.default_rng((seed, 1))

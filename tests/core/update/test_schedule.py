@@ -152,3 +152,21 @@ def test_a_peer_that_has_missed_its_peak_is_compared_by_its_rate(rate, is_idle):
     hear(own, resumed)
     divisor(own, rate)
     assert own.is_idle == is_idle
+
+
+@pytest.mark.parametrize(
+    "level", [lambda at: max(1 - at, 0), lambda at: 1 if at < 1 else 0.001], ids=["line", "stair"]
+)
+@pytest.mark.parametrize(
+    ("updates", "of_peer", "is_out_of_step"), [(8, 10, False), (200, 210, False), (20, 40, True)]
+)
+def test_only_schedules_that_end_far_apart_are_out_of_step(level, updates, of_peer, is_out_of_step):
+    own, peer, named = after(), after(), set()
+    for update in range(2 * of_peer):
+        divisor(own, level(update / updates))
+        divisor(peer, level(update / of_peer))
+        hear(own, peer)
+        hear(peer, own)
+        named |= own.out_of_step("own") | peer.out_of_step("other")
+    assert own.is_idle
+    assert named == ({"own", "peer"} if is_out_of_step else set())
