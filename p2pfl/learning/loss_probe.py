@@ -57,7 +57,7 @@ class LossProbe:
             self._labels: Counter[int] = Counter()
             self._favoured: Counter[int] = Counter()
             self._agreed = self._moved = self._towards = 0
-            self._must_repeat = False
+            self._must_repeat = self._has_two_sides = False
 
     def end(self, *, has_scores: bool, has_metrics: bool) -> None:
         """End an evaluation whose loss was finite, and say once why it has no other figure."""
@@ -82,7 +82,8 @@ class LossProbe:
     @property
     def trains_estimates(self) -> bool:
         """Whether the loss is lowest where the outputs equal the targets."""
-        return self._has_failed or self._towards > _TOWARDS_MIN * self._moved
+        has_minimum = self._has_two_sides or self._picks_samples  # a hinge is flat on one side
+        return self._has_failed or (has_minimum and self._towards > _TOWARDS_MIN * self._moved)
 
     @property
     def rules_out_logits(self) -> bool:
@@ -117,23 +118,25 @@ class LossProbe:
         low = margin if outputs.min() >= 0 else -np.inf
         high = 1 - margin if low > 0 and outputs.max() <= 1 else np.inf
 
-        def is_moved_from(wanted: NDArray[Any]) -> Mask:
+        def slope_at(wanted: NDArray[Any]) -> NDArray[Any]:
             start = wanted.clip(low, high)
             self._must_repeat |= bool((start != wanted).any())  # other weights may have no bounds
             slope = self._slope(gradient, start)
             self._moved += int(np.count_nonzero(slope))
             self._towards += int(np.count_nonzero(slope * (start - y) > 0))
-            return np.asarray(slope != 0)
+            return slope
 
-        from_above = is_moved_from(y + step)
-        is_counted = from_above | is_moved_from(y - step)
+        above, below = slope_at(y + step), slope_at(y - step)
+        self._has_two_sides |= bool(np.logical_and(above, below).any())
+        is_counted: Mask = np.logical_or(above, below)
         if np.isin(y[is_counted], (0, 1)).all():
             slope = self._slope(gradient, np.full(y.shape, 0.5))
             is_counted |= slope != 0
-            self._compare(slope[slope != 0] < 0, y[slope != 0])
+            if not _only_ranks(slope, above, below):
+                self._compare(slope[slope != 0] < 0, y[slope != 0])
         if is_counted.all():
             return is_counted
-        is_dropped = from_above & ~is_moved_from(y + step * _jitter(y.shape))
+        is_dropped = (above != 0) & (slope_at(y + step * _jitter(y.shape)) == 0)
         return self._unless_picked(is_counted, is_dropped)
 
     def _unless_picked(self, is_counted: Mask, is_dropped: Mask) -> Mask:
@@ -163,6 +166,12 @@ class LossProbe:
                     error,
                 )
         return np.zeros_like(outputs)
+
+
+def _only_ranks(*slopes: NDArray[Any]) -> bool:
+    """Whether a loss ignores a shift of all outputs, as Cox's does, and so sets no threshold."""
+    is_linear = np.array_equal(slopes[0], slopes[1])  # its slopes cancel on any balanced batch
+    return not is_linear and all(abs(one.sum()) <= 1e-4 * np.abs(one).sum() for one in slopes)
 
 
 def _jitter(shape: tuple[int, ...]) -> NDArray[np.float32]:

@@ -120,6 +120,9 @@ OTHERS = {
     "log of a rate": (ESTIMATES.log(), NUMBERS, poisson_nll_loss),
     "scaled target": (ESTIMATES / 10, NUMBERS, lambda o, y: mse_loss(o, y / 10)),
     "logits of shares": (LOGITS, NUMBERS / 10, binary_cross_entropy_with_logits),
+    "margin": (LOGITS, 2 * BINARY - 1, lambda o, y: (1 - o * y).relu().mean()),
+    "hazard": (LOGITS, BINARY, lambda o, y: ((o.logcumsumexp(0) - o) * y).mean()),
+    "rank": (LOGITS, BINARY, lambda o, y: (o[y == 0] - o[y == 1, None]).sigmoid().sum()),
     "anomaly score": (LOGITS, BINARY, lambda o, _: o.square().mean()),
 }
 
@@ -234,6 +237,12 @@ def test_two_classes_are_split_where_the_loss_splits_them(outputs, loss):
     some = torch.where(LABELS < 3, BINARY, -1)
     found = scored(outputs, some, loss=lambda o, y: loss(o[y >= 0], y[y >= 0]))
     assert found.accuracy == share(is_right[LABELS < 3])
+
+
+@pytest.mark.parametrize("loss", [l1_loss, mse_loss, binary_cross_entropy])
+def test_two_classes_of_equal_size_keep_their_accuracy(loss):
+    outputs, targets = torch.tensor([[0.1, 0.6, 0.7, 0.9], [0, 0, 1, 1]])
+    assert scored(outputs, targets, loss=loss).accuracy == 0.75
 
 
 def test_an_empty_mask_is_no_padding():
