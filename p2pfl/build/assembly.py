@@ -20,7 +20,6 @@ from p2pfl.build.memory_check import estimate_memory
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.build.role import Job, Role
-from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import DeviceConfig
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.parameters.parts import PART_VALUES
@@ -35,7 +34,7 @@ from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.discovery import advertising, host_names
 from p2pfl.lan.storage import state_files
-from p2pfl.lan.storage.checkpoint_file import Checkpoints
+from p2pfl.lan.storage.checkpoint_file import Checkpoints, may_be_of_0_1
 from p2pfl.lan.storage.documents_file import load_documents, save_documents
 from p2pfl.lan.storage.identity import (
     IDENTITY,
@@ -277,7 +276,10 @@ def _open_state_directory(
         incarnation=state.incarnation,
         privacy=lasting.protected.mark,
     )
-    upgrade_checkpoint(path, learner, checkpoints)
+    if may_be_of_0_1(path):
+        from p2pfl.compat.checkpoints import upgrade_checkpoint
+
+        upgrade_checkpoint(path, learner, checkpoints)
     files = ModelDirectory(path, checkpoints, lasting.unsaved)
     lasting.unsaved = None
     saved = None

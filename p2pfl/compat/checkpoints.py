@@ -16,9 +16,8 @@ import numpy as np
 
 from p2pfl.core.parameters import SQRT, Layout, Vector
 from p2pfl.errors import StateError
-from p2pfl.lan.storage.checkpoint_file import NEWEST, CheckpointFile, newest
+from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.ports import MODEL
-from p2pfl.support.files import open_nonblocking
 
 if TYPE_CHECKING:
     from p2pfl.ports import Learner, Store
@@ -29,8 +28,6 @@ ORIGINAL = "checkpoint-0.1.safetensors"
 """The name under which a converted checkpoint is kept as it was."""
 
 _STATISTICS = ("running_mean", "running_var")
-_MARK = b'"p2pfl":"0.1.'
-_METADATA_BYTES = 2048
 
 
 def is_convertible(found: CheckpointFile, layout: Layout) -> bool:
@@ -51,7 +48,7 @@ def upgrade_checkpoint(directory: Path, learner: Learner, store: Store) -> None:
     Raises:
         StateError: it has values that the model lacks, or the directory cannot be written.
     """
-    found = newest(directory) if _may_be_of_0_1(directory / NEWEST) else None
+    found = newest(directory)
     layout = learner.layout
     if not found or found.about["layout"] == layout.digest or not is_convertible(found, layout):
         return
@@ -77,15 +74,6 @@ def upgrade_checkpoint(directory: Path, learner: Learner, store: Store) -> None:
     except OSError as error:
         raise StateError(f"{found.path} of p2pfl 0.1 cannot be converted: {error}") from None
     log.warning("%s of p2pfl 0.1 is converted; the original is %s", found.path, ORIGINAL)
-
-
-def _may_be_of_0_1(path: Path) -> bool:
-    """Look at the header only, so that no other start reads its checkpoint twice."""
-    try:
-        with open_nonblocking(path) as file:
-            return _MARK in file.read(_METADATA_BYTES)
-    except OSError:
-        return True  # the previous checkpoint decides
 
 
 def _rearranged(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -27,7 +27,7 @@ class LoadedTask(ABC):
         schema: the names of their classes and columns.
         facts: what must be equal on all nodes besides the weights' shapes; see `Layout`.
         ids: (n,) hashes of the ids of the training records, if a private task gives them.
-        revealing: why `facts` would reveal records; empty if they would not.
+        revealing: returns why `facts` would reveal records; empty if they would not.
         compares_outputs: its learners' settings tell what the model computes. Simulated nodes all
             have one task, and do without.
     """
@@ -40,7 +40,7 @@ class LoadedTask(ABC):
     schema: Schema
     facts: Mapping[str, str]
     ids: Hashes | None = None
-    revealing: str = ""
+    revealing: Callable[[], str] = str
     compares_outputs: bool = False
 
     @abstractmethod

@@ -47,6 +47,9 @@ from p2pfl.support.pages import page_out
 
 log = logging.getLogger(__name__)
 
+_MARK_OF_0_1 = b'"p2pfl":"0.1.'
+_METADATA_BYTES = 2048
+
 NEWEST = "checkpoint.safetensors"
 PREVIOUS = "checkpoint.previous.safetensors"
 FROZEN = "frozen.safetensors"
@@ -486,3 +489,12 @@ def _read_array(
         digest.update(buffer)
         page_out(vector)
     return vector.reshape(shape)
+
+
+def may_be_of_0_1(directory: Path) -> bool:
+    """Look at the header only, so that no other start reads its checkpoint twice."""
+    try:
+        with open_nonblocking(directory / NEWEST) as file:
+            return _MARK_OF_0_1 in file.read(_METADATA_BYTES)
+    except OSError:
+        return os.path.lexists(directory / PREVIOUS)  # which then decides

@@ -32,7 +32,6 @@ from typing import Annotated, Literal
 import platformdirs
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
 
-from p2pfl.compat.checkpoints import is_convertible
 from p2pfl.config.configuring import explain, spelt
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import StateError
@@ -424,6 +423,8 @@ def _check_owner(stored: Identity | None, path: Path, swarm: str, layout: Layout
         return
     else:
         if found := newest(path, training=False):  # it can name the difference
+            from p2pfl.compat.checkpoints import is_convertible
+
             if is_convertible(found, layout):
                 return
             found.check_model(layout)

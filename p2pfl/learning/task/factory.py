@@ -23,7 +23,6 @@ from p2pfl.learning.data.data import Data, as_arrays, count, digest_of, subset
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
 from p2pfl.learning.partition import OWNERS, Shard
-from p2pfl.learning.private import private_data
 from p2pfl.learning.seeding import Generators, Untouched, numpy_seeded
 from p2pfl.learning.task.loading import (
     PrivateReloading,
@@ -41,6 +40,7 @@ from p2pfl.learning.validation import describe
 from p2pfl.ports import Learner, Reloadable
 
 if TYPE_CHECKING:
+    from p2pfl.learning.data.data import Schema
     from p2pfl.learning.private.private import Mechanism
 
 _FOR_TORCH = ("loss", "step", "optimizer", "scheduler", "clip_norm", "shared")
@@ -158,8 +158,8 @@ class Prepared(LoadedTask):
             why = 'buffers = "average" would send values without noise'
         elif task.precision == "float16":
             why = "float16 cannot scale single records' losses; use bfloat16"
-        elif self.revealing:
-            why = self.revealing
+        elif revealing := self.revealing():
+            why = revealing
         else:
             return
         raise TaskError(f"{task.name} cannot be trained with privacy: {why}")
@@ -211,6 +211,8 @@ def prepare(
         task = replace(task, scaling_in_use=scaling)
         train = scaling.apply(train, task.name)
     if ids is not None:
+        from p2pfl.learning.private import private_data
+
         train, ids = private_data.with_labels(train, ids)
     if task.path is None:
         test, repeats_draws = read_data(task, "test_data", schema)[0], False
@@ -234,11 +236,19 @@ def prepare(
         facts = schema.facts(preprocessing)
     if task.scaling_in_use is not None:
         facts |= task.scaling_in_use.facts()
-    revealing = private_data.revealing_names(task, schema, preprocessing)
-    if task.is_private and not revealing:
+    revealing = partial(_revealing_names, task, schema, preprocessing)
+    if task.is_private and not revealing():
+        from p2pfl.learning.private import private_data
+
         private_data.warn_of_computed_names(task, schema)
     parts = Prepared(task, start, model, train, test, schema, facts, ids, revealing)
     return replace(parts, generators=generators, repeats_draws=repeats_draws)
+
+
+def _revealing_names(task: Task, schema: Schema, preprocessing: Any) -> str:
+    from p2pfl.learning.private import private_data
+
+    return private_data.revealing_names(task, schema, preprocessing)
 
 
 def _check_without_torch(task: Task, model: Any) -> None:

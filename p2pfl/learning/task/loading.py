@@ -24,7 +24,6 @@ from p2pfl.learning.data.data import (
     subset,
 )
 from p2pfl.learning.partition import OWNERS, Labels, Partition, Shard
-from p2pfl.learning.private import private_data
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
@@ -69,6 +68,8 @@ def call_data(
         given = getattr(task, name)()
         if not task.is_private:
             return given, None
+        from p2pfl.learning.private import private_data
+
         ids = private_data.record_ids(task, given) if name == "train_data" else None
         return private_data.with_listed_columns(task, given, is_start=is_start), ids
 
@@ -162,6 +163,8 @@ class PrivateReloading(Reloading):
         self._left_out = 0
 
     def _use_anew(self) -> Data:
+        from p2pfl.learning.private import private_data
+
         task = self._task
         with user_errors("train_data()", task.path):
             given, ids = call_data(task, "train_data", self.generators)
