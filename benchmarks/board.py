@@ -12,7 +12,7 @@ five seeds, chance alone gives one row in nine a star, so confirm a surprise on 
     accuracy        percent; a script's at its end, else the mean of the last part of the run
     early accuracy  the mean of the run's first half, which shows the speed of learning
     loss            of the transformer, on held-out text
-    seconds         to the race's target, or to a script's end
+    seconds         to a script's end, or to the race's target; inf if a seed misses that
     MB              sent by all, in the whole run or up to that target
 
 Finished runs are kept, and used again while the code is the same. The package is copied at the

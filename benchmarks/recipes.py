@@ -27,6 +27,7 @@ Debian's dataset-fashion-mnist and fortunes, and MiniLM is downloaded.
 from __future__ import annotations
 
 import argparse
+import inspect
 import logging
 import os
 from collections.abc import Mapping
@@ -44,6 +45,7 @@ from _report import finish, progress, table
 from _results import Figures, Results, difference, digest, join_options, resumable
 
 import p2pfl
+from p2pfl.build.options import config_from_options
 from p2pfl.learning.simulated.threads import one_thread
 
 HERE = Path(__file__).resolve().parent
@@ -194,8 +196,16 @@ def parse() -> argparse.Namespace:
     return options
 
 
+def check_keys(keys: list[str]) -> None:
+    """Refuse a wrong key before a reference has been paid for."""
+    arguments = inspect.signature(p2pfl.join).parameters
+    others = {name: value for name, value in join_options(keys).items() if name not in arguments}
+    config_from_options(others, {"task": "recipes"}, where="--set")
+
+
 def main() -> None:
     options = parse()
+    check_keys(options.set)
     results = Results(options.results)
     logging.getLogger("p2pfl").setLevel(logging.ERROR)
     with one_thread():

@@ -11,6 +11,7 @@ from pkgutil import resolve_name
 import pytest
 
 from p2pfl import NodeConfig
+from p2pfl.errors import ConfigError
 
 torch = pytest.importorskip("torch")
 
@@ -89,3 +90,11 @@ def test_a_recipe_gains_from_its_swarm_and_no_run_is_paid_twice(command, blobs, 
     assert len((tmp_path / "results.jsonl").read_text().splitlines()) == 2
     assert alone["accuracy"] < 40 < 80 < swarm["accuracy"]
     assert swarm["models"] == 1
+
+
+@pytest.mark.slow
+def test_a_wrong_key_is_refused_before_any_run(load, command, tmp_path):
+    load("recipes").check_keys(["result=mean", "gossip.staleness_exponent=0"])
+    with pytest.raises(ConfigError, match="momentom"):
+        command("recipes --set train.momentom=0")
+    assert not (tmp_path / "results.jsonl").exists()
