@@ -61,7 +61,9 @@ def test_exact_training_finds_the_pooled_logistic_regression():
     parts = [site.examples(network_of(spec_of(), is_private=False).spec) for site in members]
     x = np.concatenate([one.inputs(one.train) for one in parts])
     y = np.concatenate([one.targets[one.train] for one in parts])
-    pooled = linear.LogisticRegression(C=1 / CLASS_PRIOR, tol=1e-8).fit(x.astype(float), y)
+    # weights in place of the penalty's argument, whose name differs between releases
+    counts = np.full(len(y), 1 / CLASS_PRIOR)
+    pooled = linear.LogisticRegression(tol=1e-8).fit(x.astype(float), y, sample_weight=counts)
     assert outcome.result.values["rows"] == len(y)
     np.testing.assert_allclose(weights, np.r_[pooled.coef_[0], pooled.intercept_], atol=0.02)
 
