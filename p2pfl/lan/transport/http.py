@@ -70,7 +70,7 @@ from p2pfl.lan.transport.listener import (
     listen,
     plain_host,
 )
-from p2pfl.lan.transport.outgoing import Outgoing, connection_error
+from p2pfl.lan.transport.outgoing import Outgoing, connection_error, drop_frames
 from p2pfl.ports import Relay, Service, Traffic, held
 from p2pfl.support.text import json_text
 
@@ -251,11 +251,14 @@ class HttpTransport:
                     mixing.abort()
                 return reply
         except ProxyError as error:
+            drop_frames(error)
             raise PeerUnreachable(str(error)) from None
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+            drop_frames(error)
             found = connection_error(error)
             raise type(found)(f"cannot connect to {address}: {found}") from None
         except (aiohttp.ClientError, OSError) as error:
+            drop_frames(error)
             raise PeerTimeout(f"{address} broke off: {error or type(error).__name__}") from None
         except (UnicodeError, ValueError) as error:
             if is_connected:

@@ -20,7 +20,6 @@ import ipaddress
 import logging
 import socket
 import time
-import traceback
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
@@ -37,7 +36,7 @@ from p2pfl.errors import NetworkError, PeerError, WireError
 from p2pfl.lan.addresses import join
 from p2pfl.lan.forks import close_on_fork
 from p2pfl.lan.transport.bodies import CHUNK_BYTES, transfer_timeout_s
-from p2pfl.lan.transport.outgoing import IS_BANNED, handshake_failure
+from p2pfl.lan.transport.outgoing import IS_BANNED, drop_frames, handshake_failure
 from p2pfl.lan.worker import background
 from p2pfl.ports import Service
 
@@ -367,7 +366,7 @@ class Listener:
         except PeerError as error:
             fault = error.with_traceback(None)
         except OSError as error:
-            _clear_frames(error)
+            drop_frames(error)
             is_late = type(error) is TimeoutError
             why = f"no handshake within {HANDSHAKE_S:g} s" if is_late else handshake_failure(error)
             fault = WireError(why)
@@ -514,17 +513,6 @@ async def _readable(listening: socket.socket) -> None:
         await readable.wait()
     finally:
         loop.remove_reader(listening)
-
-
-def _clear_frames(error: BaseException | None) -> None:
-    """Free the memory of a failed handshake immediately.
-
-    The exception and its frames form a cycle that holds a 256 KiB buffer, so an attacker could
-    otherwise exhaust memory between garbage collections.
-    """
-    while error is not None:
-        traceback.clear_frames(error.__traceback__)
-        error = error.__context__
 
 
 def abort(handler: web.RequestHandler) -> None:

@@ -142,3 +142,14 @@ def handshake_failure(error: OSError) -> str:
         reason = (error.reason or type(error).__name__).replace("_", " ").lower()
         return f"no TLS 1.3 handshake: {reason}"
     return "broke off its handshake"
+
+
+def drop_frames(error: BaseException | None) -> None:
+    """Free the memory of a failed connection immediately.
+
+    The exception and its frames form a cycle that holds a 256 KiB buffer and the model that was to
+    be sent. Restarting peers, or an attacker, would pile these up between garbage collections.
+    """
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__
