@@ -279,3 +279,13 @@ def test_export_prints_the_score_of_the_report_and_whose_rows_it_is_of(tmp_path,
         "export", tmp_path / f"state of {file.name}", tmp_path / "again.npz", "--model", "latest"
     )
     assert f"accuracy {accuracy:.3f} on the test data of north, south" in said
+
+
+@pytest.mark.parametrize(("of_south", "total"), [(200, "500"), (0, "\N{EN DASH}")])
+def test_training_rows_are_summed_only_if_all_scored_sites_tell_theirs(
+    tmp_path, clinics, of_south, total
+):
+    rows = {"north": 300, "south": of_south}
+    stated = {name: one | {"rows": rows[name]} for name, one in clinics.stated.items()}
+    text = page_of(model_of(tmp_path, clinics, stated)).text
+    assert text.partition("Tested on")[2].partition("All sites")[2].startswith(total)
