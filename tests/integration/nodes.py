@@ -306,12 +306,13 @@ class Nodes:
         lan: Lan | None = None,
         host: int = 0,
         observer: Credentials | None = None,
+        program: Sequence[str] = PROGRAM,
     ) -> NodeProcess:
         """A node on loopback or on a host of the LAN, not yet started; `options` are its own."""
         where = () if lan is not None else ("--bind", "127.0.0.1", "--interface", "lo")
         who = ("--swarm", swarm or self.swarm, "--name", name)
         state = ("--state-dir", str(self._folder / name))
-        command = [*PROGRAM, "-v", "node", task, *who, *state, *where, *options]
+        command = [*program, "-v", "node", task, *who, *state, *where, *options]
         if lan is not None:
             command = lan.command(host, command)
         node = NodeProcess(name, command, self._folder, self._guard)
