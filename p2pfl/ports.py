@@ -250,7 +250,7 @@ class Learner(Protocol):
         Args:
             weights: (d,) float32, read-only.
             steps: K >= 1.
-            momentum: of the swarm (PROTOCOL section 3), (d,) float32 or None; each step subtracts
+            momentum: of the swarm (docs/optimizer.md), (d,) float32 or None; each step subtracts
                 learning_rate x momentum besides its own gradient step.
 
         Raises:
@@ -608,13 +608,13 @@ class Checkpoint:
 
     Attributes:
         weights: x, (d,) float32.
-        momentum, previous: m and x_previous of PROTOCOL section 3, None where not used yet.
+        momentum, previous: m and x_previous of docs/optimizer.md, None where not used yet.
         age, own_steps, cycles: u, h and the training cycles done.
         peers: last known addresses by node id, contacted after a restart.
         is_last: written at shutdown; otherwise a crash lost later progress.
         learner: the result of `Learner.state`.
         provenance: who trained the weights, and their score.
-        correction: c of PROTOCOL section 3, None where not used yet.
+        correction: c of docs/optimizer.md, None where not used yet.
         mean: the estimate of the swarm's mean, (d,) float32; None until the node has mixed.
         rates: the latest learning rate and the highest; None if they are not known.
     """
