@@ -153,7 +153,6 @@ class GossipState(Replica):
         self._round_trip_s = 0.0
         self._cycle_stalls = StallFilter()
         self._is_resumed = own_steps > 0
-        self._has_learnt = False
 
     def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
         """Record the time since the previous cycle, after `apply`."""
@@ -161,7 +160,6 @@ class GossipState(Replica):
         usual_s = self.cycle_s
         self.cycle_s = self._cycle_stalls.smoothed(usual_s, seconds) if usual_s else seconds
         steps = self.cycle_steps if learning_rate > 0 else 0
-        self._has_learnt |= steps > 0
         self._round_trip_s = self.times.median_s()
         # a long cycle may have as many more steps, so cutting its time would overstate the pace
         self.rule.on_cycle(steps, smoothed(usual_s, seconds), self._round_trip_s, now)
@@ -457,7 +455,7 @@ class GossipState(Replica):
         return caught_up, MixResult(Outcome.CAUGHT_UP), self._catch_up(request.payload, request.age)
 
     def _has_younger_slept(self, peer: str, request: Exchange) -> bool:
-        """Whether the younger model is stale; at a rate of 0, there was no training to miss."""
+        """Whether the younger model is stale; steps that move nothing cannot be missed."""
         ours = Steps(self.age, self.own_steps, self.cycle_steps)
         theirs = Steps(request.age, request.own_steps, request.cycle_steps)
         return (

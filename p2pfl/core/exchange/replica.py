@@ -94,6 +94,7 @@ class Replica:
             self.distances.record_norm(math.sqrt(squared(weights)))
         self._rng = rng
         self._version = 0
+        self._has_learnt = False
 
     @property
     def momentum(self) -> QuasiGlobalMomentum:
@@ -210,6 +211,7 @@ class Replica:
             return
         self.age = min(self.age + steps, AGE_MAX)
         self.own_steps += steps
+        self._has_learnt |= update_norm > 0
         self.cycle_steps = max(cycle_steps or 0, steps)
         if self.filter.has_scale:
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)

@@ -33,21 +33,20 @@ def exchange(caller, called, part=b""):
     return reply
 
 
-def train(state, cycles, steps=10, rate=0.1):
+def train(state, cycles, steps=10, update=0.0):
     for _ in range(cycles):
-        run_all(state.apply(np.zeros(SIZE, np.float32), steps, rate, state.lineage))
-        state.on_cycle(0.1, rate, 0.0)
+        run_all(state.apply(np.full(SIZE, update, np.float32), steps, 0.1, state.lineage))
 
 
-def parted(*, steps=(10, 10), rate=0.1, surroundings=Crowd, **options):
+def parted(*, steps=(10, 10), update=1.0, surroundings=Crowd, **options):
     """Two that met at the age of 450. One has stayed at 0; the other is at 1, aged 1000."""
-    young, old = (gossip_state(np.zeros(SIZE), age=450 - k, **options) for k in steps)
+    young, old = (gossip_state(np.full(SIZE, -update), age=450 - k, **options) for k in steps)
     for state, k in zip((young, old), steps, strict=True):
         state.surroundings = surroundings()
-        train(state, 1, k, rate)
+        train(state, 1, k, update)
     exchange(young, old)
     exchange(old, young)
-    train(old, 55, rate=rate)
+    train(old, 55)
     old.x[:] = 1
     return young, old
 
@@ -81,7 +80,7 @@ def test_a_sleeper_keeps_its_share_and_its_peer_does_not_move(order, exponent, k
         {"catch_up_ratio": 0},
         {"fresh_cycles": 13},
         {"surroundings": Pair},
-        {"rate": 0},
+        {"update": 0},
     ],
 )
 def test_it_counts_in_full_if_keys_say_so_or_the_peer_was_alone_or_learnt_nothing(order, options):
