@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated
 
 from pydantic import (
@@ -30,3 +31,14 @@ class Frozen(BaseModel):
     @classmethod
     def _with_current_keys(cls, values: object) -> object:
         return current_values(cls, values)
+
+
+def spelt(pattern: str, expected: str) -> AfterValidator:
+    """Annotate a text that must match; pydantic's `pattern=` would show users the expression."""
+
+    def check(text: str) -> str:
+        if not re.fullmatch(pattern, text):
+            raise ValueError(f"expected {expected}")
+        return text
+
+    return AfterValidator(check)

@@ -7,11 +7,10 @@ with the nearest known one. Node configurations, scenarios and state files all u
 from __future__ import annotations
 
 import difflib
-import re
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
-from pydantic import AfterValidator, BaseModel, ValidationError
+from pydantic import BaseModel, ValidationError
 
 from p2pfl.compat.keys import current_key, rename_keys
 from p2pfl.errors import ConfigError
@@ -78,17 +77,6 @@ def from_mapping(
         return kind.model_validate(values)
     except ValidationError as error:
         raise ConfigError(explain(error, kind, where)) from None
-
-
-def spelt(pattern: str, expected: str) -> AfterValidator:
-    """Annotate a text that must match; pydantic's `pattern=` would show users the expression."""
-
-    def check(text: str) -> str:
-        if not re.fullmatch(pattern, text):
-            raise ValueError(f"expected {expected}")
-        return text
-
-    return AfterValidator(check)
 
 
 def explain(error: ValidationError, model: type[BaseModel], where: str) -> str:

@@ -9,8 +9,7 @@ from pydantic import (
     model_validator,
 )
 
-from p2pfl.config.base import Frozen, Name, Positive
-from p2pfl.config.configuring import spelt
+from p2pfl.config.base import Frozen, Name, Positive, spelt
 from p2pfl.config.sections import (
     GossipConfig,
     LimitsConfig,

@@ -23,7 +23,8 @@ from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from p2pfl.config.configuring import explain, spelt
+from p2pfl.config.base import spelt
+from p2pfl.config.configuring import explain
 from p2pfl.core.trust import EquivocationProof, contradict, revocation_bytes, statement_bytes
 from p2pfl.core.wire.messages import Revocation, SignedDigest
 from p2pfl.errors import ConfigError, StateError

@@ -32,7 +32,8 @@ from typing import Annotated, Literal
 import platformdirs
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
 
-from p2pfl.config.configuring import explain, spelt
+from p2pfl.config.base import spelt
+from p2pfl.config.configuring import explain
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import StateError
 from p2pfl.lan.credentials.keys import NODE_KEY, NodeKey

@@ -15,7 +15,7 @@ from pydantic import (
 )
 
 from p2pfl.config import NodeConfig
-from p2pfl.config.configuring import spelt
+from p2pfl.config.base import spelt
 from p2pfl.core.codecs import NEAR, standalone
 from p2pfl.scenario.spec.base import Table
 from p2pfl.scenario.spec.faults import (
