@@ -18,13 +18,14 @@ from __future__ import annotations
 import logging
 import warnings
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from copy import deepcopy
 from functools import partial
+from importlib import import_module
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
-import pytest
 
 from p2pfl.errors import ConfigError
 from p2pfl.ports import State
@@ -39,6 +40,9 @@ from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import STALENESS_EDGES, Trace
+
+if TYPE_CHECKING:
+    import pytest
 
 log = logging.getLogger(__name__)
 
@@ -256,7 +260,6 @@ def _task_keys(task: _Work) -> dict[str, Any]:
     return deepcopy(dict(task)) if isinstance(task, Mapping) else {"name": str(task)}
 
 
-@pytest.fixture
 def swarm(request: pytest.FixtureRequest) -> Callable[..., Swarm]:
     """Return a factory of `Swarm`s that looks for files beside the test first."""
 
@@ -270,3 +273,7 @@ def swarm(request: pytest.FixtureRequest) -> Callable[..., Swarm]:
         return nodes
 
     return create
+
+
+with suppress(ModuleNotFoundError):  # `Swarm` itself needs no pytest
+    swarm = import_module("pytest").fixture(swarm)

@@ -151,6 +151,7 @@ class EventLog:
         except ConfigError as error:
             return error  # the record itself is damaged
         actual = LoggedEvent(*msgpack.unpackb(packed, use_list=False))
+        actual = actual._replace(values=tuple(actual.values))  # as `read` gives a single text
         # the loss of a private node is NaN, which is not equal to itself
         if actual == expected or repr(actual) == repr(expected):
             return None

@@ -7,10 +7,11 @@ waits. So a run stays deterministic, and the code takes virtual time only where 
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -20,6 +21,9 @@ from p2pfl.sim.isolation import outside
 from p2pfl.sim.loop import Escape
 
 T = TypeVar("T")
+
+_UNWINDING_S = 5.0
+"""How long a signal waits for a thread that is inside one long call."""
 
 _here = threading.local()
 """Holds the `turns` of a thread that `Turns.run` has started."""
@@ -60,9 +64,10 @@ class Turns:
                 result.set_exception(error)
             self._requests.put(None)
 
+        thread = threading.Thread(target=copy_context().run, args=(main,), daemon=True)
         with outside():
-            threading.Thread(target=copy_context().run, args=(main,), daemon=True).start()
-        while (request := self._requests.get()) is not None:
+            thread.start()
+        while (request := self._next_request(thread)) is not None:
             outcome = Future[Any]()
             try:
                 outcome.set_result(await request())
@@ -85,12 +90,22 @@ class Turns:
         self._in_turn.enter_context(self._turn())
         return outcome.result()
 
-    def _kill(self) -> None:
+    def _next_request(self, thread: threading.Thread) -> Callable[[], Awaitable[Any]] | None:
+        try:
+            return self._requests.get()
+        except BaseException:  # a signal; the thread would run on, within the context of its turn
+            ident, killed = ctypes.c_ulong(thread.ident or 0), ctypes.py_object(Killed)
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ident, killed)
+            with suppress(Empty):
+                self._kill(_UNWINDING_S)
+            raise
+
+    def _kill(self, timeout_s: float | None = None) -> None:
         while True:
             outcome = Future[Any]()
             outcome.set_exception(Killed())
             self._outcomes.put(outcome)
-            if self._requests.get() is None:
+            if self._requests.get(timeout=timeout_s) is None:
                 return
 
 

@@ -49,7 +49,8 @@ def file(tmp_path):
 def test_the_run_ends_by_itself_with_the_scores_of_one_model(file, tmp_path, kind, engine):
     work = {kind: file if kind == "task" else f"{file}:train"}
     scenario = Scenario(nodes=2, compute=COMPUTE, measure={"alone": engine == "virtual"}, **work)
-    trace = play(scenario, engine=engine, folder=tmp_path / "run")
+    shown = []
+    trace = play(scenario, shown.append, engine=engine, folder=tmp_path / "run")
     assert passed(trace)
     assert list(trace.ended_s) == ["n1", "n2"]
     np.testing.assert_equal(*trace.models.values())
@@ -59,6 +60,7 @@ def test_the_run_ends_by_itself_with_the_scores_of_one_model(file, tmp_path, kin
     assert found["mean_loss"] == pytest.approx(sealed.loss, rel=1e-4)
     assert found["consensus_distance"] == 0
     if engine == "virtual":
+        assert any(0.1 < progress.done < 0.4 for progress in shown)
         assert trace.scores_alone["n1"]["seconds"] < trace.scores_alone["n2"]["seconds"]
 
 

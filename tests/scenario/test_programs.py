@@ -1,7 +1,9 @@
 """Programs that call `p2pfl.join`, in the fixture and in simulated scenarios."""
 
 import random  # noqa: TID251 (programs use it)
+import signal
 import sys
+import threading
 import time
 from functools import partial
 
@@ -14,9 +16,11 @@ from p2pfl.errors import CodeError, ConfigError, ProgramError
 from p2pfl.scenario.checks import figures, passed
 from p2pfl.scenario.load import load
 from p2pfl.scenario.output.progress import print_result
-from p2pfl.scenario.output.report import recording
+from p2pfl.scenario.output.report import PRESENCE, recording
 from p2pfl.scenario.output.tables import summary
 from p2pfl.scenario.play import play
+from p2pfl.scenario.replay import read
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.testing import Swarm, swarm  # noqa: F401 (the fixture)
 
 EXACT = {"step_s": 0.05, "jitter": 0}
@@ -73,6 +77,7 @@ def test_programs_learn_from_each_other_and_end_at_their_own_speed():
         nodes.kill("n1")
 
 
+@pytest.mark.slow
 def test_a_cut_keeps_programs_apart_until_it_heals(swarm):  # noqa: F811
     nodes = swarm(pull, nodes=2, arguments={"steps": 10**9}, compute={"step_s": 0.2})
     nodes.cut("n1")
@@ -250,7 +255,60 @@ def test_each_program_is_compared_with_itself_alone_in_score_and_time(capsys):
     assert "better in the swarm than alone for 2 of 2 nodes" in printed
     assert "n2 0.500 1.000 +0.500 2." in printed
     assert recording(trace, "")["gains"]["rows"][1]["places"] == [0.5, 1]
+    assert recording(trace, "")["states"][-1] == 2 * str(PRESENCE.index("ended"))
 
 
 def test_a_loop_that_goes_on_after_its_node_has_stopped_still_takes_time():
     assert ended(node={"stop": {"cycles": 1}}).ended_s["n1"] >= 1
+
+
+def test_a_run_whose_nodes_stop_is_replayed(tmp_path):
+    scenario = load(scenario_file(tmp_path), ["arguments.steps=3"], allow_code=True)
+    first = simulate(scenario, events=tmp_path / "events")
+    assert simulate(scenario, recorded=read(tmp_path / "events")).event_hash == first.event_hash
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no signals for one thread")
+def test_a_signal_ends_a_program_that_never_gives_way():
+    def spins(rank, world_size):
+        pull(rank, world_size, steps=1)
+        while sys._current_frames()[main].f_code.co_name != "_next_request":
+            pass
+        while True:  # one that comes just before the simulator blocks does not wake it
+            signal.pthread_kill(main, signal.SIGUSR1)
+            threading.Event().wait(0.01)
+
+    def fail(*_):
+        signal.signal(signal.SIGUSR1, lambda *_: None)
+        raise TimeoutError
+
+    main, argv, before = threading.get_ident(), sys.argv, signal.signal(signal.SIGUSR1, fail)
+    try:
+        with pytest.raises(TimeoutError):
+            ended(spins, nodes=1)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert sys.argv is argv
+
+
+@pytest.mark.slow
+def test_a_private_program_spends_no_real_budget_and_keeps_its_own_over_a_crash(tmp_path):
+    torch = pytest.importorskip("torch")
+
+    def train(rank, world_size):
+        model = torch.nn.Linear(4, 2)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        data = torch.randn(200, 4, generator=torch.manual_seed(rank)), torch.arange(200) % 2
+        privacy = {"epsilon": 3, "data": "ward", "directory": str(tmp_path), "hours": 0}
+        with p2pfl.join("own", model, optimizer, data=data, privacy=privacy) as joined:
+            while joined.private_backward():
+                optimizer.step()
+                joined.step()
+
+    nodes = Swarm(train, nodes=2, compute=EXACT, node={"privacy": {"epsilon": 2, "members": 2}})
+    nodes.run(2)
+    nodes.kill("n2")
+    nodes.heal()
+    nodes.run(1)
+    assert 0 < nodes.trace.epsilon <= 2
+    assert not list(tmp_path.iterdir())

@@ -29,7 +29,7 @@ const CHARTS = {
   },
   presence: {
     title: "Availability",
-    meaning: "A row for each node, red while it was down, brown while paused, grey before it joined. The line counts the nodes that were up.",
+    meaning: "A row for each node, red while it was down, brown while paused, grey before it joined, green once it had ended. The line counts the nodes that were up.",
     of: "overall",
     lines: { up: 6 },
     format: write.count,

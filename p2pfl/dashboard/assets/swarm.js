@@ -41,6 +41,7 @@ export const STATES = {
   up: ["trains and mixes", circle(1)],
   paused: ["is frozen or asleep, and keeps its memory", square],
   down: ["crashed, or was stopped", cross],
+  ended: ["has come to the end of its program or epochs", circle(1)],
   "not there yet": ["was not started yet", circle(0.6) + circle(0.3)],
 };
 const GONE = ["dead", "leaving", "left", "down", "not there yet"];

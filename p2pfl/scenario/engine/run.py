@@ -71,6 +71,7 @@ class Run:
         self._last: Sample | None = None
         self._starting_at: dict[str, float] = {}  # when each node was last seen starting
         self._disturbed_at_age = 0.0  # of the oldest model, when a node last came or went
+        self._done = 0.0
         self._has_begun = self._has_ended = False
         privacy = scenario.node.privacy
         if privacy.is_on and 3600 * privacy.hours > self._seconds:
@@ -282,7 +283,9 @@ class Run:
         cycles = stage.cycles()
         wanted = self._scenario.duration.cycles
         done = stage.now() / self._seconds if wanted is None else cycles / wanted
-        done = max(done, len(stage.ended) / self._scenario.nodes)
+        if stage.may_end and self._has_begun:
+            ended = len(stage.ended) / self._scenario.nodes
+            done = self._done = max(self._done, done, ended, stage.progress())
         nodes: list[NodeProgress] = []
         if self._scenario.nodes <= NODES_SHOWN:
             rows = zip(self._scenario.names, last.accuracy, last.age, strict=True)

@@ -130,6 +130,10 @@ class Stage(Protocol):
         """Mean training cycles so far; nodes that never started count as 0."""
         ...
 
+    def progress(self) -> float:
+        """How much of a run by epochs is done, from 0 to 1, as far as its running nodes know."""
+        return 0.0
+
     def state(self, index: int) -> str:
         """A node's state in one word, for display."""
         ...

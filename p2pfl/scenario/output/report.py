@@ -21,6 +21,7 @@ from typing import Any
 
 import numpy as np
 import tomli_w
+from numpy.typing import NDArray
 
 import p2pfl
 from p2pfl.dashboard.view import FIELDS, FORMAT
@@ -43,8 +44,8 @@ SAMPLES, NODES, LINKS, MARKS = 1000, 1000, 6000, 1000
 """Maximum samples, nodes, links and marks in a report."""
 CELLS = 60_000
 """Maximum samples times nodes, which keeps a report of thousands of nodes to a few megabytes."""
-PRESENCE = ("not there yet", "up", "paused", "down")
-"""Labels of the values of `Presence`."""
+PRESENCE = ("not there yet", "up", "paused", "down", "ended")
+"""Labels of the values of `Presence`, and of a node that is down since it has come to its end."""
 _GAINS = 32
 _RATE_SHARE = 0.1
 """The traffic curve is a moving average over this share of the run."""
@@ -144,7 +145,7 @@ def recording(trace: Trace, command: str) -> dict[str, Any]:
         "names": [names[index] for index in indices],
         "times": _rounded(trace.times[samples], 6),
         "presence": PRESENCE,
-        "states": ["".join(map(str, row)) for row in trace.presence[samples][:, indices].tolist()],
+        "states": ["".join(map(str, row)) for row in _states(trace)[samples][:, indices].tolist()],
         "columns": {
             key: [_rounded(row, 4) for row in values[samples][:, indices]]
             for key, values in columns.items()
@@ -170,6 +171,13 @@ def recording(trace: Trace, command: str) -> dict[str, Any]:
         },
         "facts": {"checks": _checks(trace), "made": _run_facts(result)},
     }
+
+
+def _states(trace: Trace) -> NDArray[np.int8]:
+    """(T, n) indices of `PRESENCE`."""
+    ended_s = dict(trace.ended_s)
+    ends = np.array([ended_s.get(name, np.inf) for name in trace.names])
+    return np.where(trace.times[:, None] >= ends, PRESENCE.index("ended"), trace.presence)
 
 
 def _curves(trace: Trace) -> dict[str, Any]:

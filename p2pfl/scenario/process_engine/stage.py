@@ -606,6 +606,12 @@ class ProcessStage(Stage):
         """Mean training cycles, as reported by the nodes."""
         return float(np.mean([node.cycles for node in self.nodes]))
 
+    def progress(self) -> float:
+        """See `Stage`."""
+        return max(
+            float((node.status.get("progress") or {}).get("share", 0)) for node in self.nodes
+        )
+
     def state(self, index: int) -> str:
         """The state that the node reports, or else that of its process."""
         node, status = self.nodes[index], fresh_status(self.nodes[index])

@@ -130,6 +130,12 @@ class HostStage(Stage):
         """Mean training cycles, over all incarnations."""
         return float(self._recorder.cycles.mean())
 
+    def progress(self) -> float:
+        """See `Stage`."""
+        plans = (node.learner.plan for node in self._honest_up().values())
+        shares = (plan.position(0) / plan.batches for plan in plans if plan and plan.position)
+        return max(shares, default=0.0)
+
     def state(self, index: int) -> str:
         """The label of the host's presence."""
         return "ended" if index in self.ended else _STATES[self._presence(self._world.hosts[index])]

@@ -20,8 +20,8 @@ from tempfile import TemporaryDirectory
 from typing import Any, TextIO
 
 from p2pfl.build import Prepared
-from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import ConfigError
+from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.torch_threads import set_torch_threads
 from p2pfl.loop.runtime import RUNTIME, Attend, Runner
 from p2pfl.loop.simulated import runtime_of
@@ -84,7 +84,7 @@ class ProgramStage(HostStage):
         self._starts = Counter[int]()
         self._logs: dict[str, TextIO] = {}
         self._results: dict[int, Any] = {}
-        self._budgets: dict[int, Budget] = {}
+        self._budgets: dict[int, BudgetFile] = {}
         self._caller = copy_context()  # knows how to give torch its threads back
 
     # --- nodes ------------------------------------------------------------------------------------
@@ -129,6 +129,8 @@ class ProgramStage(HostStage):
     def kill(self, index: int) -> None:
         """End a program and its node at once."""
         super().kill(index)
+        if index in self._budgets:  # its next start may come before the node has unwound
+            self._budgets[index].close()
         self._world.loop.resume(self._world.hosts[index].context)
         if running := self._running.pop(index, None):
             running.task.cancel()
@@ -191,8 +193,7 @@ class ProgramStage(HostStage):
 
         def start(ready: Prepared, attend: Attend, on_end: Callable[[], None]) -> Runner:
             if ready.budget is not None:
-                self._budgets[index] = ready.budget.budget
-                self._files.callback(ready.budget.close)
+                self._budgets[index] = ready.budget
             return runtime.start(ready, attend, on_end)
 
         try:
@@ -245,7 +246,7 @@ class ProgramStage(HostStage):
             "notes": notes,
             "models": ByName({name: model for name, model in models.items() if model}),
             "results": ByName({names[at]: self._results[at] for at in sorted(self._results)}),
-            "epsilon": max((budget.spent for budget in self._budgets.values()), default=None),
+            "epsilon": max((file.budget.spent for file in self._budgets.values()), default=None),
         }
 
     def _scored(self) -> list[int]:

@@ -11,6 +11,7 @@ from tests.scenario.test_programs import scenario_file
 pytestmark = pytest.mark.slow
 
 UNTIL_MIXED = """
+from pathlib import Path
 import numpy as np
 import p2pfl
 
@@ -19,7 +20,8 @@ def train(rank, world_size, state_dir):
     with p2pfl.join("own", x, state_dir=state_dir) as swarm:
         while x.min() < 0.05:
             x = swarm.mix(x + 0.1 * (1 - x) * (np.arange(world_size) == rank))
-        for _ in range(20):
+        Path(f"{state_dir}.{rank}").touch()
+        while not Path(f"{state_dir}.{1 - rank}").exists():
             x = swarm.mix(x)
     swarm.report(accuracy=(x > 0.01).mean())
 """
