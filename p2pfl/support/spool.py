@@ -161,6 +161,6 @@ class _LastResort(logging.Handler):
 def spool_unconfigured_logging() -> None:
     """Send through `tell` the warnings that Python prints if a program has set up no logging."""
     usual = logging.lastResort
-    if usual is not None and usual is getattr(logging, "_defaultLastResort", None):
+    if usual is getattr(logging, "_defaultLastResort", None) and usual is not None:
         logging.lastResort = _LastResort(usual.level)
         logging.lastResort.formatter = usual.formatter
