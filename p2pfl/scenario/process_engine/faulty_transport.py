@@ -80,6 +80,12 @@ class FaultyNetwork:
         self._shared["lines"]["port"] = ports
         self.publish()
 
+    def publish_speeds(self, conditions: Conditions) -> None:
+        """Publish the latencies and rates, but no loss or cut, so that all nodes can meet."""
+        self.conditions = Conditions(latency_s=conditions.latency_s)
+        self.publish()
+        self._shared["links"]["loss_probability"] = 0.0
+
     def publish(self) -> None:
         """Write the current conditions to the shared memory."""
         shared, defaults, lines = self._shared, self.conditions, self.lines

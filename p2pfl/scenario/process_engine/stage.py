@@ -59,7 +59,7 @@ from p2pfl.scenario.process_engine.state_dirs import final_models, order_ids
 from p2pfl.scenario.sim_engine.stage_sim import conditions
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.trace import Floats, Presence, Trace
-from p2pfl.sim.faults import Link
+from p2pfl.sim.faults import Conditions, Link
 from p2pfl.support.system import posix_signal
 
 TIMEOUT_S, STARTING_S = 90.0, 600.0
@@ -418,6 +418,8 @@ class ProcessStage(Stage):
             NetworkError: none made progress for too long.
         """
         nodes, best, progressed_at = [self.nodes[index] for index in first], -1, time.monotonic()
+        if self._network is not None and self.may_end:  # too short a run to unlearn a fast line
+            self._network.publish_speeds(self._conditions())
         announce(f"{len(nodes)} nodes start and look for each other")
         while True:
             for index, node in zip(first, nodes, strict=True):
@@ -453,11 +455,15 @@ class ProcessStage(Stage):
         self._announce = announce
         self._has_begun.set()
         if self._network is not None:
-            self._network.conditions = conditions(self._scenario)
-            if self._scenario.network.latency_s <= LOOPBACK_S:
-                self._network.conditions.latency_s = 0.0
+            self._network.conditions = self._conditions()
             self._publish()
         announce(f"all {len(nodes)} nodes train and know each other")
+
+    def _conditions(self) -> Conditions:
+        found = conditions(self._scenario)
+        if found.latency_s <= LOOPBACK_S:
+            found.latency_s = 0.0
+        return found
 
     def _is_ready(self, status: Mapping[str, Any]) -> bool:
         return bool(status["cycles"] > 0 or status["state"] == "waiting")

@@ -152,8 +152,8 @@ class Simulation:
         config, create = _node_config(scenario), None
         if not callable(learners):  # loading a model may take threads
             create = outside()(partial(learners.create, needs_cues=is_stepwise))
-            if learners.may_end:  # members without data have no plan, and seal too
-                config = config.model_copy(update={"seal": True})
+            if learners.may_end:  # as on devices; on a thin line, statuses put the end off
+                config = config.model_copy(update={"seal": True, "status": config.status})
         self.world = World(
             seed=scenario.seed,
             names=scenario.names,
