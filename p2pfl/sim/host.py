@@ -79,6 +79,7 @@ class Device:
         self.is_off = False
         self._learner = learner
         self._batchable = learner if isinstance(learner, Batchable) else None
+        self._has_cues = getattr(learner, "cues", None) is not None
         self._step_s, self._jitter, self._rng = step_s, jitter, rng
 
     async def __call__(self, function: Callable[..., T], /, *args: Any) -> T:
@@ -90,7 +91,7 @@ class Device:
         batchable, steps = self._batchable, 0
         if args and args[0] is self._learner:
             _, weights, steps, momentum = args
-            if getattr(self._learner, "cues", None) is not None:
+            if self._has_cues:
                 return cast(T, await self._stepwise(function, weights, steps, momentum))
             if batchable is not None:
                 batchable.begin(weights, steps, momentum)
