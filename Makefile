@@ -140,7 +140,7 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 
 bench: install  ## the figures of docs/benchmarks.md that need no data of yours
 	@for script in recipes race departures weighting privacy report_auc \
-			exchange footprint memory models simulator small_model two_machines; do \
+			exchange footprint memory models simulator engines small_model two_machines; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 	$(BIN)/python benchmarks/board.py --without stages
 	$(BIN)/python benchmarks/sealing.py --from 8700
