@@ -14,9 +14,9 @@ import numpy as np
 
 from p2pfl.errors import LockstepError
 from p2pfl.sim.faults import Conditions
+from p2pfl.sim.threads import sleep
 from tests.loop.lockstep import Point, assert_one_model, loop, start_host_without_data, until_round
 from tests.loop.programs import Loops
-from tests.sim.threads import sleep
 
 WAIT_S = 90.0
 """Long enough for a lossy network, so that only the dead are left out."""

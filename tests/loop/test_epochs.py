@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import ConfigError, RunError
+from p2pfl.sim.threads import sleep
 from tests.loop.epochs import Script, have_one_result, play
 from tests.loop.programs import Loops, join
-from tests.sim.threads import sleep
 
 
 def trio(**given):

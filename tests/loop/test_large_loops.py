@@ -9,8 +9,8 @@ from torch import nn
 
 from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.core.parameters.parts import PART_VALUES
+from p2pfl.sim.threads import sleep
 from tests.loop.programs import STEP_S, Loops, join, meet
-from tests.sim.threads import sleep
 
 pytestmark = pytest.mark.slow
 RATE = 0.03

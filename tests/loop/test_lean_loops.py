@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from p2pfl.core.parameters.halves import Halves
+from p2pfl.sim.threads import VirtualQueue
 from tests.loop.programs import Loops, join, meet
-from tests.sim.threads import VirtualQueue
 
 pytestmark = pytest.mark.slow
 

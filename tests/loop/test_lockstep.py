@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from p2pfl.errors import ConfigError, LockstepError
+from p2pfl.sim.threads import sleep
 from tests.loop.lockstep import RATE, Point, assert_one_model, loop
 from tests.loop.programs import Loops, join
-from tests.sim.threads import sleep
 
 EAST = [1.0, 0.0]
 NORTH = [0.0, 1.0]

@@ -10,10 +10,10 @@ import torch
 from p2pfl.core.results.seal import pack
 from p2pfl.lockstep import member
 from p2pfl.lockstep.rules.notes import Note, Position, unpack_note
+from p2pfl.sim.threads import sleep
 from tests.loop.lockstep import RATE, assert_one_model, loop, until_round
 from tests.loop.test_lockstep import EAST, NORTH, Slope
 from tests.loop.test_lockstep_faults import kill_after_round, run
-from tests.sim.threads import sleep
 
 
 def stopping_after(steps, **options):

@@ -9,6 +9,7 @@ import torch
 
 from p2pfl.errors import LockstepError
 from p2pfl.lockstep.rules import coding
+from p2pfl.sim.threads import sleep
 from tests.loop import lockstep_fuzz
 from tests.loop.lockstep import (
     RATE,
@@ -20,7 +21,6 @@ from tests.loop.lockstep import (
 )
 from tests.loop.programs import Loops, join
 from tests.loop.test_lockstep import EAST, NORTH, Slope
-from tests.sim.threads import sleep
 
 SUM = [30 * RATE] * 2
 USUAL = {"members": 2, "steps": 20, "add_updates": True}

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from p2pfl.cli.inspect import format_status
+from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join
-from tests.sim.threads import sleep
 
 
 def train(swarm, seconds):

@@ -11,11 +11,11 @@ from torch import nn
 from p2pfl.build import config_from_options
 from p2pfl.lan.storage.kept_models import choose_model, list_models
 from p2pfl.results import shared_model
+from p2pfl.sim.threads import sleep
 from tests.loop import lockstep
 from tests.loop.programs import meet, polling, virtually
 from tests.loop.test_swarm import LOCAL, Loop
 from tests.loop.test_swarm import join as join
-from tests.sim.threads import sleep
 
 
 def same(model, other):

@@ -12,10 +12,10 @@ import numpy as np
 
 from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.loop.runtime import RUNTIME
+from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join
 from tests.sim.mishaps import Mishaps, check_disk, checked, conditions_of, pick
 from tests.sim.stalls import Stalls, check_recovery
-from tests.sim.threads import sleep
 
 FAULTS_S = 12.0
 CALM_S = 45.0
