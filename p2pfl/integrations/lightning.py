@@ -15,8 +15,8 @@ from lightning.pytorch.callbacks import StochasticWeightAveraging
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.copies import check_options, state_for_copy
 from p2pfl.integrations.loaders import rows_of
-from p2pfl.loop import Swarm, join
-from p2pfl.loop.swarm import put_back, show_mean
+from p2pfl.loop import Swarm
+from p2pfl.loop.swarm import join_trainer, put_back, show_mean
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class SwarmCallback(Callback):
                 )
         if options.get("members"):
             options.setdefault("samples", rows_of(trainer.train_dataloader))
-        self.swarm = join(self._name, module, trainer.optimizers, **options)
+        self.swarm = join_trainer(self._name, module, trainer.optimizers, **options)
         if any(map(_is_averaging, trainer.callbacks)):
             # they go after this callback, or the swarm's result would overwrite their average
             at = trainer.callbacks.index(self) + 1

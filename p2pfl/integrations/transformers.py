@@ -11,8 +11,8 @@ from transformers import TrainerCallback
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.copies import check_options, state_for_copy
 from p2pfl.integrations.loaders import rows_of
-from p2pfl.loop import Swarm, join
-from p2pfl.loop.swarm import put_back, show_mean
+from p2pfl.loop import Swarm
+from p2pfl.loop.swarm import join_trainer, put_back, show_mean
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class SwarmCallback(TrainerCallback):
             steps = state.max_steps - state.global_step
             rows = rows_of(given.get("train_dataloader"))
             options = {"steps": steps, "samples": rows, "processor": _processor(given)} | options
-        self.swarm = join(self._name, given["model"], given["optimizer"], **options)
+        self.swarm = join_trainer(self._name, given["model"], given["optimizer"], **options)
         self._saved_apart.clear()
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:

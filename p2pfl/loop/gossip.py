@@ -34,9 +34,13 @@ class GossipLoop:
         model: what the program has joined with.
         choice: the argument `result` of `join`.
         on_steps: is told of the program's steps; see `Runtime`.
+
+    Attributes:
+        cure: names what gives this program and its peers a common end.
     """
 
     is_over = False
+    cure = "swarm.epochs()"
 
     def __init__(
         self,
@@ -61,6 +65,7 @@ class GossipLoop:
         self._edits: dict[str, Any] = {}  # the program's, while other weights are in its module
         self._synced: Vector | None = None
         self._told_of_age = -1
+        self._first_steps = self._told_at_steps = self._state.own_steps
         self._is_closed = False
         self._has_unseen_weights = False
 
@@ -268,13 +273,24 @@ class GossipLoop:
 
     def _tell_of(self, kept: Checkpoint) -> None:
         latest = self._keeper.latest()
-        if latest.has_drifted and kept.age != self._told_of_age:
+        # an earlier warning, as at a validation, has not counted the steps since
+        has_news = kept.age != self._told_of_age or (
+            self._is_closed and self._state.own_steps > self._told_at_steps
+        )
+        if latest.has_drifted and has_news:
+            self._told_at_steps = self._state.own_steps
             self._told_of_age = kept.age
+            steps = self._state.own_steps - self._first_steps
+            left_out = min(max(self._state.own_steps - kept.own_steps, 0), steps)
             log.warning(
-                "the result is the model that %s trained together, age %d; the latest has gone on "
-                "for %d steps without some of them and may have forgotten what they knew; "
-                "join(result='mean') takes it all the same",
+                "the result is the model that %s trained together, age %d, since later ones may "
+                "have forgotten what some of them knew. It leaves out %d of this program's %d "
+                "steps (%.0f%%). With %s all members end together, and result='mean' takes the "
+                "newest model all the same",
                 one_line(contributors_text(kept.provenance)),
                 kept.age,
-                latest.steps_apart,
+                left_out,
+                steps,
+                100 * left_out / max(steps, 1),
+                self.cure,
             )

@@ -645,6 +645,14 @@ class Swarm:
         return LockstepLoop(*parts, share=self._share, leave=leave, quiet=self._quiet)
 
 
+def join_trainer(*arguments: Any, **options: Any) -> Swarm:
+    """As `join`, for a trainer, which has its own loop over the epochs."""
+    swarm = join(*arguments, **options)
+    if isinstance(swarm._loop, GossipLoop):
+        swarm._loop.cure = "members="
+    return swarm
+
+
 @memory_errors()
 def show_mean(swarm: Swarm) -> None:
     """Put the swarm's present model into a trainer's module, to evaluate or save until `put_back`.

@@ -235,7 +235,7 @@ def test_a_loop_that_goes_on_alone_ends_with_the_shared_model(loops, caplog):
         swarm.report(accuracy=0.75)
     assert shared == pytest.approx([3, 3], abs=1)
     assert model.w[0].item() == pytest.approx(23, abs=1)
-    assert "and may have forgotten" in caplog.text
+    assert "It leaves out 20 of this program's 26 steps (77%). With swarm.epochs()" in caplog.text
     train()
     swarm.close()
     disk = loops.host("a").disk
