@@ -5,6 +5,10 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from p2pfl.config import NodeConfig
+from p2pfl.learning.no_data import NoData
+from p2pfl.loop.arrays import ArrayWeights
+from p2pfl.sim.program import Program
 from tests.loop.programs import join
 
 NAMES = "abcde"
@@ -40,6 +44,16 @@ class Script:
         assert self.progress == sorted(self.progress)
         self.result, self.end = swarm.result().tolist(), swarm.status()["progress"]
         return self
+
+
+def add_host(loops):
+    """Put all devices so far behind NATs; return what starts a host without data for them."""
+    for device in loops.world.hosts:
+        device.site = device.name
+    host = loops.host("host")
+    layout = ArrayWeights(np.zeros(len(NAMES), np.float32), None, {}).layout
+    config = NodeConfig(swarm="loop", name="host")
+    return lambda: loops.world.start(host, Program(NoData(layout), config))
 
 
 def play(loops, *scripts, meanwhile=None, starts=None):

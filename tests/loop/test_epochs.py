@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.sim.threads import sleep
-from tests.loop.epochs import Script, have_one_result, play
+from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import Loops, join
 
 
@@ -64,6 +64,16 @@ def test_a_late_member_joins_the_schedule_and_is_told_what_is_left(loops, caplog
     assert have_one_result(a, b)
     assert b.progress[25] > 0.45
     assert caplog.text.count("of the run is left; with swarm.epochs(wait_for=2)") == 1
+
+
+def test_members_behind_nats_share_one_progress_through_a_host(loops):
+    loops.host("a", 0.1), loops.host("b", 0.3)
+    start = add_host(loops)
+    a, b = Script("a", wait_for=2), Script("b", wait_for=2)
+    loops.world.loop.call_at(0.1, start)
+    play(loops, a, b)
+    assert have_one_result(a, b)
+    assert (len(a.seen), len(b.seen)) == pytest.approx((150, 50), abs=12)
 
 
 def test_a_long_validation_skips_epochs_but_never_the_last(loops):

@@ -94,7 +94,7 @@ def test_unequal_members_go_through_the_whole_schedule_and_end_alike(loops, ever
 @pytest.mark.parametrize("when", ["each_step", "each_epoch"])
 def test_a_restart_goes_on_in_the_schedule(loops, when):
     def program():
-        with pytest.raises(OSError):  # noqa: PT011
+        with pytest.raises(OSError):
             train(one_cycle, when, fails_at=2)
         return train(one_cycle, when)[1]
 
@@ -165,7 +165,11 @@ def test_a_mistake_gets_one_sentence(loops, mistake, sentence):
                     torch.save({"epoch": epoch}, io.BytesIO())
             swarm.epochs(2, loader)
 
-    loops.together(a=lambda: pytest.raises(ConfigError, program).match(sentence))
+    def refused():
+        with pytest.raises(ConfigError, match=sentence):
+            program()
+
+    loops.together(a=refused)
 
 
 def test_a_scheduler_that_was_not_given_is_named(loops, caplog):

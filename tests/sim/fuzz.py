@@ -13,10 +13,10 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext
 from functools import partial
 
-from tests.sim import loop_fuzz, site_fuzz, swarm_fuzz
+from tests.sim import epochs_fuzz, loop_fuzz, site_fuzz, swarm_fuzz
 from tests.sim.mishaps import Result
 
-OWN_WORLDS = {"sites": site_fuzz.play, "loops": loop_fuzz.play}
+OWN_WORLDS = {"sites": site_fuzz.play, "loops": loop_fuzz.play, "epochs": epochs_fuzz.play}
 """The fuzzers of what no scenario describes."""
 
 

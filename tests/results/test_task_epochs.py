@@ -1,0 +1,77 @@
+"""A task file with `epochs` gets the run of `swarm.epochs`."""
+
+from dataclasses import replace
+
+import pytest
+
+from p2pfl.config import NodeConfig
+from p2pfl.learning.task import build_learner, find_task
+from p2pfl.sim.world import World
+from tests.sim.sites import Events, until
+
+BATCHES = 12
+
+
+def task_of(name="digits-numpy", **changes):
+    task = find_task(name)
+    x, y = task.train_data()
+    rows = BATCHES * task.batch_size - 3
+    return replace(task, train_data=lambda: (x[:rows], y[:rows]), epochs=5, **changes)
+
+
+def run(task, step_s, within_s=30, **settings):
+    """Return the disks when all nodes have ended by themselves."""
+    config = NodeConfig.model_validate({"stop": {"members": len(step_s)}} | settings)
+    learners = [build_learner(task, swarm="it", seed=seed) for seed in range(len(step_s))]
+    world = World(
+        seed=0,
+        names=[f"n{place}" for place in range(len(step_s))],
+        config=config,
+        learner=lambda place, starts: learners[place],
+        step_s=step_s,
+        recorder=Events(),
+    )
+
+    async def script():
+        for host in world.hosts:
+            world.start(host)
+        await until(lambda: not any(host.node for host in world.hosts), within_s)
+
+    world.play(script)
+    assert world.deaths == {}
+    return [host.disk for host in world.hosts]
+
+
+def test_alone_it_takes_exactly_its_epochs():
+    (disk,) = run(task_of(), [0.011])
+    assert disk.newest.own_steps == 5 * BATCHES
+    assert disk.choose().saved.provenance.sealed.seal.is_complete
+
+
+def test_unequal_nodes_share_the_work_and_seal_one_scored_model():
+    disks = run(task_of(), [0.03, 0.09])
+    assert [disk.newest.own_steps for disk in disks] == pytest.approx([90, 30], abs=8)
+    seal, same = (disk.choose().saved.provenance.sealed.seal for disk in disks)
+    assert seal == same
+    assert seal.is_complete
+    assert seal.mean_score("accuracy") > 0.5
+
+
+@pytest.mark.slow
+def test_a_slow_nodes_schedule_follows_the_swarm():
+    schedulers = pytest.importorskip("torch.optim.lr_scheduler", reason="torch is not installed")
+    made = []
+
+    def scheduler(optimizer, steps):
+        made.append(schedulers.OneCycleLR(optimizer, 0.1, total_steps=steps))
+        return made[-1]
+
+    run(task_of("digits", scheduler=scheduler), [0.03, 0.09])
+    assert [one.total_steps for one in made] == [5 * BATCHES] * 2
+    assert all(5 * BATCHES - 6 <= one.last_epoch < 5 * BATCHES for one in made)
+
+
+def test_epochs_that_would_tell_withheld_rows_are_dropped_with_a_warning(caplog):
+    (disk,) = run(task_of(), [0.01], train={"weighting": "equal"}, stop={"cycles": 20})
+    assert disk.newest.own_steps > 5 * BATCHES
+    assert "the task's epochs = 5 do not end this run" in caplog.text
