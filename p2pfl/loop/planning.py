@@ -49,7 +49,7 @@ def begin_run(
 
 
 def _is_count(value: Any) -> bool:
-    return isinstance(value, Integral) and not isinstance(value, bool) and int(value) >= 1
+    return not isinstance(value, bool) and isinstance(value, Integral) and int(value) >= 1
 
 
 def _plan_of(count: Any, loader: Any, learner: LoopLearner) -> Plan:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -103,7 +102,7 @@ class GossipMode:
             after_cycle=lambda met: spawn(initiator.after_cycle(met), name="exchanges"),
             before_update=self._before_update,
             is_halted=self._is_halted,
-            steps_left=self._steps_left,
+            steps_left=self._steps_left if node.learner.plan else None,
             before_pause=node.checkpointer.save_if_due,
         )
 
@@ -116,12 +115,12 @@ class GossipMode:
 
     def _is_halted(self) -> bool:
         """A loop waits by itself, and its node must be ready for whatever it hands over."""
-        is_task = not self._node.learner.is_loop
-        return is_task and self._run is not None and self._run.halts_training()
+        run = self._node.current_run
+        return run is not None and not self._node.learner.is_loop and run.halts_training()
 
     def _steps_left(self) -> int:
-        is_task = not self._node.learner.is_loop
-        return self._run.steps_left() if is_task and self._run is not None else sys.maxsize
+        assert self._run is not None
+        return self._run.steps_left()
 
     async def train(self) -> None:
         """Take cycles until a stop condition holds."""

@@ -32,7 +32,7 @@ from p2pfl.ports import Checkpoint
 from p2pfl.results.keeper import Keeper
 from p2pfl.results.progress_gossip import ProgressGossip
 from p2pfl.results.rules.phases import TRAINS, Phase
-from p2pfl.results.rules.progress import DONE, SwarmProgress, run_of
+from p2pfl.results.rules.progress import DONE, SwarmProgress, TimeLeft, run_of
 from p2pfl.results.rules.sealing import Planned
 from p2pfl.results.rules.trainers import key_of
 from p2pfl.results.run_status import other_run_text, rough_time
@@ -112,7 +112,7 @@ class PlannedRun(SealedRun):
         self._ticked = asyncio.Event()
         self._stopped = asyncio.Event()
         self._began_at = self._unhindered_at = node.clock()
-        self._measured_from = node.clock(), 1.0
+        self._time_left = TimeLeft(node.clock())
         self._unplanned: dict[str, float] = {}
 
     # --- for the learner -------------------------------------------------------------------------
@@ -205,7 +205,8 @@ class PlannedRun(SealedRun):
         self._follow_members()
         self._follow_end()
         if self.waiting or gossip.present != present:
-            self._measured_from = node.clock(), self.progress.work_left
+            self._time_left = TimeLeft(node.clock())
+        self._time_left.record(node.clock(), self.progress.work_left)
         if ledger.own != stated:
             self._woken.set()
         if self.halts_training():
@@ -292,9 +293,7 @@ class PlannedRun(SealedRun):
         sites = count_text(len(self.gossip.present), "site")
         text = f"training at {sites} for {count_text(epochs, 'epoch')}{other_run_text(self.sealer)}"
         outlook = f"epoch {epoch} of {epochs}"
-        since, left_then = self._measured_from
-        if (left := self.progress.work_left) < left_then:
-            seconds = (self._node.clock() - since) * left / (left_then - left)
+        if seconds := self._time_left.seconds(self._node.clock(), self.progress.work_left):
             time = f"{math.ceil(seconds)} s" if seconds < 90 else rough_time(seconds)
             outlook += f", about {time} left"
         return found | {"state": "training", "text": text, "outlook": outlook}

@@ -10,6 +10,8 @@ from p2pfl.sim.threads import sleep
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import Loops, join
 
+pytestmark = pytest.mark.slow
+
 
 def trio(**given):
     return [Script(name, wait_for=3, **given) for name in "abc"]

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import sys
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -67,7 +66,7 @@ class Trainer:
         after_cycle: starts exchanges; it gets the peers that are mixing with the node already.
         queued_s: returns how long the calling thread has waited for a processor so far.
         before_update: called with the steps of each update, before that is added.
-        steps_left: returns the most steps that the next cycle may take.
+        steps_left: returns the most steps that the next cycle of a task with a plan may take.
         is_halted: returns whether the node is to mix without training, as at the end of a run.
         before_pause: awaited before training pauses, to write a checkpoint.
         progress: where cycles and evaluations are recorded.
@@ -95,7 +94,7 @@ class Trainer:
     is_halted: Callable[[], bool]
     before_pause: Callable[[], Awaitable[None]]
     progress: Progress
-    steps_left: Callable[[], int] = lambda: sys.maxsize
+    steps_left: Callable[[], int] | None = None
     keeper: Keeping | None = None
     spending: Spending | None = None
     scratch: Scratch = in_memory
@@ -168,9 +167,11 @@ class Trainer:
     async def _cycle(self) -> None:
         """Take a cycle's steps and start its exchanges, unless a step fails."""
         steps = self.pace.begin_cycle(self.clock(), was_called=bool(self._callers))
+        if self.steps_left is not None:
+            steps = min(steps, self.steps_left())
         self.calls.begin_cycle()
         try:
-            await self._train(1 if self.spending else min(steps, self.steps_left()))
+            await self._train(1 if self.spending else steps)
         except LearnerError as error:
             self._callers = self.calls.end_cycle()
             await self._rollback.recover(error)

@@ -186,3 +186,24 @@ class SwarmProgress:
             reached, weight = marks.pop()
             lacking -= 2 * weight
         return reached
+
+
+class TimeLeft:
+    """Extrapolates the work of the later half of the time since `now`, or a little more.
+
+    The earlier part would mislead: a member that returns hears of all that it has missed at once.
+    """
+
+    def __init__(self, now: float) -> None:
+        self._since = now
+        self._older = self._newer = now, 0.0
+
+    def record(self, now: float, work_left: float) -> None:
+        """Take a reading of `SwarmProgress.work_left`."""
+        if now - self._since >= 2 * (self._newer[0] - self._since):
+            self._older, self._newer = self._newer, (now, work_left)
+
+    def seconds(self, now: float, work_left: float) -> float | None:
+        """Return the time to the end; None while no work has been seen."""
+        then, left_then = self._older
+        return (now - then) * work_left / (left_then - work_left) if work_left < left_then else None

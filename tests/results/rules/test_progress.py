@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.results.rules.progress import DONE, MEMBERS_MAX, SwarmProgress
+from p2pfl.results.rules.progress import DONE, MEMBERS_MAX, SwarmProgress, TimeLeft
 
 
 def member(number, plan, batches=0, *, incarnation=1, run=1, knows=()):
@@ -81,6 +81,15 @@ def test_each_run_has_its_own_map():
     follower = member(1, 10, incarnation=2, knows=[member(1, 10, 5), member(2, 10, 5)])
     follower.enter_run(2)
     assert (follower.value(), follower.others) == (0, {})
+
+
+def test_the_time_left_forgets_the_jump_at_a_return():
+    time_left = TimeLeft(0.0)
+    time_left.record(0.0, 0.9)
+    assert time_left.seconds(0.0, 0.9) is None
+    for now in range(1, 11):
+        time_left.record(now, 0.5 - now / 100)
+    assert time_left.seconds(10, 0.4) == pytest.approx(40)
 
 
 def test_the_map_is_bounded():
