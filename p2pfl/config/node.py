@@ -77,7 +77,7 @@ class NodeConfig(Frozen):
     seal: bool = Field(
         True,
         description="seal models with the other sites, so that all have the same result; "
-        "training loops do only with members=",
+        "training loops do only with members= or swarm.epochs",
     )
     train: TrainConfig = TrainConfig()
     gossip: GossipConfig = GossipConfig()
