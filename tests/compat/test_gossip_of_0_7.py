@@ -1,4 +1,4 @@
-"""A torch node from release 0.7 on that has gossiped, with Adam at a rate that its schedule halved."""
+"""A torch node of 0.7 or later that has gossiped, with Adam at a rate that its schedule halved."""
 
 from pathlib import Path
 
