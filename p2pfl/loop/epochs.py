@@ -71,8 +71,8 @@ class Epochs:
 
     def __iter__(self) -> Iterator[Epoch]:
         last, number = self._plan.epochs - 1, 0
-        for scheduler in (*self._each_step, *self._each_epoch) if self._run.is_resumed else ():
-            scheduler.resume()
+        for scheduler in (*self._each_step, *self._each_epoch):
+            scheduler.begin(is_resumed=self._run.is_resumed)
         while True:
             number = min(max(number, self._share_of(last + 1)), last)
             self._advance_epochs(number)
@@ -111,7 +111,8 @@ class Epochs:
                 self._has_stepped = False
                 yield batch
             self._count()
-        if number == self._plan.epochs - 1 or self._is_cut_short():
+        self._loop.has_last_batch = number == self._plan.epochs - 1 or self._is_cut_short()
+        if self._loop.has_last_batch and self._has_stepped:  # else one more step may follow
             self._end()
 
     def _is_due(self, number: int, batches: int) -> bool:
@@ -183,6 +184,8 @@ class Epochs:
         if not self._loop.has_ended:
             self._advance_steps()
         self._loop.after_step()
+        if self._loop.has_last_batch:
+            self._end()
 
     def before_step(self, optimizer: Any) -> None:
         """See `StepListener`. Only the first step shows how many batches a step has."""

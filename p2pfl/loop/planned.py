@@ -21,6 +21,7 @@ from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.ports import Evaluation
 from p2pfl.results.planned_run import PlannedRun
+from p2pfl.results.rules import wording
 from p2pfl.results.rules.progress import DONE
 from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
@@ -43,7 +44,8 @@ class PlannedLoop:
         checked: gives a block in which the model may be written outside a call of `Swarm`.
 
     Attributes:
-        has_ended: the program has taken its last step.
+        has_last_batch: the program has been given all its batches.
+        has_ended: it has taken its last step.
     """
 
     def __init__(
@@ -58,7 +60,7 @@ class PlannedLoop:
     ) -> None:
         self.run = run
         self.checked = checked
-        self.has_ended = False
+        self.has_last_batch = self.has_ended = False
         self._gossip = gossip
         self._thread = thread
         self._learner = learner
@@ -173,6 +175,8 @@ class PlannedLoop:
 
     def show(self, model: str | None) -> Any:
         """See `Loop`."""
+        if self.has_last_batch:
+            self.end()
         if not self.has_ended:
             return self._gossip.show(model)
         if model not in (None, SEALED):
@@ -289,6 +293,11 @@ class PlannedLoop:
             self._load_agreed()
         elif sync and final is not None and final.candidate.model != self._model:
             self._load_agreed()
+        if final and final.is_complete and self._thread.node.id not in final.trainers:
+            raise RunError(
+                f"this member has come too late, so {wording.model_of(final)} has none of its "
+                "training; start all members again, with swarm.epochs(wait_for=...)"
+            )
         if not run.sealer.departure.is_partial:
             self._say(run.last_words)
             return

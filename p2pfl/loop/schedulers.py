@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 from typing import Any
 
 from p2pfl.errors import ConfigError
+
+log = logging.getLogger(__name__)
 
 
 class Scheduler:
@@ -35,9 +38,18 @@ class Scheduler:
                 "argument; use a schedule by steps or epochs, or set the rate from swarm.progress"
             ) from None
 
-    def resume(self) -> None:
-        """Count its steps so far as those of this run, since the program may have restored it."""
-        self._position = self._counter
+    def begin(self, *, is_resumed: bool) -> None:
+        """Take note of its steps so far, since the program may have restored it."""
+        if is_resumed:
+            self._position = self._counter
+        elif self._counter > 0:
+            log.warning(
+                "the %s has had %d steps already, but this run begins at its first epoch, so it "
+                "may pass the schedule's end; do not restore it, since swarm.epochs resumes "
+                "by itself",
+                type(self._inner).__name__,
+                self._counter,
+            )
 
     def advance(self, position: int, *, is_estimate: bool = False) -> None:
         """Step it forward until it has had so many steps in this run.

@@ -141,7 +141,8 @@ class LoopStart:
                 contributors=last.provenance.contributors,
                 steps_apart=max(last.provenance.steps_apart, 1) if had_parted else 0,
             )
-        if saved is not None and saved.provenance.progress and is_related and provenance.age:
+        goes_on = is_related and provenance.age and self._resume is not False
+        if saved is not None and saved.provenance.progress and goes_on:
             of_run = saved.provenance
             provenance = replace(
                 provenance, run=of_run.run, trained_by=of_run.trained_by, progress=of_run.progress

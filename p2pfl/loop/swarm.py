@@ -26,7 +26,7 @@ from p2pfl.build import (
 )
 from p2pfl.core.results.provenance import BEST, LATEST, MEAN, SHARED, Provenance
 from p2pfl.core.wire.messages import AGE_MAX
-from p2pfl.errors import ConfigError, OutOfMemoryError, TaskError, memory_errors
+from p2pfl.errors import ConfigError, OutOfMemoryError, RunError, TaskError, memory_errors
 from p2pfl.learning.data.data import Schema, as_data
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.private.private_data import revealing_values
@@ -324,7 +324,7 @@ class Swarm:
 
         Epochs, schedule and end follow the work of all members, so a fast device takes more steps
         than it would alone, and a slow one fewer. After the last batch the model holds the run's
-        result, which `close` seals. A `break` ends the run for all.
+        result, which `close` seals. Arrays get it from `result`. A `break` ends the run for all.
 
         Args:
             loader: gives this member's batches, and has a length.
@@ -691,7 +691,7 @@ def _close_all(runtime: Runtime) -> None:
             swarm._close("error" if has_failed else "exit", sync=True)
         except OutOfMemoryError as error:
             log.error("the last steps may not be saved: %s", error)
-        except TaskError as refusal:
+        except (TaskError, RunError) as refusal:
             log.error("%s", refusal)
         except Exception:  # the loop may have died of a broken accelerator
             log.exception("the last steps could not be saved")

@@ -1,7 +1,7 @@
 """A run by epochs: it begins when its members have met, and ends when their plans are fulfilled.
 
     gather   members wait until `stop.members` of them are here
-    train    each at its own pace; they pause only while over half of the weight is away
+    train    each at its own pace; they pause only while over half of the weight is away or stalls
     agree    the progress is complete, or a member has asked for the end; each stops training,
              and mixes until the models are close
     seal     as in any run (`rules/sealing.py`), but only this once
@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from base64 import b64decode, b64encode
+from base64 import b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -30,9 +30,10 @@ from p2pfl.node.training.stop import Finished
 from p2pfl.node.work import Serial, Spawn
 from p2pfl.ports import Checkpoint
 from p2pfl.results.keeper import Keeper
+from p2pfl.results.planned_start import next_run_option, saved_map, starting_run
 from p2pfl.results.progress_gossip import ProgressGossip
 from p2pfl.results.rules.phases import TRAINS, Phase
-from p2pfl.results.rules.progress import DONE, SwarmProgress, TimeLeft, run_of
+from p2pfl.results.rules.progress import DONE, SwarmProgress, TimeLeft
 from p2pfl.results.rules.sealing import Planned
 from p2pfl.results.rules.trainers import key_of
 from p2pfl.results.run_status import other_run_text, rough_time
@@ -78,8 +79,8 @@ class PlannedRun(SealedRun):
         assert node.learner.plan is not None
         self.plan = node.learner.plan
         self._has_agreed = False
-        earlier = _saved_map(saved.provenance)
-        run = _starting_run(keeper, stop, run_of(earlier), is_loop=node.learner.is_loop)
+        earlier = saved_map(saved.provenance)
+        run = starting_run(node, stop, earlier, keeper.sealed.provenance if keeper.sealed else None)
         stop = stop.model_copy(update={"members": stop.members or 1, "run_number": run})
         super().__init__(
             node,
@@ -177,6 +178,7 @@ class PlannedRun(SealedRun):
     async def run(self) -> None:
         """Work until the node may leave; a loop's node stays until its program closes it."""
         self.sealer.resume()
+        self._sealing.state(ending="", wants=0)  # the map says whether the run is still at its end
         async with asyncio.TaskGroup() as group:
             agreeing = group.create_task(self._agree(), name="agree")
             while not (reason := await self._tick()):
@@ -200,7 +202,7 @@ class PlannedRun(SealedRun):
         self._woken.clear()
         stated, present = ledger.own, gossip.present
         gossip.observe()
-        sealer.planned = Planned(gossip.members, gossip.present)
+        sealer.planned = Planned(gossip.members, gossip.present, gossip.restarted())
         await sealer.tick()
         self._follow_members()
         self._follow_end()
@@ -307,16 +309,16 @@ class PlannedRun(SealedRun):
             here = list_text(sorted(gossip.members[one] for one in gossip.present))
             short = count_text(sealing.members - len(gossip.present), "more member")
             return f"waiting for {short}; here: {here}{other_run_text(self.sealer)}"
-        option = "join(next_run=True)" if self._node.learner.is_loop else "--next-run"
         if away and completes:
             return (
                 f"waiting for {away} to complete run {self.progress.run}, {at_most}; "
-                f"{option} begins a new run instead"
+                f"{next_run_option(self._node)} begins a new run instead"
             )
         if away:
             return f"paused until {away} is back, {at_most}, since most of the data are there"
-        if not (completes or self._has_half(gossip.present.difference(sealing.roster.paused))):
-            return f"paused until {list_text(sorted(sealing.roster.paused.values()))} trains again"
+        if not completes and (stalled := self.progress.stalled()):
+            names = sorted(name for one, name in gossip.members.items() if key_of(one) in stalled)
+            return f"paused until {list_text(names)} trains again, since most of the data are there"
         return ""
 
     def _warn_of_unplanned(self) -> None:
@@ -331,25 +333,3 @@ class PlannedRun(SealedRun):
                     "schedule does not follow it; give it the same script and release",
                     printable(peers.peer(peer).name),
                 )
-
-
-def _saved_map(saved: Provenance) -> bytes:
-    try:
-        return b64decode(saved.progress)
-    except ValueError:
-        return b""
-
-
-def _starting_run(keeper: Keeper, stop: StopConfig, saved_run: int, *, is_loop: bool) -> int:
-    """Return the lowest number that the run may have, given that of the checkpoint's map.
-
-    Whoever starts a script again after its end means it to train. A task's node may be restarted
-    by a service manager, and so needs `next_run`.
-    """
-    stored = keeper.sealed.provenance if keeper.sealed else None
-    run = max(stop.run_number, saved_run)
-    if stored is None or stored.sealed is None or not stored.sealed.is_final:
-        return run
-    is_to_complete = bool(stored.sealed.shortfall) and saved_run == stored.run
-    begins_next = is_loop and not is_to_complete if stop.next_run is None else stop.next_run
-    return max(run, stored.run + begins_next)

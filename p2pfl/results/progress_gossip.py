@@ -15,6 +15,7 @@ from p2pfl.core.wire.messages import Packet
 from p2pfl.node.components import Components
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.results.rules.progress import MEMBERS_MAX, SwarmProgress, run_of, unpack_entries
+from p2pfl.results.rules.statement import STATEMENT
 from p2pfl.results.rules.trainers import key_of
 
 PROGRESS = declare("progress", bytes, tells_of_data=True)
@@ -81,6 +82,15 @@ class ProgressGossip:
         self.present = frozenset(filter(self._is_present, self.members))
         if not self._is_resumed:
             self._replace_namesake()
+
+    def restarted(self) -> frozenset[str]:
+        """Return the ids of the members that were started again since their statement here."""
+        node = self._node
+        return frozenset(
+            author
+            for author, document in node.documents.store.named(STATEMENT).items()
+            if author != node.id and document.incarnation < node.peers.incarnation_of(author)
+        )
 
     def _take(self, sender: str, data: bytes) -> None:
         if self._ledger.is_member(sender) and not self._ledger.is_of_other_run(sender):

@@ -180,6 +180,70 @@ def test_a_partial_end_can_be_left_behind(loops, options):
     assert (second[0].end["run"], second[0].epochs) == (2, [0, 1, 2, 3, 4])
 
 
+def fails_after(number):
+    def script():
+        with pytest.raises(ZeroDivisionError):
+            Script("a", after_epoch=lambda swarm, epoch: epoch == number and 1 / 0)()
+
+    return script
+
+
+@pytest.mark.parametrize(
+    ("epoch", "count", "options", "steps"),
+    [
+        (4, 5, {"resume": False}, 100),
+        (4, 6, {}, 120),
+        (2, 2, {"next_run": True}, 40),
+        (2, 6, {}, 60),
+    ],
+)
+def test_a_failed_run_does_not_cut_a_changed_one_short(loops, epoch, count, options, steps):
+    second = Script("a", count=count, options=options)
+    loops.together(a=lambda: (fails_after(epoch)(), second()))
+    assert len(second.seen) == steps
+
+
+def test_a_restart_with_only_the_remaining_epochs_is_refused(loops):
+    def program():
+        fails_after(2)()
+        with pytest.raises(ConfigError, match="planned with 100 batches, but these epochs have 40"):
+            Script("a", count=2)()
+        return len(Script("a")().seen)
+
+    assert loops.together(a=program) == [40]
+
+
+def test_a_small_member_pauses_while_a_large_one_stalls(loops, caplog):
+    large = Script("a", wait_for=2, after_epoch=lambda swarm, epoch: epoch == 0 and sleep(12))
+    small = Script("b", 4, wait_for=2)
+    play(loops, large, small)
+    assert have_one_result(large, small)
+    assert len(large.seen) > 70
+    assert "paused until a trains again" in caplog.text
+
+
+def test_a_member_that_comes_during_the_seal_gets_an_error(loops):
+    def late():
+        sleep(4)
+        with pytest.raises(RunError, match="has none of its training"):
+            Script("b", 200)()
+
+    first = Script("a", after_epoch=lambda swarm, epoch: epoch == 4 and sleep(8))
+    loops.together(a=first, b=late)
+
+
+def test_a_step_after_the_last_batch_enters_the_result(loops):
+    def program():
+        weights = np.zeros(1)
+        with join(weights) as swarm:
+            for epoch in swarm.epochs(3, range(10)):
+                steps = len(list(epoch))
+                weights = swarm.mix(weights + steps, steps)
+        return swarm.result().item()
+
+    assert loops.together(a=program) == [30]
+
+
 def test_a_loop_without_epochs_is_named_and_holds_nobody_up(loops, caplog):
     loops.host("a", 0.4), loops.host("b", 0.4)
     a = Script("a")

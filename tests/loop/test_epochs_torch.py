@@ -134,7 +134,8 @@ def test_the_swarm_adds_no_momentum_to_an_optimizers_own(loops, own, settings, i
     def program():
         model, optimizer, loader = parts(momentum=own)
         with join(model, optimizer, train=settings) as swarm:
-            swarm.epochs(1, loader)
+            for epoch in swarm.epochs(1, loader):
+                steps(swarm, model, optimizer, epoch)
             return loops.host("a").node.state.rule.names
 
     (stages,) = loops.together(a=program)
@@ -170,6 +171,16 @@ def test_a_mistake_gets_one_sentence(loops, mistake, sentence):
             program()
 
     loops.together(a=refused)
+
+
+def test_a_restored_scheduler_in_a_new_run_is_named(loops, caplog):
+    def restored(optimizer):
+        scheduler = one_cycle(optimizer)
+        scheduler.last_epoch = 7
+        return scheduler
+
+    loops.together(a=partial(train, restored, "each_step"))
+    assert "the OneCycleLR has had 7 steps already" in caplog.text
 
 
 def test_a_scheduler_that_was_not_given_is_named(loops, caplog):

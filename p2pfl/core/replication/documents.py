@@ -67,6 +67,11 @@ class Document:
     proof: bytes
     published_at: float
 
+    @property
+    def incarnation(self) -> int:
+        """That of its author, when it was published."""
+        return self.version >> _INCARNATION_BITS
+
     def signed_bytes(self, swarm: str) -> bytes:
         """What the author signs."""
         content = blake2b(self.data, digest_size=32).digest()

@@ -272,8 +272,9 @@ def _new_scheduler(task: Task, optimizer: Any, plan: Plan | None) -> Any:
             return None
         return schedules.LambdaLR(optimizer, lambda step: min((step + 1) / WARM_UP_STEPS, 1.0))
     try:
-        inspect.signature(task.scheduler).bind(optimizer)
-        steps = []
+        signature = inspect.signature(task.scheduler)
+        signature.bind(optimizer)
+        steps = [plan.batches] if plan and [*signature.parameters][1:2] == ["steps"] else []
     except TypeError:
         if plan is None:
             raise TaskError(

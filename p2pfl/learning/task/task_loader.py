@@ -108,9 +108,10 @@ def _load(path: Path, seed: int) -> Task:
     for name in ("step", "classes", "preprocessing", "metrics"):
         if isinstance(given.get(name), int | ModuleType):  # a counter or an import of that name
             del given[name]
-    if not isinstance(given.get("epochs"), int | None):  # as a recording's epochs in an EEG task
-        kind = type(given.pop("epochs")).__name__
-        log.warning("%s: epochs is %s, not int, so it does not end the run", path.name, kind)
+    epochs = given.get("epochs")
+    if not (epochs is None or (isinstance(epochs, int) and epochs >= 1)):
+        del given["epochs"]  # such as a counter, or the epochs of an EEG recording
+        log.warning("%s: epochs is no int >= 1, so it does not end the run", path.name)
     given.setdefault("classes", lambda: _encoded_classes(found))
     return Task(name=path.name, path=path, digest=digest, generators=generators, **given)
 

@@ -92,6 +92,7 @@ class SwarmProgress:
         self._batches = self._earlier_batches = 0
         self._reached = self._earlier_reached = 0
         self._handed_over = 0, 0
+        self._last_in_company: tuple[int, dict[str, Entry]] = 0, {}
 
     @property
     def own(self) -> Entry:
@@ -174,6 +175,21 @@ class SwarmProgress:
         """Whether this member and those with these keys have at least half of the weight."""
         away = sum(one.weight for key, one in self.others.items() if key not in present)
         return 2 * away <= self._sums()[1]
+
+    def stalled(self) -> set[str]:
+        """Return the keys of members with over half of the weight, if they stand still for long.
+
+        That is for a whole plan of this member, whose data would then take the model over. It
+        compares with its earlier calls, so call it regularly.
+        """
+        batches, then = self._last_in_company
+        still = {
+            k for k, one in self.others.items() if k in then and one.batches == then[k].batches
+        }
+        if self.has_half(self.others.keys() - still):
+            self._last_in_company = self._batches, self.others
+            return set()
+        return still if self._batches - batches >= self._plan else set()
 
     def _sums(self) -> tuple[int, int]:
         entries = self.own, *self.others.values()

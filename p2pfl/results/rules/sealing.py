@@ -44,10 +44,12 @@ class Planned:
     Attributes:
         sites: names by id of all that have a plan.
         present: the ids of those that are here.
+        restarted: those whose statements are from an earlier start, and so ask for nothing.
     """
 
     sites: Mapping[str, str]
     present: frozenset[str]
+    restarted: frozenset[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,8 +281,12 @@ class Sealing:
 
     def _of_run(self) -> dict[str, Statement]:
         """The statements whose requests count: a node that has gone asks for nothing."""
-        epoch = self.ledger.own.epoch
-        return {node: one for node, one in self.ledger.present().items() if one.epoch == epoch}
+        epoch, planned = self.ledger.own.epoch, self.situation.planned
+        return {
+            node: one
+            for node, one in self.ledger.present().items()
+            if one.epoch == epoch and not (planned and node in planned.restarted)
+        }
 
     # --- what is known ---------------------------------------------------------------------------
 
@@ -315,7 +321,7 @@ class Sealing:
         """Names by id, of the sites with a plan whose last steps have not been mixed in yet."""
         if (planned := self.situation.planned) is None:
             return {}
-        finished = {node for node, one in self.ledger.of_epoch().items() if one.is_finished}
+        finished = {node for node, one in self._of_run().items() if one.is_finished}
         late = planned.present - finished - self.attendance.silent
         return {node: planned.sites[node] for node in sorted(late)}
 
