@@ -36,7 +36,10 @@ def with_runs_alone(trace: Trace, run: Callable[[Scenario, str], Trace]) -> Trac
         if trace.has_ended:  # one that trains until it is good enough may never end alone
             limit_s *= OVERRUN_FACTOR * float(step_s[index] / step_s.min())
         scores[name] = last_scores(run(_only(scenario, name, limit_s), name), index)
-    return with_scores_alone(trace, scores, "alone: each node ran by itself, without faults")
+    note = "alone: each node ran by itself, without faults"
+    if scenario.program is not None:
+        note += "; those scores are wrong if the program loads files that it saved in the swarm"
+    return with_scores_alone(trace, scores, note)
 
 
 def with_scores_alone(trace: Trace, scores: Mapping[str, Scores], note: str) -> Trace:
