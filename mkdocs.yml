@@ -1,20 +1,22 @@
 # The documentation site: `make docs` builds it into site/, without a network.
 site_name: p2pfl
 site_description: >-
-  Put a node on every device you have; they find each other, train one model together, and none of
-  them is in charge.
+  Federated learning without a server: your devices find each other, and train one model together.
 copyright: Apache-2.0
 strict: true
 # pages end in .html, so that site/index.html can be opened from a disk
 use_directory_urls: false
 exclude_docs: |
   *.py
+  recovery.toml
 
 nav:
   - Home: index.md
   - Guide:
       - Installation: install.md
       - How a node works: node.md
+      - From one machine to three devices: three-devices.md
+      - Your first task file: first-task.md
       - Tutorial: tutorial.md
       - Choose a way to train: modes.md
       - Prepare your data: data.md
@@ -38,6 +40,7 @@ nav:
       - Your own model:
           - Models and task files: models.md
           - Your training loop: training-loop.md
+          - A run by epochs: epochs.md
           - The update rule: optimizer.md
       - Results:
           - Seals and kept models: seals.md
@@ -56,7 +59,7 @@ nav:
           - Changelog: changelog.md
       - Experiments:
           - Scenarios: scenarios.md
-          - Your own script: programs.md
+          - Rehearse your own script: programs.md
           - Scenario keys: scenario-keys.md
           - Sweeps, replays and recordings: sweeps.md
           - Simulator: simulator.md

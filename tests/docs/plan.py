@@ -56,6 +56,11 @@ SHORT: Mapping[str, tuple[str, ...]] = {
 }
 """Run with these further options: shorter, so that bounds need not hold and nothing is compared."""
 
+SCRIPTS: Mapping[str, str] = {
+    r"python (examples/own_loop|train)\.py ": "joins a swarm, and waits for the other laptops",
+}
+"""Started side by side, as nodes are; all must end by themselves, with the same model."""
+
 
 def matching(text: str, table: Mapping[str, object]) -> str | None:
     """The first pattern of a table that the command begins with."""

@@ -41,7 +41,7 @@ from p2pfl.cli.topology import resolve_rule
 from p2pfl.errors import P2pflError
 from p2pfl.scenario.load import load
 from p2pfl.scenario.sweep.sweep import plan_sweep
-from tests.docs.plan import ELSEWHERE, PARSED, SHORT, matching
+from tests.docs.plan import ELSEWHERE, PARSED, SCRIPTS, SHORT, matching
 from tests.docs.reading import ROOT, Cell, Command, Listing, Step
 from tests.integration.netns import Lan
 
@@ -139,6 +139,8 @@ def validate(words: Sequence[str]) -> None:
 
 def kind_of(text: str) -> str | None:
     """Classify a command: "running" until Ctrl-C, a "query", or None if it needs no network."""
+    if matching(text, SCRIPTS):
+        return "running"
     if matching(text, ELSEWHERE) or matching(text, PARSED) or text.startswith(("make ", "python ")):
         return None
     if not text.startswith("p2pfl "):
@@ -329,10 +331,14 @@ class Session:
             self._stop(host)
         count = len(list(self._folder.glob("*.out")))
         out, errors = (self._folder / f"{count}.{kind}" for kind in ("out", "errors"))
-        with out.open("wb") as stdout, errors.open("wb") as stderr:
+        if is_script := matching(text, SCRIPTS):
+            errors = out  # a loop's node tells everything on stderr
+        with out.open("ab") as stdout, errors.open("ab") as stderr:
             process = self._popen(host, f"exec {text}", stdout, stderr)
         node = Node(command, host, process, out, errors)
         self._nodes.append(node)
+        if is_script:
+            return
         if command.shown is not None or not text.startswith("p2pfl node"):
             self._await(node)
         if _CTRL_C in (command.shown or ()) or not text.startswith("p2pfl node"):
@@ -358,11 +364,16 @@ class Session:
             time.sleep(_RETRY_S)  # noqa: TID251 (real processes in real time)
 
     def _await_result(self) -> None:
-        """Wait until the nodes with `--members` have ended, all with the same model."""
+        """Wait until scripts and nodes with `--members` have ended, all with the same model."""
         models = set()
-        for node in [node for node in self._nodes if "--members" in node.command.text]:
+        for node in list(self._nodes):
+            is_script = matching(node.command.text, SCRIPTS)
+            if not (is_script or "--members" in node.command.text):
+                continue
             self._nodes.remove(node)
             node.ended(RUN_TIMEOUT_S)
+            if is_script:
+                assert_printed(node.command, node.command.shown, node.stdout)
             found = re.search(r"the run has ended with model (\w+)", node.stdout)
             assert found is not None, f"{node.command}:\n{node.stdout}"
             models.add(found[1])

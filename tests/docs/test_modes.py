@@ -22,7 +22,7 @@ from tests.tables.made_up import patients, write
 from tests.tables.test_nodes import train
 
 PAGE = (ROOT / "docs/modes.md").read_text(encoding="utf-8")
-TABLES, TASK, SUMS, GOSSIP, LOCKSTEP = range(5)
+TABLES, TASK, SUMS, GOSSIP, LOCKSTEP, EPOCHS = range(6)
 THREE = ["north", "south", "west"]
 STUDIES = {
     TABLES: {},
@@ -54,11 +54,20 @@ def torch_model():
     return model, torch.optim.SGD(model.parameters(), lr=0.1)
 
 
+def train_an_epoch(name, model, optimizer, **options):
+    with p2pfl.join(name, model, optimizer, **options) as swarm:
+        for epoch in swarm.epochs(1, range(1)):
+            for _ in epoch:
+                optimizer.step()
+                swarm.step()
+
+
 def join_a_loop(column, folder, **options):
     if column == LOCKSTEP:
         options |= {"members": 2, "steps": 10}
     options |= LOOPBACK | {"state_dir": folder / "loop"}
-    return error_of(p2pfl.join, options.pop("swarm", "modes"), *torch_model(), **options)
+    attempt = train_an_epoch if column == EPOCHS else p2pfl.join
+    return error_of(attempt, options.pop("swarm", "modes"), *torch_model(), **options)
 
 
 def join_arrays(folder, **options):
@@ -72,7 +81,7 @@ def in_a_study(column, folder):
 
 
 def in_a_browser(column, folder):
-    if column in (GOSSIP, LOCKSTEP):  # the page joins nothing but studies
+    if column in (GOSSIP, LOCKSTEP, EPOCHS):  # the page joins nothing but studies
         return in_a_study(column, folder)
     images = {} if column == TASK else {"columns": [{"name": "scan", "kind": "image"}]}
     return _why_not_here(parse_study(text_of(**STUDIES[column] | images)))
@@ -99,6 +108,9 @@ def with_privacy(column, folder):
             for asked in ("regress age", "stats")
         )
         return [error_of(parse_study, study) for study in studies]
+    if column == EPOCHS:
+        data = np.zeros((500, 2), np.float32), np.arange(500) % 2
+        return join_a_loop(column, folder, privacy=privacy, data=data)
     refused = [join_a_loop(column, folder, privacy=privacy)]  # as a trainer's callback joins
     return refused if column == LOCKSTEP else [*refused, join_arrays(folder, privacy=privacy)]
 
@@ -120,6 +132,8 @@ def state_of(column, folder):
     state = folder / "state"
     if column == TASK:
         asyncio.run(run_a_task(state))
+    elif column == EPOCHS:
+        train_an_epoch("modes", *torch_model(), state_dir=state, **LOOPBACK)
     elif column == LOCKSTEP:
         model, optimizer = torch_model()
         options = LOOPBACK | {"state_dir": state, "members": 1, "steps": 1}
@@ -157,7 +171,10 @@ ATTEMPTS = {
         "cert .* leave it out",
     ),
     "differential privacy": (with_privacy, "privacy|epsilon"),
-    "robust mode": (in_robust_mode, "no robust mode|'fault_model' does nothing"),
+    "robust mode": (
+        in_robust_mode,
+        "no robust mode|used: in robust mode|'fault_model' does nothing",
+    ),
     "JAX or Keras": (
         lambda _, folder: join_arrays(folder, members=2, steps=10),
         "arrays can only gossip",
