@@ -20,7 +20,7 @@ from click.shell_completion import CompletionItem
 import p2pfl
 from p2pfl.cli.help_sections import COMMANDS, MAIN_COMMANDS, write_sections
 from p2pfl.cli.options import INTERRUPTED
-from p2pfl.cli.output import echo, prepare_streams
+from p2pfl.cli.output import drain_streams, echo, prepare_streams
 from p2pfl.cli.secrets import check_arguments
 from p2pfl.compat.commands import old_command, with_old_options, without_page_value
 from p2pfl.errors import CodeError, P2pflError, ProgramError, ProtectionError, memory_errors
@@ -194,6 +194,8 @@ def main(args: list[str] | None = None) -> NoReturn:
         while isinstance(first, ExceptionGroup):
             first = first.exceptions[0]
         _fail(first, args)
+    finally:
+        drain_streams()  # a child of multiprocessing ends without its exit handlers
 
 
 def _fail(error: BaseException | str, args: list[str] | None = None) -> NoReturn:
