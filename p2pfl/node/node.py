@@ -338,6 +338,7 @@ class Node:
                 read_fields=lambda: gossiped_fields(self),
                 is_live=self.peers.is_member,
                 relies_on_us=self.peers.reachability.relies_on_us,
+                differs=lambda peer: self.rpc.has_other_settings(peer),
             )
         self.rpc = Rpc(
             me=self.id,

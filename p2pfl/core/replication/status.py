@@ -179,9 +179,13 @@ class StatusGossip:
         """Return the states of other nodes, including dead ones, in no particular order."""
         return tuple(self._others.values())
 
-    def live(self) -> list[Mapping[str, Value]]:
+    def live(self, is_left_out: Callable[[str], bool] | None = None) -> list[Mapping[str, Value]]:
         """Return the states of live nodes, starting with this node's."""
-        others = [entry.values for node, entry in self._others.items() if self._is_live(node)]
+        others = [
+            entry.values
+            for node, entry in self._others.items()
+            if self._is_live(node) and not (is_left_out and is_left_out(node))
+        ]
         return [self._own.values if self._own else {}, *others]
 
 

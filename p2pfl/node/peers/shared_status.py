@@ -40,6 +40,7 @@ class SharedStatus:
         read_fields: returns its present status fields.
         is_live: whether the status of a peer is current.
         relies_on_us: whether a peer may get the statuses from nobody else.
+        differs: whether a peer's model has other settings, so that its training does no harm here.
         gossip: the states of all nodes.
         warnings: about settings in which members differ.
     """
@@ -53,6 +54,7 @@ class SharedStatus:
     read_fields: Callable[[], dict[str, Value]]
     is_live: Callable[[str], bool]
     relies_on_us: Callable[[str], bool]
+    differs: Callable[[str], bool] | None = None
 
     def __post_init__(self) -> None:
         self.gossip = StatusGossip(
@@ -87,7 +89,7 @@ class SharedStatus:
         return self.gossip.piggyback(to, now, brief=payload_of(body) is None)
 
     def _compare(self, own: dict[str, Value]) -> None:
-        _, *others = self.gossip.live()
+        _, *others = self.gossip.live(self.differs)
         found = in_statuses(own, others)
         if any(values.get("topology", self._topology) != self._topology for values in others):
             found["topology"] = (
