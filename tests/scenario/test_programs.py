@@ -221,6 +221,13 @@ def test_a_diverged_program_is_not_left_out_of_the_mean():
     assert ended(diverges).loss == np.inf
 
 
+def test_a_loss_that_is_not_reported_is_unknown():
+    def scores(rank, world_size):
+        p2pfl.join("own", np.ones(1)).report(accuracy=0.5, test_rows=10)
+
+    assert np.isnan(ended(scores).trace.loss).all()
+
+
 def test_the_options_of_a_deployment_are_set_aside_and_named(tmp_path):
     options = {"state_dir": tmp_path / "state", "key_file": tmp_path / "absent", "topology": "ring"}
     notes = ended(arguments=options).trace.notes

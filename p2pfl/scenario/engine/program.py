@@ -121,8 +121,9 @@ class Call:
 
 def score_of(report: Evaluation) -> Evaluation:
     """Make the loss of a diverged model infinite, since NaN means unknown in a trace."""
-    is_given = report.loss is not math.nan  # that very object is the default of `Swarm.report`
-    return replace(report, loss=math.inf) if is_given and math.isnan(report.loss) else report
+    if report.loss is math.nan:  # that very object is the default of `Swarm.report`
+        return replace(report, samples=0)  # with test rows, it would count as diverged
+    return replace(report, loss=math.inf) if math.isnan(report.loss) else report
 
 
 class Reports:
