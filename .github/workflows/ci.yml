@@ -26,7 +26,7 @@ jobs:
       - run: .ci/run
 
   newest:
-    # The container above lacks micromamba, so .ci/run skips these tests there.
+    # A job of its own, since .ci/run has no time to spare.
     runs-on: ubuntu-latest
     timeout-minutes: 45
     steps:
