@@ -506,7 +506,7 @@ class Swarm:
         """Show the results of the loop's own evaluation on the page, and keep them in the journal.
 
         Args:
-            test_rows: how many samples were scored. With it, the figures of a lockstep's final
+            test_rows: how many samples were scored. With it, the figures of a run's sealed
                 model appear in `p2pfl report`.
 
         Raises:

@@ -19,7 +19,9 @@ from p2pfl.errors import (
     PeerTimeout,
     PeerUnreachable,
     PeerUntimely,
+    ProgramError,
     ProtectionError,
+    RunError,
     StateError,
     SumError,
     TaskError,
@@ -61,6 +63,8 @@ def test_a_peers_fault_is_never_taken_for_ours():
         NetworkError,
         SumError,
         LockstepError,
+        ProgramError,
+        RunError,
     }
     unreachable = {PeerUnreachable, PeerGone, PeerForeign, PeerUntimely}
     theirs = unreachable | {PeerError, PeerTimeout, WireError, VersionError, UnknownMessageError}
