@@ -288,6 +288,7 @@ class PlannedRun(SealedRun):
         found, epochs = super().describe(), self.plan.epochs
         epoch = min(self.value * epochs // DONE + 1, epochs)
         found |= {"share": self.value / DONE, "epoch": epoch, "epochs": epochs, "outlook": ""}
+        found["members"] = max(self._sealing.members, len(self.gossip.members))
         if self._sealing.phase not in TRAINS:
             return found
         if self.waiting:
