@@ -14,7 +14,7 @@ import p2pfl
 from p2pfl.learning.datasets import digits
 
 
-def train(mine="0123456789", epochs=200, wait_for=None, **options):
+def train(mine="0123456789", epochs=60, wait_for=None, **options):
     x, y, x_test, y_test = map(torch.tensor, (*digits().train, *digits().test))
     keep = torch.isin(y, torch.tensor([int(digit) for digit in mine]))
     loader = DataLoader(TensorDataset(x[keep], y[keep]), batch_size=16, shuffle=True)
@@ -31,7 +31,7 @@ def train(mine="0123456789", epochs=200, wait_for=None, **options):
                 loss.backward()
                 optimizer.step()
                 swarm.step(loss)
-            if (epoch + 1) % 20 == 0 or epoch + 1 == epochs:
+            if (epoch + 1) % 10 == 0 or epoch + 1 == epochs:
                 with swarm.mixed():
                     accuracy = (model(x_test).argmax(1) == y_test).float().mean()
                 swarm.report(accuracy=accuracy, test_rows=len(y_test))

@@ -43,7 +43,13 @@ RUNNABLE = [name for name in DOCUMENTS if steps(name) and name != "docs/extendin
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("document", RUNNABLE)
+@pytest.mark.parametrize(
+    "document",
+    [  # the README and programs.md take the steps of this guide too, in far less time
+        pytest.param(name, marks=pytest.mark.extended) if name == "docs/three-devices.md" else name
+        for name in RUNNABLE
+    ],
+)
 def test_a_documents_commands_run_and_print_the_documented_output(
     document: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
