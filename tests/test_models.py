@@ -94,6 +94,7 @@ def test_lora_shares_only_adapters_and_peft_loads_them(tmp_path, monkeypatch):
     from peft import AutoPeftModelForCausalLM
     from transformers import ByT5Tokenizer
 
+    torch.manual_seed(0)  # or the base would depend on the tests that ran before
     for part in (tiny_gpt(), ByT5Tokenizer()):
         part.save_pretrained(tmp_path / "base")
     monkeypatch.setenv("BASE", str(tmp_path / "base"))
