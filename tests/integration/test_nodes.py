@@ -358,7 +358,9 @@ async def test_ctrl_c_while_the_task_is_being_loaded_ends_it_at_once(tmp_path: P
         "def model(): ...\n"
         "def train_data():\n"
         "    print('loading', flush=True)\n"
-        "    threading.Event().wait()\n"
+        # Python misses a signal that comes just before an endless wait, and that is the very
+        # moment at which the output's thread gets its turn to print.
+        "    while True: threading.Event().wait(0.1)\n"
         "def test_data(): ...\n"
     )
     state = tmp_path / "state"
