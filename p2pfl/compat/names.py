@@ -234,6 +234,7 @@ NAMES: Mapping[str, Mapping[str, str]] = {
     "p2pfl.lan.storage.checkpoint_file": _from("lan.storage.export", "export trained"),
     "p2pfl.learning.partition": _from("compat.adapters", "take"),
     "p2pfl.learning.task": _from("learning.task", adapted="with_hyperparameters"),
+    "p2pfl.loop.swarm": _from("loop.joining", "join"),
     "p2pfl.ports": _from(
         "ports",
         Conditions="DeviceMonitor",
@@ -256,6 +257,7 @@ NAMES_OF_0_2 = frozenset(
         "p2pfl.core.update.momentum",
         "p2pfl.lan.discovery.mdns",
         "p2pfl.lan.storage.checkpoint_file",
+        "p2pfl.loop.swarm",
         "p2pfl.tables.reading.folder",
         "p2pfl.tables.reading.sources",
     ]

@@ -12,7 +12,8 @@ from p2pfl.errors import ConfigError
 from p2pfl.integrations.copies import check_options, state_for_copy
 from p2pfl.integrations.loaders import rows_of
 from p2pfl.loop import Swarm
-from p2pfl.loop.swarm import join_trainer, put_back, show_mean
+from p2pfl.loop.joining import join_trainer
+from p2pfl.loop.swarm import put_back, show_mean
 
 log = logging.getLogger(__name__)
 

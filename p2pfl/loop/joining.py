@@ -1,0 +1,225 @@
+"""`p2pfl.join`: checks its arguments, and makes the configuration and the learner of a loop's node.
+
+The node is the same as that of `p2pfl node`, but runs in a background thread; `loop/learner.py`
+connects the loop to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from p2pfl.build import (
+    TASK_OPTIONS,
+    Prepared,
+    config_from_options,
+    prepare,
+    state_path,
+)
+from p2pfl.core.results.provenance import BEST, LATEST, MEAN, SHARED
+from p2pfl.core.wire.messages import AGE_MAX
+from p2pfl.errors import ConfigError
+from p2pfl.learning.data.data import Schema, as_data
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.learning.private.private_data import revealing_values
+from p2pfl.learning.task import is_module
+from p2pfl.loop.arrays import ArrayWeights
+from p2pfl.loop.gossip import GossipLoop
+from p2pfl.loop.learner import LoopLearner, as_list
+from p2pfl.loop.lockstep import lockstep_config, share_of
+from p2pfl.loop.runtime import RUNTIME
+from p2pfl.loop.start import LoopStart
+from p2pfl.loop.swarm import Swarm
+
+_DEFAULTS = {"task": "a training loop", "train": {"cycle_min_s": 0.04}}
+_FOR_TASKS = (*TASK_OPTIONS, "step_s", "nice")
+
+
+def join(
+    swarm: str | None = None,
+    model: Any = None,
+    optimizer: Any = None,
+    *,
+    shared: Callable[[str], bool] | None = None,
+    classes: Iterable[Any] = (),
+    preprocessing: Any = None,
+    samples: int = 0,
+    data: Any = None,
+    loss: Callable[[Any, Any], Any] | None = None,
+    key: str | None = None,
+    join: str | None = None,
+    resume: bool | None = None,
+    age: int = 0,
+    result: str | None = None,
+    members: int | None = None,
+    steps: int | None = None,
+    round_steps: int | None = None,
+    add_updates: bool | None = None,
+    processor: Any = None,
+    quiet: bool = False,
+    **options: Any,
+) -> Swarm:
+    """Start a node in the background, which trains `model` together with the others of a swarm.
+
+        swarm = p2pfl.join("kitchen", model, optimizer)
+        for x, y in loader:
+            ...
+            optimizer.step()
+            swarm.step()
+
+    If this device was in the swarm before, model and optimizer continue from its checkpoint, unless
+    the program has loaded other weights of that training. The node saves and leaves when the
+    program ends, or on `Swarm.close`. A second call with the same swarm and name replaces the first
+    node.
+
+    With `members`, the loops train in *lockstep* instead of gossiping: `join` waits until all are
+    there, `Swarm.step` waits at the end of each round, and all end with the same, sealed model.
+    A lockstep starts from the weights in `model`, unless `resume` is True.
+
+    Args:
+        swarm: nodes of one swarm find each other and mix; "default" if None.
+        model: a torch module, on any device; or the initial arrays for `Swarm.mix`. If None, the
+            node starts with the first call of `Swarm.mix`.
+        optimizer: the module's torch optimizer, or a list of all; their state is saved. Adam's
+            second moments are sent to peers, except with privacy or
+            `train={"share_moments": False}`.
+        shared: (name) -> whether that parameter is sent; by default all trained ones do.
+        classes, preprocessing: names and a description that must be equal on all nodes.
+        samples: the rows of the training data, which peers are told. In gossip a member counts by
+            their root, or as `train.weighting` says; with 0 it counts as an average member.
+        data, loss: with `privacy={"epsilon": 3}` only: the records and their loss, as in a task
+            file; see `Swarm.private_backward`.
+        key, join, options: as for `start_node`, without those that concern a task file.
+        resume: True continues from the node's checkpoint, False from the weights in `model`.
+        age: the local steps that those weights count for. Nodes whose model has less than a tenth
+            of that take it over.
+        result: "mean", "shared", "latest" or "best", in place of the choice of `Swarm.result`.
+        members: how many loops train in lockstep; `wait_minutes` limits each wait for them.
+        steps: the optimizer steps that this loop will take in the lockstep, from now on.
+        round_steps: those of a round; by default 5, and 10 for two members from 200 steps on.
+        add_updates: False averages them; by default only those of Adam and its kin are added.
+        processor: the tokenizer or processor of a lockstep's model of transformers; it is stored
+            for `p2pfl export --pretrained`, and never sent.
+        quiet: do not print the node's address, what it shares, and who comes and goes.
+
+    Raises:
+        ConfigError: an option or the model cannot be used.
+        StateError: the state directory is of another model, or another process runs in it.
+        NetworkError: the port is taken.
+        LockstepError: the other members have not come.
+    """
+    if unused := [name for name in _FOR_TASKS if name in options]:
+        raise ConfigError(f"join: {unused[0]} is for task files; a loop decides that itself")
+    if not isinstance(samples, int) or not 0 <= samples < 2**53:
+        raise ConfigError(f"join: samples is {samples!r}, expected a count >= 0")
+    if not isinstance(age, int) or not 0 <= age <= AGE_MAX:
+        raise ConfigError(f"join: age is {age!r}, expected a count of steps >= 0")
+    if resume not in (None, True, False):
+        raise ConfigError(f"join: resume is {resume!r}, expected True, False or None")
+    if result not in (None, MEAN, LATEST, SHARED, BEST):
+        raise ConfigError(
+            f"join: result is {result!r}, expected 'mean', 'latest', 'shared', 'best' or None"
+        )
+    if processor is not None and not hasattr(processor, "save_pretrained"):
+        raise ConfigError(
+            f"join: processor is {type(processor).__name__}, expected a tokenizer or processor of "
+            "transformers, or None"
+        )
+    for each in as_list(optimizer):
+        if not (is_module(model) and hasattr(each, "param_groups")):
+            kind = type(each).__name__
+            raise ConfigError(
+                f"join: optimizer is {kind}, expected that of a torch module, or None"
+            )
+    config = config_from_options({"swarm": swarm, **options}, _DEFAULTS, where="join")
+    config, key, join = RUNTIME.get().configure(config, key, join)
+    members = config.stop.members if members is None else members
+    if members is not None and RUNTIME.get().is_alone:
+        members = 1
+    share = share_of(members, steps, round_steps, add_updates, as_list(optimizer))
+    if share is not None:
+        config = lockstep_config(config, share, result)
+    if config.throttle.needs_monitor:
+        raise ConfigError("join: a node cannot pause your loop; of throttle, only the rate applies")
+    schema = Schema(tuple(map(str, classes)))
+    facts = schema.facts(preprocessing)
+
+    if config.privacy.is_on and (data is None or not is_module(model)):
+        raise ConfigError(
+            "join: nothing can be promised of gradients that a loop computes itself; with privacy "
+            "give a torch module and data=, and call swarm.private_backward() for loss.backward()"
+        )
+    if not config.privacy.is_on and (data is not None or loss is not None or "privacy" in options):
+        raise ConfigError('join: data, loss and privacy need an epsilon: privacy={"epsilon": 3}')
+
+    if config.privacy.is_on and config.privacy.data is None:
+        raise ConfigError(
+            'join: name the records\' budget: privacy={"epsilon": 3, "data": "ward-3"}'
+        )
+
+    if config.privacy.is_on and (why := revealing_values(classes, preprocessing)):
+        raise ConfigError(f"join: {why}")
+
+    timing = RUNTIME.get().timing
+
+    def make_learner(given: Any, mechanism: Mechanism | None) -> LoopLearner:
+        if not is_module(given):
+            return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples, timing)
+        from p2pfl.learning.pytorch.blueprint import Blueprint
+        from p2pfl.learning.pytorch.optimizer import training_bytes
+        from p2pfl.learning.pytorch.second_moments import shared_moments
+        from p2pfl.learning.pytorch.weights import ModuleWeights
+        from p2pfl.loop.contract import Contract
+        from p2pfl.loop.private import PrivateLoop
+
+        weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
+        weights.compare_outputs()
+        if share is not None:  # the optimizer of a finite run is for its trainer to save
+            learner = LoopLearner(weights, None, samples, timing)
+            learner.contract = Contract(
+                weights, as_list(optimizer), learner.schedule, lambda: members == 1
+            )
+            learner.moments = shared_moments(learner.contract.optimizers, weights)
+            learner.training_bytes = sum(
+                training_bytes(one, is_saved=False) for one in share.optimizers
+            )
+            names = [entry.name for entry in weights.layout.entries]
+            learner.describe = Blueprint(given, names, processor).entries
+            return learner
+        if mechanism is None:
+            return LoopLearner(weights, optimizer, samples, timing)
+        train = as_data(data, tuple, schema, "join: data")
+        return PrivateLoop(weights, optimizer, given, train, loss, mechanism, timing)
+
+    def connect(given: Any) -> Prepared:
+        return prepare(config, key, join=join, make_learner=partial(make_learner, given))
+
+    if model is None and resume is None:
+        resume = True  # the first call of `mix` brings weights that have trained a little
+    return Swarm(
+        connect,
+        model,
+        (state_path(config).absolute(), join),
+        quiet=quiet,
+        start=partial(LoopStart, resume=resume, age=age),
+        result=result,
+        classes=len(schema.classes) or _label_count(model),
+        share=share,
+    )
+
+
+def _label_count(model: Any) -> int:
+    """The classes of a model of transformers that gives each sample one; else 0."""
+    config = getattr(model, "config", None)
+    is_single = getattr(config, "problem_type", None) in (None, "single_label_classification")
+    is_classifier = type(model).__name__.endswith(("SequenceClassification", "ImageClassification"))
+    return getattr(config, "num_labels", 0) if is_classifier and is_single else 0
+
+
+def join_trainer(*arguments: Any, **options: Any) -> Swarm:
+    """As `join`, for a trainer, which has its own loop over the epochs."""
+    swarm = join(*arguments, **options)
+    if isinstance(swarm._loop, GossipLoop):
+        swarm._loop.cure = "members="
+    return swarm
