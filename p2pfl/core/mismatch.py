@@ -62,9 +62,20 @@ def unequal_updates(lengths: Sequence[tuple[float, str]]) -> dict[str, str]:
     }
 
 
+def unequal_epochs(counts: Sequence[tuple[int, str]]) -> dict[str, str]:
+    """A run has one length, and a member with more epochs passes for one with more data."""
+    if len({count for count, _ in counts}) < 2:
+        return {}
+    (few, of_few), (many, of_many) = min(counts), max(counts)
+    return {
+        "epochs": f"{of_many} asks for {many} epochs and {of_few} for {few}, but all end together, "
+        "mostly as the one with the most batches has planned; give all members the same count"
+    }
+
+
 def in_statuses(own: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> dict[str, str]:
     """Compare gossiped states, whose values may have any type."""
-    found = {}
+    found, counts = {}, []
     by_optimizer = defaultdict(list)
     for state in (own, *others):
         name = printable(str(state.get("name")))
@@ -75,6 +86,8 @@ def in_statuses(own: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> 
             if isinstance(steps, int) and isinstance(peak_steps, int):
                 rate = Rate(name, now, peak, steps, peak_steps)
             by_optimizer[str(state.get("optimizer"))].append(rate)
+        if isinstance(epochs := state.get("epochs"), int):
+            counts.append((epochs, name))
         if state.get("has_lost_start") is True and state is not own:
             found["start"] = (
                 f"{name} has joined with resume=False, but has got the model of the run that is "
@@ -82,4 +95,4 @@ def in_statuses(own: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> 
             )
     for rates in by_optimizer.values():
         found |= unequal_rates(rates)
-    return found
+    return found | unequal_epochs(counts)

@@ -120,6 +120,8 @@ def gossiped_fields(node: Components) -> dict[str, Value]:
         name = "SGD" if node.learner.is_plain_sgd else node.learner.optimizer_name
         fields["optimizer"] = schedule.kind or f"{name} {node.layout.trained_size}"
         fields |= {"peak_rate": float(schedule.peak), "peak_steps": schedule.peak_steps}
+    if node.learner.plan is not None:
+        fields["epochs"] = node.learner.plan.epochs
     return fields | {"has_lost_start": node.progress.has_lost_start or None}
 
 

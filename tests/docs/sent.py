@@ -106,7 +106,8 @@ CLAIMS = [
     claim(
         "steps that it plans",
         "steps that it plans",
-        "Note: steps Seat: steps Update: steps document: progress extension: progress",
+        "Note: steps Seat: steps Update: steps document: progress extension: progress "
+        "status: epochs",
     ),
     claim(
         "privacy budget",

@@ -44,6 +44,14 @@ def test_tiny_fast_members_do_not_use_up_the_run_of_a_large_one(loops):
     assert len(large.seen) >= 0.9 * 150
 
 
+@pytest.mark.parametrize(("count", "warnings"), [(5, 0), (8, 2)])
+def test_each_member_warns_once_of_unequal_counts_of_epochs(loops, caplog, count, warnings):
+    a, b = Script("a", 30, wait_for=2), Script("b", 20, count, wait_for=2)
+    play(loops, a, b)
+    assert have_one_result(a, b)
+    assert caplog.text.count(f"b asks for {count} epochs and a for 5") == warnings
+
+
 def test_wait_for_holds_the_start_of_all(loops, caplog):
     a, b, c = Script("a", wait_for=3), Script("b", wait_for=3), Script("c")
     play(loops, a, b, c, starts={"c": 20})
