@@ -136,6 +136,7 @@ async def assemble(
         memory_estimate_bytes = estimate_memory(config, with_defaults(ready.learner), path)
         # members can read the status, and the estimate includes the data that are loaded
         hides_size = config.roster is not None or config.privacy.is_on or not config.shares_stats
+        hides_size |= config.train.weighting == "equal"
         journal = SqliteJournal(path / JOURNAL)
         dashboard = DashboardState(journal)
         network = _open_network(ready, path, dashboard, lasting, stack)

@@ -91,6 +91,8 @@ def _exposure(ready: Prepared, readers: str, *, verbose: bool) -> str:
         return "\n".join(ready.budget.describe())
     if ready.config.no_data:
         return "none here; this member could read data out of models trained without --epsilon"
+    if ready.learner.is_loop:  # privacy takes more than an option there, and rules out `epochs`
+        return "members can read training data out of its models; differential privacy is off"
     if not verbose:
         return "members can read training data out of its models; --epsilon 3 protects"
     return (

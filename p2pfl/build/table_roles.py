@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -17,6 +18,8 @@ from p2pfl.tables.analytics.analyst import Analyst
 from p2pfl.tables.task import resuming
 from p2pfl.tables.task.scaled_task import ScaledTask
 from p2pfl.tables.task.task import TableTask
+
+log = logging.getLogger(__name__)
 
 
 class TableRole(Role):
@@ -43,6 +46,7 @@ class TableRole(Role):
         label = table.site.table.source
         super().__init__(table.config, table.first_learner, recipe, label, table.follower)
         self._analyst = Analyst(table, table.config)
+        _warn_of_told_rows(config, "a table or a folder tells it, even with --no-share-stats")
 
     def spend(self, budget: BudgetFile) -> None:
         """Pay for the noised histograms of the columns."""
@@ -76,6 +80,7 @@ class ScaledRole(Role):
     def __init__(self, config: DeviceConfig, task: ScaledTask, recipe: str, label: str) -> None:
         super().__init__(config, task.first_learner, recipe, label, task.follower)
         self._task = task
+        _warn_of_told_rows(config, "swarm_scaling tells it, so scale by constants to withhold it")
 
     def data_mark(self, learner: Learner) -> DataMark:
         """Return the mark of the unscaled data at the start; the scaling follows other sites."""
@@ -84,3 +89,11 @@ class ScaledRole(Role):
     def banner_lines(self, readers: str, *, verbose: bool) -> dict[str, str]:
         """Return the line that says what is published."""
         return self._task.banner_lines(readers, verbose=verbose)
+
+
+def _warn_of_told_rows(config: DeviceConfig, why: str) -> None:
+    """Equal weighting withholds the rows of other tasks. A study's screen has said what leaves."""
+    if config.train.weighting == "equal" and not (config.privacy.is_on or config.study):
+        log.warning(
+            'members learn the number of rows here in spite of train.weighting = "equal": %s', why
+        )

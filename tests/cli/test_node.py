@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+import p2pfl
 from p2pfl.build import Prepared, banner, host_name, prepare, run_node, state_path
 from p2pfl.cli.node import load_config
 from p2pfl.lan.credentials.invitation import INVITATION_FILE
@@ -55,6 +57,26 @@ async def test_the_banner_is_short_and_verbose_says_the_rest(tmp_path, table):
         assert fact in short
     assert "weights" not in short
     assert "groups of 10 rows or more" in long
+
+
+def test_the_banner_of_a_loop_advises_no_flag_for_privacy(tmp_path, capsys):
+    p2pfl.join("s", np.zeros(3), mdns=False, bind="127.0.0.1", state_dir=tmp_path).close()
+    said = capsys.readouterr().err
+    assert "can read training data" in said
+    assert "--epsilon" not in said
+
+
+@pytest.mark.parametrize("weighting", ["equal", "rows"])
+def test_a_table_says_that_equal_weighting_does_not_hide_its_rows(
+    tmp_path, table, caplog, weighting
+):
+    prepared(tmp_path, table, label="diagnosis", train={"weighting": weighting})
+    assert ("members learn the number of rows" in caplog.text) == (weighting == "equal")
+
+
+async def test_with_equal_weighting_the_status_does_not_tell_the_memory_of_the_data(tmp_path):
+    async with run_node(prepared(tmp_path, "digits-numpy", train={"weighting": "equal"})) as node:
+        assert node.status()["memory_estimate_bytes"] is None
 
 
 async def hint(folder):
