@@ -49,7 +49,7 @@ class Scores:
         self._task, self._probe, self._ignored = task, probe, ignored
         if probe is not None:
             probe.begin()
-        self._has_own_loss = bool(task.loss or task.step)
+        self._has_own_loss = bool(task.loss or task.step or probe)
         self._sums: defaultdict[str, Any] = defaultdict(float)
         self._target_dimensions = 0
         self._block: list[tuple[NDArray[Any], NDArray[Any]]] = []

@@ -13,11 +13,12 @@ from torch import Tensor, nn
 
 from p2pfl.errors import OutOfMemoryError, TaskError
 from p2pfl.learning.data.loader import Loader, map_tensors, rows_of, targets_of, tensors_of
-from p2pfl.learning.loss_probe import LossProbe
+from p2pfl.learning.loss_probe import Gradient, LossProbe
 from p2pfl.learning.metrics import Scores
 from p2pfl.learning.pytorch.arrays import as_array
 from p2pfl.learning.pytorch.device import Device, seeded
-from p2pfl.learning.pytorch.loss import Forward, field_of
+from p2pfl.learning.pytorch.inner_loss import SOURCE, InnerGradient, is_unusual
+from p2pfl.learning.pytorch.loss import Forward, Result, field_of
 from p2pfl.learning.pytorch.probing import IgnoredLabel, keeping_buffers, loss_gradient
 from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import Evaluation
@@ -45,23 +46,28 @@ class Evaluator:
     ) -> None:
         self._task, self._module, self._device, self._forward = task, module, device, forward
         self._set_training_mode = set_training_mode
-        self._has_warned = False
+        self._has_warned = self._probes_model = False
         self._probe: LossProbe | None = None
         if task.step or task.loss:
             self._probe = LossProbe("step()" if task.step else "loss()")
 
-    def evaluate(self, batches: Iterable[Any]) -> Evaluation:
+    def evaluate(self, batches: Callable[[], Iterable[Any]]) -> Evaluation:
         """Score the batches of the test data."""
         task, probe = self._task, self._probe
         scores = Scores(task, probe, self._forward.ignored)
-        probed = (self._module if task.step else task.loss) if probe and probe.is_needed else None
+        probed = self._owner_of_loss if probe and probe.is_needed else None
         with self._evaluating(), keeping_buffers(probed):
-            for batch in batches:
+            for batch in batches():
                 for piece in self._device.in_pieces(batch, partial(self._measure, "test_data()")):
                     scores.add(*piece)
                     if task.metrics and (piece[2] is None or piece[3] is None):
                         self._warn_of_unused_metrics()
-        return scores.result()
+        # a batch may show that the model's loss needs a probe, which the earlier ones have lacked
+        return scores.result() if self._probe is probe else self.evaluate(batches)
+
+    @property
+    def _owner_of_loss(self) -> object:
+        return self._module if self._task.step or self._probes_model else self._task.loss
 
     def try_batch(self, loader: Loader, where: str) -> tuple[Any, list[tuple[Any, ...]]]:
         """Evaluate a first batch; return it, and the arguments of `Scores.add` for its pieces.
@@ -76,7 +82,8 @@ class Evaluator:
         trial = f"model and loss in eval mode on a batch of {where}, {shapes.replace('torch.', '')}"
         try:
             with self._evaluating(), user_errors(trial, task.path), self._noting_ignored(batch):
-                return batch, self._device.in_pieces(batch, partial(self._measure, where))
+                measure = partial(self._measure, where, is_trial=True)
+                return batch, self._device.in_pieces(batch, measure)
         except TaskError as error:
             if isinstance(error, OutOfMemoryError) or not self._works_in_training(batch, where):
                 raise
@@ -115,24 +122,39 @@ class Evaluator:
         if ignored.found is not None:
             self._forward.ignored = ignored.found
 
-    def _measure(self, where: str, pieces: Iterator[tuple[Any, float]]) -> list[tuple[Any, ...]]:
-        """Return the arguments of `Scores.add` for each piece of a batch."""
+    def _measure(
+        self, where: str, pieces: Iterator[tuple[Any, float]], *, is_trial: bool = False
+    ) -> list[tuple[Any, ...]]:
+        """Return the arguments of `Scores.add` for each piece of a batch.
+
+        Args:
+            is_trial: the ignored label is not known yet, so the model's loss cannot be judged.
+        """
         task, found = self._task, []
         for piece, _ in pieces:
             is_probed = self._probe is not None and self._probe.is_needed
             # a step may take the labels out of its batch, or change it in place
-            intact = map_tensors(torch.clone, piece) if is_probed and task.step else None
+            is_run_again = is_probed and (task.step or self._probes_model)
+            intact = map_tensors(torch.clone, piece) if is_run_again else None
             with self._device.autocast():
                 result = self._forward(piece, where)
-            gradient = None
-            if task.step and field_of(result.given, "loss") is not None:
-                self._probe = None  # the model computes the loss inside, from its own logits
+            gradient: Gradient | None = None
+            if self._has_inner_loss(result) and not self._probes_model:
+                self._probe = None
+                if not is_trial and is_unusual(result, self._forward.ignored):
+                    self._probe, self._probes_model = LossProbe(SOURCE), True
+            elif is_probed and self._probes_model:
+                gradient = InnerGradient(task, self._module, self._device, self._forward, intact)
             elif is_probed:
                 gradient = partial(loss_gradient, task, self._module, self._device, intact, result)
             tensors = result.outputs, result.targets
             arrays = (as_array(t) if isinstance(t, Tensor) and t.ndim else None for t in tensors)
             found.append((result.loss.item(), rows_of(piece), *arrays, result.class_axis, gradient))
         return found
+
+    def _has_inner_loss(self, result: Result) -> bool:
+        inner = field_of(result.given, "loss")
+        return inner is not None if self._task.step else inner is result.loss
 
     def _warn_of_unused_metrics(self) -> None:
         if not self._has_warned:

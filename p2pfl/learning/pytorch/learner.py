@@ -288,7 +288,7 @@ class TorchLearner(Learner):
 
     def _evaluate(self, weights: Vector) -> Evaluation:
         self._load(weights)
-        return self._evaluator.evaluate(self._test.epoch(self._test_rows))
+        return self._evaluator.evaluate(lambda: self._test.epoch(self._test_rows))
 
     def state(self) -> State:
         """Private values, moments, schedule and random state, as of the latest finished cycle."""

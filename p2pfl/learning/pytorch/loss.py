@@ -60,7 +60,7 @@ class Forward:
         Raises:
             TaskError: batch, outputs and loss do not fit; the user's exceptions pass unchanged.
         """
-        task, targets = self._task, targets_of(batch)
+        task, targets, is_training = self._task, targets_of(batch), torch.is_grad_enabled()
         loss, given = self._custom_step(batch) if task.step else self._call(batch, where)
         outputs, axis = scores_of(given), 1
         if isinstance(outputs, Tensor) and isinstance(targets, Tensor):
@@ -79,7 +79,7 @@ class Forward:
             raise TaskError(
                 f"{self._source} gives {describe(loss)}, expected a tensor with one number"
             )
-        if torch.is_grad_enabled() and not loss.requires_grad:
+        if is_training and not loss.requires_grad:
             raise TaskError(f"{self._source} gives a number that does not depend on the parameters")
         return Result(loss, outputs, targets, axis, given)
 

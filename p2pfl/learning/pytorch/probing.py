@@ -30,6 +30,14 @@ _GENERATORS = Generators(0)
 """What a probe draws must not change the loss of the batches after it."""
 
 
+@contextmanager
+def probing(source: str, task: Task, device: Device) -> Iterator[None]:
+    """A block that runs the task's code for a probe; an error in it is a `TaskError`."""
+    where = f"{source} on made-up outputs"
+    with user_errors(where, task.path), copy.copy(_GENERATORS).in_use(), device.autocast():
+        yield
+
+
 def loss_gradient(
     task: Task, module: nn.Module, device: Device, batch: Any, result: Result, at: NDArray[Any]
 ) -> NDArray[Any]:
@@ -38,13 +46,7 @@ def loss_gradient(
     Raises:
         TaskError: the task's code raised.
     """
-    where = f"{'step()' if task.step else 'loss()'} on made-up outputs"
-    with (
-        user_errors(where, task.path),
-        copy.copy(_GENERATORS).in_use(),
-        device.autocast(),
-        torch.enable_grad(),
-    ):
+    with probing("step()" if task.step else "loss()", task, device), torch.enable_grad():
         leaf = torch.from_numpy(at).to(result.outputs.dtype).to(result.outputs.device)
         outputs = leaf.requires_grad_().reshape(result.outputs.shape).clone()
         if task.step:

@@ -46,8 +46,20 @@ def identity():
     return nn.PReLU(init=1)
 
 
-def scored(*columns, model=identity, **options):
+class WithLoss(nn.PReLU):
+    def __init__(self, loss, returned=lambda logits: logits):
+        super().__init__(init=1)
+        self.compute, self.returned = loss, returned
+
+    def forward(self, x, labels):
+        logits = super().forward(x)
+        return {"loss": self.compute(logits, labels), "logits": self.returned(logits)}
+
+
+def scored(*columns, model=identity, inner=None, **options):
     """The evaluation of a model whose outputs are the first column; a later one is the same."""
+    if inner is not None:
+        columns, model = [{"x": columns[0], "labels": columns[1]}], partial(WithLoss, inner)
     data = columns[0] if len(columns) == 1 else torch.utils.data.TensorDataset(*columns)
     made = learner(model, lambda: data, **{"eval_batch_size": 25} | options)
     weights = made.initial()
@@ -60,11 +72,11 @@ def share(is_right):
     return pytest.approx(is_right.float().mean().item())
 
 
-@pytest.fixture(params=["loss", "step"])
+@pytest.fixture(params=["loss", "step", "inner"])
 def own(request):
-    """Gives a loss to a task in either way."""
-    if request.param == "loss":
-        return lambda loss: {"loss": loss}
+    """Gives a loss to a task in each way."""
+    if request.param != "step":
+        return lambda loss: {request.param: loss}
     return lambda loss: {"step": lambda model, batch: loss(model(batch[0]), batch[1])}
 
 
@@ -243,6 +255,38 @@ def test_two_classes_are_split_where_the_loss_splits_them(outputs, loss):
 def test_two_classes_of_equal_size_keep_their_accuracy(loss):
     outputs, targets = torch.tensor([[0.1, 0.6, 0.7, 0.9], [0, 0, 1, 1]])
     assert scored(outputs, targets, loss=loss).accuracy == 0.75
+
+
+def test_a_model_with_the_usual_loss_runs_once_and_keeps_its_perplexity():
+    def loss(outputs, labels):
+        assert not torch.is_grad_enabled()
+        return cross_entropy(outputs.mT, labels, ignore_index=0)
+
+    found = scored(TAG_SCORES, TAGS, inner=loss)
+    assert found.metrics == {"perplexity": pytest.approx(np.exp(found.loss))}
+
+
+@pytest.mark.parametrize("step", [None, lambda model, batch: model(**batch)["loss"]])
+@pytest.mark.parametrize("returned", [torch.detach, lambda logits: logits.mT])
+def test_a_mask_inside_a_model_is_heeded_though_only_the_last_batch_has_padding(step, returned):
+    tags = TAGS.clamp(min=1)
+    tags[50:, 3:] = 0
+    model = partial(WithLoss, lambda o, y: cross_entropy(o[y > 0], y[y > 0]), returned)
+    found = scored({"x": TAG_SCORES, "labels": tags}, model=model, step=step)
+    assert found.accuracy == share((TAG_SCORES.argmax(2) == tags)[tags > 0])
+
+
+def test_the_logits_of_a_model_for_several_labels_get_no_rmse():
+    targets = (SCORES + noise(60, 4) > 0).float()
+    found = scored(SCORES, targets, inner=binary_cross_entropy_with_logits)
+    assert (found.accuracy, found.metrics) == (share(targets == (SCORES > 0)), {})
+
+
+def test_a_model_that_returns_other_logits_than_it_trains_keeps_its_scores_with_a_warning(caplog):
+    model = partial(WithLoss, cross_entropy, lambda logits: logits.softmax(1))
+    found = scored({"x": SCORES, "labels": LABELS}, model=model)
+    assert found.accuracy == share(SCORES.argmax(1) == LABELS)
+    assert caplog.text.count("not computed from the logits that the model returns") == 1
 
 
 def test_an_empty_mask_is_no_padding():
