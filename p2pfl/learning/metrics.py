@@ -43,13 +43,22 @@ class Scores:
     Args:
         probe: of the task's own loss, if it has one.
         ignored: the label that the loss is known to leave out.
+        may_be_one_hot: False if the same data have shown `has_mixed_targets`.
     """
 
-    def __init__(self, task: Task, probe: LossProbe | None = None, ignored: int = IGNORED) -> None:
+    def __init__(
+        self,
+        task: Task,
+        probe: LossProbe | None = None,
+        ignored: int = IGNORED,
+        *,
+        may_be_one_hot: bool = True,
+    ) -> None:
         self._task, self._probe, self._ignored = task, probe, ignored
         if probe is not None:
             probe.begin()
         self._has_own_loss = bool(task.loss or task.step or probe)
+        self._may_be_one_hot = may_be_one_hot and self._has_own_loss
         self._sums: defaultdict[str, Any] = defaultdict(float)
         self._target_dimensions = 0
         self._block: list[tuple[NDArray[Any], NDArray[Any]]] = []
@@ -89,6 +98,11 @@ class Scores:
         self._count(rows=rows, weight=weight, loss=loss * weight if weight else 0.0)
         if weight or not math.isnan(loss):  # the mean over no label is NaN
             self._count(rows_with_loss=rows, loss_by_rows=loss * rows)
+
+    @property
+    def has_mixed_targets(self) -> bool:
+        """Whether only some batches looked one-hot, as those of a multi-label task may."""
+        return self._may_be_one_hot and bool(self._sums["labels"] and self._sums["values"])
 
     def result(self) -> Evaluation:
         """Return the figures of all batches; a failure of the task's `metrics` is its `fault`."""
@@ -153,7 +167,7 @@ class Scores:
             self._sums[name] += amount
 
     def _is_one_hot(self, targets: NDArray[Any]) -> bool:
-        has_columns = self._has_own_loss and targets.ndim > 1 and targets.shape[1] > 1
+        has_columns = self._may_be_one_hot and targets.ndim > 1 and targets.shape[1] > 1
         return has_columns and targets.min() >= 0 and np.allclose(targets.sum(1), 1)
 
     def _add_classes(

@@ -47,6 +47,7 @@ class Evaluator:
         self._task, self._module, self._device, self._forward = task, module, device, forward
         self._set_training_mode = set_training_mode
         self._has_warned = self._probes_model = False
+        self._may_be_one_hot = True
         self._probe: LossProbe | None = None
         if task.step or task.loss:
             self._probe = LossProbe("step()" if task.step else "loss()")
@@ -54,7 +55,7 @@ class Evaluator:
     def evaluate(self, batches: Callable[[], Iterable[Any]]) -> Evaluation:
         """Score the batches of the test data."""
         task, probe = self._task, self._probe
-        scores = Scores(task, probe, self._forward.ignored)
+        scores = Scores(task, probe, self._forward.ignored, may_be_one_hot=self._may_be_one_hot)
         probed = self._owner_of_loss if probe and probe.is_needed else None
         with self._evaluating(), keeping_buffers(probed):
             for batch in batches():
@@ -62,8 +63,10 @@ class Evaluator:
                     scores.add(*piece)
                     if task.metrics and (piece[2] is None or piece[3] is None):
                         self._warn_of_unused_metrics()
-        # a batch may show that the model's loss needs a probe, which the earlier ones have lacked
-        return scores.result() if self._probe is probe else self.evaluate(batches)
+        if self._probe is not probe or scores.has_mixed_targets:  # earlier batches were misread
+            self._may_be_one_hot &= not scores.has_mixed_targets
+            return self.evaluate(batches)
+        return scores.result()
 
     @property
     def _owner_of_loss(self) -> object:

@@ -276,9 +276,10 @@ def test_a_mask_inside_a_model_is_heeded_though_only_the_last_batch_has_padding(
     assert found.accuracy == share((TAG_SCORES.argmax(2) == tags)[tags > 0])
 
 
-def test_the_logits_of_a_model_for_several_labels_get_no_rmse():
+def test_several_labels_a_sample_count_also_in_a_batch_that_has_one_each(own):
     targets = (SCORES + noise(60, 4) > 0).float()
-    found = scored(SCORES, targets, inner=binary_cross_entropy_with_logits)
+    targets[:25] = one_hot(LABELS[:25], 4)
+    found = scored(SCORES, targets, **own(binary_cross_entropy_with_logits))
     assert (found.accuracy, found.metrics) == (share(targets == (SCORES > 0)), {})
 
 
