@@ -34,7 +34,8 @@ _NO_DATE = re.compile(r"^(?!.*\bdate\b).+ at \w")
 _TIME_WORDS = {"time", "ts", "epoch", "unix", "created", "updated"}
 _QUANTITY = re.compile(r"[-+]?\d[\d.,]* ?([^\W\d_][^\d]{0,7}|°.?)")
 _WITH_UNIT = re.compile(
-    r"([$€£¥]?) ?[-+<>≤≥~]? ?(\d[\d.,]*)\s*((?:[^\W\d_]|[°/$€£¥‰\"'])[^\d\s]{0,11}[23]?|)"
+    r"([$€£¥₹]|CHF|EUR|GBP|USD|) ?[-+<>≤≥~]? ?(\d[\d.,]*)\s*"
+    r"((?:[^\W\d_]|[°/$€£¥₹‰\"'(\[*\xd7]|(?<=\s)10[\^*]).{0,19}|)"
 )
 """Wider than `_QUANTITY`, which decides a column's use and so must stay as it is."""
 _UNITS_MAX = 3

@@ -164,6 +164,14 @@ def test_a_unit_is_named_as_the_reason_why_numbers_are_texts(form, others):
     assert not with_column("size", cells, kind=("size=category",)).warnings
 
 
+@pytest.mark.parametrize(
+    "form", ["{} mm Hg", "{} years old", "{} ml/min/1.73m2", "{} 10^9/l", "{} (mm)", "CHF {}"]
+)
+def test_so_is_one_with_spaces_digits_or_brackets(form):
+    (warning,) = with_column("size", [form.format(at % 57 / 10) for at in range(300)]).warnings
+    assert f"because of the unit '{form.format('').strip()}'" in warning
+
+
 def test_so_it_is_for_a_label_and_for_values_that_do_not_repeat():
     cells = [f"{at / 10} mm" for at in range(57)]
     assert "the unit 'mm'" in with_label(cells * 5).warnings[0]
@@ -178,6 +186,7 @@ def test_so_it_is_for_a_label_and_for_values_that_do_not_repeat():
         ["5 mg", "10 mg", "20 mg"],
         [f"{floor}{wing}" for floor in range(8) for wing in "AB"],
         [f"C{at}.1" for at in range(30)],
+        [f"{at} to {at + 4} years" for at in range(0, 100, 5)],
     ],
 )
 def test_a_few_doses_and_codes_get_no_warning_of_a_unit(cells):
