@@ -70,21 +70,46 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     The tests of `make test-extended` also get more time than the others.
     """
+    folders = {path: set(path.parents) for path in {item.path for item in items}}
     for item in items:
-        is_costly = any(folder in item.path.parents for folder in _SLOW_FOLDERS)
+        is_costly = not folders[item.path].isdisjoint(_SLOW_FOLDERS)
         is_costly |= "chromium" in getattr(item, "fixturenames", ())
         is_costly |= item.get_closest_marker("extended") is not None
         if is_costly and not item.get_closest_marker("smoke"):
             item.add_marker(pytest.mark.slow)
-        if item.get_closest_marker("extended") or _EXTENDED in item.path.parents:
+        if item.get_closest_marker("extended") or _EXTENDED in folders[item.path]:
             item.add_marker(pytest.mark.timeout(_EXTENDED_TIMEOUT_S))
 
 
-def pytest_collection_finish() -> None:
-    """Exempt imported modules from the full garbage collection that each simulation starts with."""
-    # At its first use, hypothesis asks the collector who holds its generator. A frozen holder is
-    # invisible, which it warns of from Python 3.14 on.
-    given(strategies.none())(lambda _: None)()
-    gc.collect()
-    gc.freeze()
-    gc.enable()
+class _FrozenImports:
+    """Exempts imported modules from the full garbage collection that each simulation starts with.
+
+    Tests import large libraries late too: torch's first optimizer alone would add over a tenth of
+    a second to every later simulation. Freezing stays rare, since a frozen object that later
+    becomes garbage in a cycle would never warn of its unclosed socket.
+    """
+
+    LIBRARY_MODULES = 100
+    _modules = 0
+
+    def pytest_collection(self) -> None:
+        # At its first use, hypothesis asks the collector who holds its generator. A frozen holder
+        # is invisible, which it warns of from Python 3.14 on.
+        given(strategies.none())(lambda _: None)()
+
+    def pytest_collection_finish(self) -> None:
+        self._freeze()
+        gc.enable()
+
+    def pytest_runtest_logfinish(self) -> None:
+        if len(sys.modules) >= self._modules + self.LIBRARY_MODULES:
+            self._freeze()
+
+    def _freeze(self) -> None:
+        gc.collect()
+        gc.freeze()
+        self._modules = len(sys.modules)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(_FrozenImports())
