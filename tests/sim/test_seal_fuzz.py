@@ -47,7 +47,7 @@ PLANTED = {
 }
 FIRST_SEED = {
     "status 0 and two models": 3,
-    "weights from another run": 6,
+    "weights from another run": 69,
     "not trained the model in run 2": 13,
     "without a listed site": 9,
 }
