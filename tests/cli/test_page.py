@@ -275,6 +275,7 @@ async def test_in_a_strict_swarm_prometheus_uses_the_given_certificate(
     assert_valid(config, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is missing")
 async def test_a_real_prometheus_scrapes_a_keyed_and_a_strict_swarm(
     tmp_path: Path, key_file: str

@@ -11,6 +11,7 @@ from p2pfl.media import scan_folder
 from tests.cli.commands import json_output, output, refusal
 
 
+@pytest.mark.slow
 def test_each_site_gets_other_digits(tmp_path):
     for module in ("PIL", "torch", "transformers"):
         if find_spec(module) is None:
@@ -34,6 +35,7 @@ def test_images_name_the_extra_in_the_light_installation(tmp_path, monkeypatch):
     assert refusal("samples", tmp_path, "--images").endswith("pip install 'p2pfl-node[media]'")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "options"), [((), ()), (("--text",), ("--text-model", "hashed"))], ids=["", "text"]
 )

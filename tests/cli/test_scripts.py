@@ -165,6 +165,7 @@ def test_a_node_survives_a_full_stdout_and_warns_once(tmp_path: Path) -> None:
     assert done.stderr == f"p2pfl: {reason}; the node goes on\n"
 
 
+@pytest.mark.slow
 def test_run_and_replay_restore_the_log_level(
     scenario: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

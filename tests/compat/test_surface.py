@@ -13,14 +13,25 @@ from p2pfl.compat import names
 from tests.compat.surface import documented_names, problem, python_lines
 
 HERE = Path(__file__).parent
+RELEASES = ("0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8")
 LEARNERS = ("numpy_learner.NumpyLearner(", "torch_learner.TorchLearner(")
 TRANSLATED = ("option node --page", *(f"call p2pfl.learning.{name}" for name in LEARNERS))
 """No signature shows that these work; `test_old_programs.py` uses them."""
 
 
-@pytest.mark.parametrize("release", ["0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8"])
-def test_everything_that_a_release_documented_works_without_a_notice(release, notices):
+@pytest.mark.parametrize(
+    ("release", "of_integrations"),
+    [  # the integrations came with 0.4, and their libraries take many seconds to import
+        *((release, False) for release in RELEASES),
+        *(pytest.param(one, True, marks=pytest.mark.slow) for one in RELEASES[2:]),
+    ],
+)
+def test_everything_that_a_release_documented_works_without_a_notice(
+    release, of_integrations, notices
+):
     lines = (HERE / release / "surface.txt").read_text().splitlines()
+    lines = [line for line in lines if ("p2pfl.integrations" in line) == of_integrations]
+    assert lines
     assert [found for line in lines if (found := problem(line))] == []
     assert notices() == []
 

@@ -60,6 +60,7 @@ def test_quoted_status_and_error_messages_are_in_the_source(text: str) -> None:
     assert not text or is_in_source(text)
 
 
+@pytest.mark.slow
 def test_an_invented_quote_is_detected() -> None:
     assert is_in_source("no interface is usable")
     assert is_in_source("... is skipped: VPN or tunnel")

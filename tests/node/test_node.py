@@ -219,6 +219,7 @@ async def test_a_node_with_a_stale_checkpoint_catches_up_before_it_mixes(swarm: 
         await swarm.stop("a1")
 
 
+@pytest.mark.slow
 @virtual
 async def test_nodes_that_all_have_stale_checkpoints_mix_again(swarm: Swarm) -> None:
     b = targets(3)

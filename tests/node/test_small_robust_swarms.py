@@ -25,6 +25,7 @@ def forge_pull_replies(node: Node, forged: np.ndarray) -> None:
     override_reply(node, Pull, model)
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_rule_that_aggregates_five_models_also_mixes_among_three_nodes(
     swarm: Swarm,
@@ -35,6 +36,7 @@ async def test_a_rule_that_aggregates_five_models_also_mixes_among_three_nodes(
     assert swarm.details("a1", "too-few") == []
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_rule_without_enough_neighbours_warns_once_and_mixes_nothing(swarm: Swarm) -> None:
     swarm.start_all(2, Quadratic(GOAL, 0.02), **MEDIAN)

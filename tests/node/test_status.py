@@ -24,6 +24,7 @@ def members_of(node: Node) -> dict[str, Any]:
     return {one["node"]: one for one in node.responder.status()["members"]}
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_status_distinguishes_verified_from_unverified_members(swarm: Swarm) -> None:
     node = swarm.start("1", Quadratic(TARGET))
@@ -232,6 +233,7 @@ async def test_a_restart_replaces_a_status_and_a_crash_keeps_it(swarm: Swarm) ->
         assert status(swarm, name)["overall"]["count"] == 2
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_status_has_the_summary_and_staleness_histogram_as_plain_json(
     swarm: Swarm,

@@ -102,6 +102,7 @@ async def test_a_slow_node_that_starts_no_exchanges_is_picked_again(swarm):
     assert peer.state.times.of(node.id).claimed_bandwidth == np.inf
 
 
+@pytest.mark.slow
 @virtual(latency_s=0.002)
 async def test_a_slow_line_is_never_idle_and_no_model_goes_to_a_sleeper(swarm):
     node = swarm.start_averaging("a1", normal(20_000), train=FAST)
@@ -209,6 +210,7 @@ def test_private_nodes_learn_as_much_through_near_as_through_float32():
     assert min(near) > 0.75
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_download_goes_on_from_another_neighbour_and_repeats_one_part_at_most(swarm):
     model, still = (
@@ -288,6 +290,7 @@ def test_halves_that_rested_apart_wake_when_they_meet():
     assert cycles[15].max() <= 1 and cycles[-1].min() > 100
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_node_whose_loss_still_falls_does_not_rest(swarm):
     node = swarm.start("a1", Quadratic(np.full(4, 100, np.float32), 1e-5))
@@ -321,6 +324,7 @@ async def test_a_false_pull_and_one_beyond_the_data_plan_are_refused(swarm):
         assert (await peer.rpc.call(node.id, Pull("float32", part))).body.reason is reason
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_jump_of_the_loss_ends_the_rest(swarm):
     node = swarm.start("a1", Quadratic(np.ones(4, np.float32), 0.002))

@@ -65,6 +65,7 @@ async def test_members_that_are_not_weighted_count_equally(swarm, options):
     assert describe(small)["intended_share"] == row(large, small)["intended_share"] == 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_hosted", [False, True])
 @pytest.mark.parametrize(
     ("of_large", "of_small", "text"),

@@ -284,6 +284,7 @@ def test_a_site_that_is_restarted_without_sealing_holds_nobody_up(tmp_path):
     run.play(script)
 
 
+@pytest.mark.slow
 def test_a_member_without_data_stops_at_its_time_after_the_end(tmp_path):
     run = Run(tmp_path, members=1, minutes=0.05)
     east, host = run.site("east"), run.add("host", minutes=0.25)

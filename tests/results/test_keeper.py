@@ -233,6 +233,7 @@ async def test_a_spoilt_swarm_warns_and_continues_from_a_kept_model(swarm, tmp_p
     assert learner().evaluate(second.state.x).accuracy == accuracy(tmp_path / "a1", "best") > 0.93
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_node_at_chance_says_so(swarm, tmp_path):
     node = start(swarm, tmp_path, "a1", learner(shift=1))
@@ -241,6 +242,7 @@ async def test_a_node_at_chance_says_so(swarm, tmp_path):
     assert "guessing gives 0.1" in swarm.details("a1", "at-chance")[0]
 
 
+@pytest.mark.slow
 @virtual
 async def test_what_private_test_data_say_stays_on_the_device(swarm, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("p2pfl.config.NodeConfig.hides_test_results", True)

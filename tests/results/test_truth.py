@@ -214,6 +214,7 @@ def test_the_best_model_outlives_a_new_spec(tmp_path):
     assert after.provenance.score.accuracy >= before.provenance.score.accuracy
 
 
+@pytest.mark.slow
 def test_finish_is_partial_if_a_site_has_left_before_the_first_seal(tmp_path):
     run = Run(tmp_path)
     east, north = run.add_sites(2)
@@ -251,6 +252,7 @@ def test_a_study_that_was_given_up_has_no_part_in_the_next_through_its_host(tmp_
     assert names(seal.candidate.named) == ["next"]
 
 
+@pytest.mark.slow
 def test_a_site_that_runs_alone_days_later_keeps_the_model_of_both_even_without_a_seal(tmp_path):
     run = Run(tmp_path, seal=False)
     east, north = run.add_sites(2)

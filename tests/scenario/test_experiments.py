@@ -204,6 +204,7 @@ def test_kept_runs_of_an_earlier_release_say_what_they_scored(version, expected)
     assert all(words in note for words, note in zip(expected, row.notes, strict=True))
 
 
+@pytest.mark.slow
 def test_what_a_script_sets_on_the_tasks_module_holds_for_its_scenario_only(caplog):
     Path("knobs.py").write_text("ROWS = 40")
     Path("line.py").write_text("import knobs" + TASK.replace("len(targets)", "knobs.ROWS"))

@@ -117,6 +117,7 @@ def test_a_count_or_share_is_drawn_from_running_nodes() -> None:
     assert (len(first), second, len(third)) == (2, set(range(5)) - first, 2)
 
 
+@pytest.mark.slow
 def test_the_disk_of_a_node_that_is_up_is_not_emptied() -> None:
     """Names select nodes whether up or not, but only those that are down are started."""
     events = [{"at": 3.5, "kill": ["n1"]}, {"at": 5.5, "start": ["n1", "n2"], "lost_state": True}]
@@ -127,6 +128,7 @@ def test_the_disk_of_a_node_that_is_up_is_not_emptied() -> None:
     assert marks(trace)[-1][2] == "n1 started"
 
 
+@pytest.mark.slow
 def test_random_churn_is_counted_but_not_marked_and_ends_when_it_is_to_end() -> None:
     churn = {"mode": "on-off", "session_s": 2.0, "offline": 0.5, "state": "kept", "ends_s": 12.0}
     trace, _ = run(scenario(churn=churn))
@@ -136,12 +138,14 @@ def test_random_churn_is_counted_but_not_marked_and_ends_when_it_is_to_end() -> 
     assert (trace.presence[13:] == Presence.UP).all()
 
 
+@pytest.mark.slow
 def test_random_churn_restores_only_the_nodes_it_removed() -> None:
     churn = {"mode": "on-off", "session_s": 1.0, "offline": 0.5, "ends_s": 15.0}
     trace, _ = run(scenario(churn={**churn, "events": [{"at": 0.01, "kill": ["n1"]}]}))
     assert set(presence(trace, 0)[1:]) == {"D"}
 
 
+@pytest.mark.slow
 def test_a_pause_does_not_wake_a_node_that_churn_put_to_sleep(tmp_path: Any) -> None:
     file = tmp_path / "churn.csv"
     file.write_text("node,at,up\nn1,2.5,0\nn1,12.5,1\n")
@@ -166,6 +170,7 @@ def _cut(world: World) -> list[tuple[int, int]]:
     ]
 
 
+@pytest.mark.slow
 def test_a_partition_is_islands_and_a_cut_has_one_direction() -> None:
     events = [
         {"at": 2.5, "until": 4.5, "partition": [["n1"], ["n2", "n3"]]},
@@ -201,6 +206,7 @@ def test_held_messages_pile_up_and_overlapping_faults_are_repaired_one_by_one() 
     assert early < late
 
 
+@pytest.mark.slow
 def test_disks_are_full_for_a_while_power_is_cut_once_and_clocks_leap() -> None:
     events = [
         {"at": 2.5, "until": 5.5, "disk_full": ["n1"]},
@@ -225,6 +231,7 @@ def test_disks_are_full_for_a_while_power_is_cut_once_and_clocks_leap() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_links_differ_where_the_scenario_says_so() -> None:
     network = {
         "nodes": [{"who": ["n1", "n2"], "latency_s": 0.3, "up_bytes_per_s": 1e6}],
@@ -260,6 +267,7 @@ def blink() -> Iterator[None]:
     del FAULTS["blink"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("blink")
 def test_a_new_kind_of_fault_is_one_function() -> None:
     trace, (starts,) = run(

@@ -117,6 +117,7 @@ def test_a_stopped_program_saves_as_after_ctrl_c():
     assert nodes.ended_s["n1"] < 2
 
 
+@pytest.mark.slow
 def test_random_churn_lasts_as_long_as_the_programs():
     def idle(rank, world_size):
         for _ in range(200):
@@ -247,6 +248,7 @@ def test_a_scenario_runs_its_file_once_for_each_node_with_its_arguments(tmp_path
     assert (tmp_path / "n2.log").read_text().startswith("I am 1\n")
 
 
+@pytest.mark.slow
 def test_each_program_is_compared_with_itself_alone_in_score_and_time(capsys):
     trace = ended(
         compute=EXACT | {"distribution": "factors", "factors": [1, 2]},

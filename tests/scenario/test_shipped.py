@@ -87,6 +87,7 @@ def test_every_shipped_scenario_loads_and_expects_something(name: str) -> None:
     assert scenario.expect.bounds()
 
 
+@pytest.mark.slow
 def test_a_bound_that_is_not_reached_fails_a_run() -> None:
     """The negative control: nothing can be learnt in two cycles."""
     trace = simulate(load("hello-8", [NUMPY, "duration.seconds=0.3"]))

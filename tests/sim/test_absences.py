@@ -39,6 +39,7 @@ def copy_warnings(sites, host):
     return [fault.detail for fault in faults if fault.kind == "copied"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stays_first", [False, True])
 def test_the_spec_keeps_all_that_an_absent_site_has_brought(sites, stays_first):
     hosts = {"stays": patients(100), "away": rare()}
@@ -164,6 +165,7 @@ def test_a_copied_state_is_reported_and_the_spec_comes_to_rest(sites, behind_nat
     sites.play(script)
 
 
+@pytest.mark.slow
 def test_a_backup_is_reported_after_all_have_restarted_and_a_crash_is_not(sites):
     east, west = sites.add("east", patients(100)), sites.add("west", patients(100, 1))
 

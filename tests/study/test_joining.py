@@ -89,6 +89,7 @@ def visits():
     return [row | {"visit": at // 2, "line": at} for at, row in enumerate(patients(80))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("study", [{}, PRIVATE | {"fault_model": "byzantine"}], ids=str)
 def test_no_empty_or_respelled_value_changes_what_a_study_fixes(tmp_path, study):
     fixed = {"group": "visit", "missing": ["-9"], "holdout": 0.3, "minutes": 5}
@@ -351,6 +352,7 @@ async def test_an_amendment_replaces_the_group_of_the_earlier_study(tmp_path, gr
     assert checked(tmp_path, invitation_to(group=group), rows=rows).config.table.group == group
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("study", "approved", "later", "expected"),
     [
@@ -374,6 +376,7 @@ def test_a_start_that_would_send_more_needs_a_new_approval(
     assert checked(tmp_path, invitation, **approved).is_approved
 
 
+@pytest.mark.slow
 async def test_an_amended_study_keeps_the_id_and_nothing_else_of_the_earlier_one(tmp_path):
     state = tmp_path / "north"
     state.mkdir()
@@ -588,6 +591,7 @@ def test_arrays_that_a_task_could_not_load_are_named_before_it_runs(tmp_path, ar
     assert not Path("ran").exists()
 
 
+@pytest.mark.slow
 async def test_what_a_partly_spent_budget_pays_for_is_known_before_the_approval(tmp_path):
     first = checked(tmp_path, invitation_to(**PRIVATE))
     first.approve()

@@ -131,6 +131,7 @@ def crashing(sites, seed):
     assert sum(host.starts - 1 for host in swarm.world.hosts) >= 5
 
 
+@pytest.mark.slow
 def test_crashes_and_loss_change_no_bit_of_the_result():
     crashing(4, seed=1)
 
@@ -225,6 +226,7 @@ def test_a_call_that_is_repeated_with_other_values_ends_its_sum_and_the_next_one
     calling(script)
 
 
+@pytest.mark.slow
 def test_the_site_that_answers_last_may_stop_as_soon_as_it_has_the_total():
     async def script(swarm):
         async def program(site):

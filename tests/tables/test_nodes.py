@@ -87,6 +87,7 @@ def test_a_restart_keeps_forgotten_options_and_survives_a_deleted_column(tmp_pat
     assert second.state.age > first.state.age
 
 
+@pytest.mark.slow
 def test_restoring_an_older_model_does_not_bring_back_older_options(tmp_path):
     table = write(tmp_path / "a.csv", patients(100))
     train(table, **STATE)
@@ -97,6 +98,7 @@ def test_restoring_an_older_model_does_not_bring_back_older_options(tmp_path):
     assert Summary.unpack(node.documents.store.named("summary")[node.id].data).is_withheld
 
 
+@pytest.mark.slow
 def test_a_forgotten_spec_does_not_publish_the_columns_that_it_left_out(tmp_path):
     table = write(tmp_path / "a.csv", patients(100))
     output("spec", table, "--label", "state", "--ignore", "cost", "--out", tmp_path / "spec.toml")
@@ -213,6 +215,7 @@ def test_a_run_keeps_its_split_and_publishes_no_value_of_a_group(tmp_path, caplo
     assert not any(b"kin1" in one for one in documents)
 
 
+@pytest.mark.slow
 def test_a_run_of_release_0_3_goes_on_with_its_split_and_its_kinds_and_warns(tmp_path, caplog):
     rows = [
         row | {"patient_id": at // 3, "zip": f"0{at % 4}"} for at, row in enumerate(patients(300))

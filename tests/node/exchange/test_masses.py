@@ -68,6 +68,7 @@ async def test_a_host_and_a_member_without_a_count_have_the_mean_mass(swarm, has
     assert [other.masses.ratio(one.id) for one in (small, large)] == [4, 4 / 7]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weighting", ["linear", "sqrt", "older release"])
 @virtual
 async def test_beside_a_member_without_masses_the_linear_share_holds(swarm, weighting):

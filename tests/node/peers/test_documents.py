@@ -80,6 +80,7 @@ async def test_a_node_that_cannot_connect_relays_between_two_that_reach_only_it(
     assert notes(sites[1]) == {b"c"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["w", "another"])
 @virtual
 async def test_a_node_of_the_last_release_is_never_sent_a_sync(swarm, model):
@@ -103,6 +104,7 @@ async def test_a_forwarder_cannot_change_a_signed_document(swarm):
     assert notes(reader) == {b"true"}
 
 
+@pytest.mark.slow
 @virtual
 async def test_nodes_that_agree_exchange_only_a_digest_now_and_then(swarm):
     nodes = [start(swarm, name) for name in ("a1", "b2")]

@@ -106,6 +106,7 @@ async def test_a_site_that_leaves_or_dies_is_shown_so_and_comes_back(swarm):
     assert [row(anna, node)["reach"] for node in (boris, carla)] == [f"via {HOST}"] * 2
 
 
+@pytest.mark.slow
 @virtual
 async def test_sites_do_not_keep_each_other_alive_when_the_host_is_gone(swarm):
     host = start_host(swarm)
@@ -118,6 +119,7 @@ async def test_sites_do_not_keep_each_other_alive_when_the_host_is_gone(swarm):
     assert [row(node, carla)["status"] for node in (anna, mate)] == ["dead", "dead"]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_node_without_a_way_out_is_seen_through_its_lan_mate(swarm):
     host = start_host(swarm)
@@ -151,6 +153,7 @@ async def test_a_firewall_that_opens_makes_the_link_two_way_again(swarm):
     assert (row(host, anna)["reach"], row(anna, host)["reach"]) == ("", "")
 
 
+@pytest.mark.slow
 @virtual(loss_probability=0.3)
 async def test_loss_on_a_lan_makes_nobody_outbound_only_and_adds_no_byte(swarm):
     class NoExtensions(TransportProxy):
@@ -164,6 +167,7 @@ async def test_loss_on_a_lan_makes_nobody_outbound_only_and_adds_no_byte(swarm):
     assert [node.peers.reachability.outbound_only for node in nodes] == [{}] * 4
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_site_of_an_older_release_is_kept_alive_and_vouched_for(swarm):
     start_host(swarm)
@@ -243,6 +247,7 @@ async def test_one_site_cannot_choose_the_first_model_of_a_robust_host(swarm):
     assert np.allclose(host.state.x, GOAL, atol=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outlier", [HOST, "b2"])
 @virtual
 async def test_robust_mode_rescues_whichever_end_is_far_from_the_rest(swarm, outlier):
@@ -318,6 +323,7 @@ async def test_sites_rest_and_a_new_site_wakes_them(swarm):
 # --- catching up ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_data", [False, True])
 @virtual
 async def test_a_large_model_reaches_a_new_host_and_from_there_a_new_site(swarm, has_data):

@@ -82,6 +82,7 @@ async def test_a_site_behind_a_nat_learns_why_and_with_whom_it_does_not_mix(swar
     assert "yours '8', theirs '1'" in warning
 
 
+@pytest.mark.slow
 @virtual
 async def test_other_settings_do_not_mix_through_a_member_without_data(swarm, caplog):
     host = start_host(swarm)

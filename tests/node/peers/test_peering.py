@@ -134,6 +134,7 @@ async def test_a_peer_that_contacts_us_is_no_longer_listed_as_unreachable(swarm:
     assert node.incompatible.others == {}
 
 
+@pytest.mark.slow
 @virtual
 async def test_two_hundred_fake_peers_cause_few_attempts_and_hide_no_real_one(swarm: Swarm) -> None:
     manual = ManualDiscovery()

@@ -54,6 +54,7 @@ def test_equal_models_are_no_better_only_on_many_rows():
         assert verdict(compare(truth, perfect, perfect, CLASSES)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [CLASSES, ()])
 def test_equally_good_models_are_told_apart_in_about_one_case_of_twenty(classes):
     rng = np.random.default_rng(2)
@@ -66,6 +67,7 @@ def test_equally_good_models_are_told_apart_in_about_one_case_of_twenty(classes)
     assert 0.015 < np.isin(verdicts, ["better", "worse"]).mean() < 0.08
 
 
+@pytest.mark.slow
 def test_twenty_looks_during_training_seldom_tell_equally_good_models_apart():
     rng = np.random.default_rng(3)
     truth = np.arange(200) % 2

@@ -28,6 +28,7 @@ def with_buckets(spec, buckets):
     return spec.model_copy(update={"columns": tuple(columns)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", ["state", "cost"])
 def test_levels_that_are_too_rare_to_be_published_are_learnt_and_never_named(label):
     rows = orders(2000)

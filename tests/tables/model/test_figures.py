@@ -89,6 +89,7 @@ def test_a_subgroup_of_a_column_that_the_model_does_not_read_is_refused_with_tho
         check_subgroups(site(patients(50)).table, ["ward", "cost"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", ["state", "cost"])
 def test_a_changed_row_changes_no_figure_and_ten_do(tmp_path, monkeypatch, label):
     rows = patients(300)

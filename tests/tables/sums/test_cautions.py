@@ -17,6 +17,7 @@ def with_extra(value, column, **options):
     return sites(rows, spec_of(more=[column]), **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("question", [Stats(), Regress(columns=("age", "smoker"))])
 @pytest.mark.parametrize("stand_in", [999, -1])
 def test_values_outside_the_range_are_named_to_their_site_and_counted_for_all(question, stand_in):
@@ -52,6 +53,7 @@ def test_statistics_withhold_only_the_column_that_tells_a_site():
     assert "shows this site's own figures" in " ".join(plans(Stats(), members)[2].words)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_private", [False, True])
 @pytest.mark.parametrize("level", ["NA", "?"])
 def test_a_level_that_the_spec_lists_is_no_missing_value_unless_the_user_says_so(level, is_private):

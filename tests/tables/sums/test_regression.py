@@ -55,6 +55,7 @@ def test_a_fit_is_that_of_the_pooled_rows(label, by_site):
     np.testing.assert_allclose(figures(fit), expected, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ends", [[0, 1e6], [1e4, 1e4 + 100], [50, 50.1]])
 def test_a_poor_range_in_the_spec_costs_no_precision(ends):
     spec = spec_of().model_dump()
@@ -82,6 +83,7 @@ def test_a_rare_event_gets_the_odds_ratio_of_its_fourfold_table(cells, by_site):
     assert term.standard_error == pytest.approx(np.sqrt((1 / counts).sum()), abs=5e-7)
 
 
+@pytest.mark.slow
 def test_another_reference_and_unit_are_those_of_a_new_fit():
     fit = fit_of(tables()).restated({"PAIN": "Strong"}, {"age": 10})
     expected = pooled(tables(), levels=("none", "mild"))
@@ -102,6 +104,7 @@ def test_the_t_distribution_is_scipys(freedom):
         assert p_value(statistic, freedom) == pytest.approx(2 * t.sf(abs(statistic)), rel=1e-6)
 
 
+@pytest.mark.slow
 def test_the_table_names_references_and_counts_what_is_left_out():
     rows = tables()
     rows[0][0] |= {"pain": "dull", "pulse": 60}
@@ -135,6 +138,7 @@ def test_rows_of_an_earlier_question_can_be_kept():
     assert fit_of(tables(), columns=("age",), complete=ALL).rows.used == large.rows.used
 
 
+@pytest.mark.slow
 def test_by_site_leaves_out_a_site_with_one_class():
     rows = tables()
     rows[3] = [row | {"state": "ill"} for row in rows[3]]

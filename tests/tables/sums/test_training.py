@@ -100,6 +100,7 @@ def test_a_huge_label_is_refused():
     assert "'cost' has values far outside the spec's range" in text
 
 
+@pytest.mark.slow
 @LABELS
 def test_private_training_learns_and_its_interval_holds_the_true_score(label):
     members = sites(graded(tables((600, 600, 600))), spec_of(label), is_private=True)
@@ -115,6 +116,7 @@ def test_private_training_learns_and_its_interval_holds_the_true_score(label):
         assert low < truth.accuracy < high
 
 
+@pytest.mark.slow
 def test_the_interval_of_a_private_score_has_the_noise_of_all_sites():
     targets = np.arange(2000) % 2
     predicted = np.eye(2)[targets ^ (np.arange(2000) % 5 == 0)]
@@ -141,6 +143,7 @@ def vectors_of(site, totals):
     return own, vectors
 
 
+@pytest.mark.slow
 @LABELS
 def test_no_row_moves_a_sum_by_more_than_was_charged(label):
     is_private = label is not COST  # also a site without --epsilon holds rows out one by one
