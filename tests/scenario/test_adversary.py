@@ -126,7 +126,7 @@ def test_attack_figures_are_measured_only_where_they_apply() -> None:
     assert figures(ended)["recovery_s"] is not None
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_crash_fault_model_does_not_survive_sign_flipping() -> None:
     changes = ["task.name=digits-numpy", "fault_model=crash", "duration.cycles=50"]
     trace = simulate(load("adversary-sign-flip", [*changes, "measure.samples=30"]))

@@ -74,7 +74,7 @@ def test_a_shipped_scenario_holds(name: str) -> None:
     holds(name, *OTHERS[name])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_quarter_of_the_model_in_near_keeps_the_bars_of_churn_30() -> None:
     holds("churn-30", *NEAR_QUARTER, "nodes=8", "duration.cycles=150")
 

@@ -5,7 +5,11 @@ import pytest
 from tests.sim.convex import Case, run
 
 FARTHEST_TOLERANCE, FINAL_TOLERANCE = 0.5, 0.15
-SEEDS = [*range(36), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(36, 144))]
+IN_CI = {2 * pair + (pair + pair // 6) % 2 for pair in range(18)}
+"""Each optimizer with each schedule, by turns in step and out of step."""
+SEEDS = [
+    pytest.param(seed, marks=[] if seed in IN_CI else pytest.mark.extended) for seed in range(144)
+]
 
 
 @pytest.mark.slow

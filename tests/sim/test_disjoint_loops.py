@@ -22,7 +22,7 @@ OPTIMIZERS = {
     "Adam": partial(torch.optim.Adam, lr=0.003),
 }
 SLOWNESS = {"two": (1, 1), "unequal": (1, 3), "five": (1, 1, 2, 4, 8)}
-IN_CI = ("heavy ball", "two"), ("Adam", "unequal")
+IN_CI = [("Adam", "unequal")]
 CASES = [
     pytest.param(seed, *case, marks=[] if case in IN_CI else pytest.mark.extended)
     for seed, case in enumerate(product(OPTIMIZERS, SLOWNESS))

@@ -84,7 +84,7 @@ def play(world: World, script: Callable[[], Awaitable[None]]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("n", [2, 3, 6, 20])
+@pytest.mark.parametrize("n", [2, 3, 6, pytest.param(20, marks=pytest.mark.extended)])
 def test_a_killed_process_is_dead_to_all_others_within_five_seconds(n: int) -> None:
     world, recorder = make_world(n, gossip={"exchanges_per_cycle": 2})
 
