@@ -1,6 +1,7 @@
 """The course of a run by epochs: its start, absences, restarts and its end."""
 
 import asyncio
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -307,3 +308,47 @@ def test_the_status_tells_the_epoch_and_the_time_left(loops):
     a = Script("a", 100, after_epoch=lambda swarm, _: told.append(swarm.status()["progress"]))
     play(loops, a)
     assert told[1]["outlook"] in ("epoch 3 of 5, about 6 s left", "epoch 3 of 5, about 7 s left")
+
+
+def test_a_kill_between_two_hand_overs_loses_no_step_of_the_plan(loops):
+    first, second = (Script("a", 60, options={"checkpoint_every_s": 1.0}) for _ in range(2))
+    loops.world.loop.call_at(4.5, loops.world.kill, loops.host("a"))
+    again(loops, [first], [second])
+    assert len(second.seen) < 200
+    assert second.result[0] == pytest.approx(300, abs=1)
+
+
+def test_next_run_in_a_repeated_command_does_not_drop_an_unfinished_run(loops, caplog):
+    second = Script("a", options={"next_run": True})
+    loops.together(a=lambda: (fails_after(2)(), second()))
+    assert (second.end["run"], second.epochs) == (1, [3, 4])
+    assert "run 1 has not ended, so it goes on" in caplog.text
+
+
+def test_the_wait_for_an_absent_member_counts_from_its_departure(loops):
+    loops.host("a", 0.5), loops.host("b", 0.5)
+    small = Script("b", 4, 5, 2, {"wait_minutes": 0.2})
+    large = Script("a", 10, 5, 2)
+
+    async def away_for_a_moment():
+        with pytest.raises(ZeroDivisionError):
+            await loops.run("a", replace(large, after_epoch=lambda _, epoch: epoch == 3 and 1 / 0))
+        assert loops.world.loop.time() > 12
+        await asyncio.sleep(5)
+        await loops.run("a", large)
+
+    play(loops, small, meanwhile=away_for_a_moment)
+    assert have_one_result(large, small)
+    assert small.end["share"] == 1
+
+
+def test_counts_that_a_host_still_holds_do_not_shorten_a_fresh_start(loops):
+    devices = [loops.host(name, 0.2) for name in "ab"]
+    loops.world.loop.call_at(0.1, add_host(loops))
+    for device in devices:
+        loops.world.loop.call_at(10, loops.world.kill, device)
+    first, second = ([Script(n, 10, 5, 2, {"resume": False}) for n in "ab"] for _ in range(2))
+    again(loops, first, second)
+    assert min(len(one.seen) for one in first) > 20
+    assert have_one_result(*second)
+    assert sum(len(one.seen) for one in second) >= 100

@@ -193,3 +193,32 @@ def test_a_scheduler_that_was_not_given_is_named(loops, caplog):
 
     loops.together(a=program)
     assert caplog.text.count("a scheduler that does not follow the swarm") == 1
+
+
+def test_the_score_of_a_changed_model_stays_out_of_the_seal(loops, caplog):
+    def program():
+        model, optimizer, loader = parts()
+        with join(model, optimizer) as swarm:
+            for epoch in swarm.epochs(1, loader):
+                steps(swarm, model, optimizer, epoch)
+            swarm.report(loss=2, test_rows=7)
+            nn.init.zeros_(model[0].weight)
+            swarm.report(loss=1, test_rows=7)
+        return [one.loss for one in swarm.provenance.sealed.seal.receipts]
+
+    assert loops.together(a=program) == [[2]]
+    assert "this evaluation is not of the run's result" in caplog.text
+
+
+def test_one_optimizer_with_momentum_among_two_keeps_the_swarms_off(loops):
+    def program():
+        model, _, loader = parts()
+        body = torch.optim.SGD(model[:3].parameters(), 0.01)
+        head = torch.optim.SGD(model[3].parameters(), 0.01, 0.9)
+        with join(model, [body, head]) as swarm:
+            swarm.epochs(1, loader)
+            stages = loops.host("a").node.state.rule.names
+            swarm.step()
+        return stages
+
+    assert "momentum" not in loops.together(a=program)[0]

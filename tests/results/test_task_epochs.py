@@ -5,6 +5,8 @@ from dataclasses import replace
 import pytest
 
 from p2pfl.config import NodeConfig
+from p2pfl.config.device import DeviceConfig
+from p2pfl.core.plan import obstacle
 from p2pfl.learning.task import build_learner, find_task
 from p2pfl.sim.world import World
 from tests.sim.sites import Events, until
@@ -75,3 +77,23 @@ def test_epochs_that_would_tell_withheld_rows_are_dropped_with_a_warning(caplog)
     (disk,) = run(task_of(), [0.01], train={"weighting": "equal"}, stop={"cycles": 20})
     assert disk.newest.own_steps > 5 * BATCHES
     assert "the task's epochs = 5 do not end this run" in caplog.text
+
+
+def test_a_site_that_shares_no_statistics_does_not_tell_its_rows_by_epochs():
+    config = DeviceConfig.model_validate({"task": "rows.csv", "table": {"share_stats": False}})
+    assert "which --no-share-stats withholds" in obstacle(config, keeps_models=True)
+    assert not obstacle(config, keeps_models=True, reveals_rows=False)
+
+
+@pytest.mark.slow
+def test_alone_its_schedule_moves_with_every_step_of_a_cycle():
+    schedulers = pytest.importorskip("torch.optim.lr_scheduler", reason="torch is not installed")
+    positions = []
+
+    def scheduler(optimizer):
+        made = schedulers.ExponentialLR(optimizer, 0.99)
+        optimizer.register_step_pre_hook(lambda *_: positions.append(made.last_epoch))
+        return made
+
+    run(task_of("digits", scheduler=scheduler), [0.01])
+    assert positions == list(range(5 * BATCHES))
