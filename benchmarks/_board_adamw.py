@@ -12,7 +12,6 @@ from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.ports import Evaluation, Learner, State, Update
 
-RATE = 1e-3
 BETA1 = 0.9
 BETA2 = 0.999
 EPSILON = 1e-8
@@ -24,6 +23,8 @@ _TINY = np.float32(1e-25)
 
 class AdamW(Learner):
     """Trains a perceptron, and shares its second moments as any learner can."""
+
+    rate: float
 
     def __init__(self, model: MLP, train: Any, test: Any, swarm_seed: int, seed: int) -> None:
         self.layout = model.layout
@@ -48,7 +49,7 @@ class AdamW(Learner):
         gradient = np.empty_like(z)
         views = self.layout.views(z)
         gradients = self.layout.views(gradient)
-        push = 0 if momentum is None else RATE * momentum
+        push = 0 if momentum is None else self.rate * momentum
         self._first += _TINY
         self._second += _TINY
         loss = 0.0
@@ -58,11 +59,11 @@ class AdamW(Learner):
             self._first += (1 - BETA1) * (gradient - self._first)
             self._second += (1 - BETA2) * (gradient * gradient - self._second)
             scale = np.sqrt(self._second / self._bias_correction) + EPSILON
-            z *= 1 - RATE * WEIGHT_DECAY
-            z -= RATE / (1 - BETA1**self._steps) * self._first / scale
+            z *= 1 - self.rate * WEIGHT_DECAY
+            z -= self.rate / (1 - BETA1**self._steps) * self._first / scale
             z -= push
         self._shared.merge()
-        return Update(z - weights, steps, float(loss) / steps, RATE)
+        return Update(z - weights, steps, float(loss) / steps, self.rate)
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """Accuracy only."""

@@ -25,6 +25,9 @@ from p2pfl.scenario.spec import Scenario
 Case = Callable[[int, Sequence[str]], Figures]
 """Runs with a seed, and with further keys of the nodes' configuration."""
 
+RATE_FACTOR = 1.0
+"""Multiplies the learning rate of every case but the table; `--rates` replaces it."""
+
 _RACE_SETTINGS = tomllib.loads(Path(__file__).with_name("race.toml").read_text())
 _DIGITS_SCENARIO = """
 nodes = 5
@@ -43,7 +46,10 @@ train_data = lambda: datasets.digits().train
 test_data = lambda: datasets.digits().test
 model = lambda: MLP(64, 32, 10)
 """
-_OPTIMIZERS = {"adamw": "learner = AdamW", "sgd": "learning_rate = 0.1"}
+_OPTIMIZERS = {
+    "adamw": "class learner(AdamW):\n    rate = 0.001 * {}",
+    "sgd": "learning_rate = 0.1 * {}",
+}
 
 
 class CannotRunError(Exception):
@@ -68,7 +74,7 @@ def _digits(optimizer: str, *changes: str) -> Case:
     def run(seed: int, keys: Sequence[str]) -> Figures:
         with TemporaryDirectory() as folder:
             task, path = Path(folder, f"digits_{optimizer}.py"), Path(folder, "skewed.toml")
-            task.write_text(_DIGITS_TASK + _OPTIMIZERS[optimizer])
+            task.write_text(_DIGITS_TASK + _OPTIMIZERS[optimizer].format(RATE_FACTOR))
             path.write_text(_DIGITS_SCENARIO.format(task=task.name))
             return _scenario(str(path), seed, [*changes, *keys])
 
@@ -80,7 +86,7 @@ def _table(seed: int, keys: Sequence[str]) -> Figures:
 
 
 def _course(fleet: str, seed: int, **changes: Any) -> Course:
-    rate = _RACE_SETTINGS[fleet]["p2pfl"]["learning_rate"]
+    rate = RATE_FACTOR * _RACE_SETTINGS[fleet]["p2pfl"]["learning_rate"]
     return Course(FLEETS[fleet]._replace(**changes), seed, rate, DEBIAN_DATA)
 
 
@@ -126,6 +132,7 @@ def _script(name: str, runner: str, **changes: Any) -> Case:
 
         torch.set_num_threads(1)
         case = _recipes_cases.CASES[name][0]._replace(**changes)
+        case = case._replace(rate=RATE_FACTOR * case.rate)
         found = _recipes_swarm.simulate(case, runner, seed, join_options(keys))
         del found["models"]
         return found
@@ -154,6 +161,7 @@ RARE: dict[str, Case] = {
     "spread-16": _race("spread", seconds=8),
     "churn-16": _race("churn", seconds=30),
     "lan": _race("lan", seconds=3),
+    "heavy-ball": _race("heavy-ball", seconds=5, devices=6),
     "short-schedule": _short_schedule,
     "sleep": _digits("sgd", _ON_OFF, "churn.state=kept"),
     "slow-nodes": _digits("adamw", "compute={distribution='factors', factors=[1, 10]}"),
@@ -169,6 +177,7 @@ RARE: dict[str, Case] = {
     "long-round-trips": _sgd(
         "nodes=10", "duration.seconds=180", "network.latency_s=0.5", "checkpoint_every_s=100"
     ),
+    "long-churn": _sgd(_ON_OFF, "duration.seconds=60", "checkpoint_every_s=5"),
     "jitter": _sgd("network.latency_s=0.05", "network.latency_sigma=1.5"),
     "unequal-rows": _sgd("task.partition=quantity:0.3"),
 }

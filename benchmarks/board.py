@@ -4,6 +4,7 @@
     python benchmarks/board.py --without leak clip leak+clip       each alone, then both
     python benchmarks/board.py churn split --set gossip.mixing_weight=0.3
     python benchmarks/board.py --replace p2pfl.core.update.correction.GAIN=0.3
+    python benchmarks/board.py crashes --without momentum --rates 1 3 9     each at its best rate
 
 Both sides run the same cases on the same seeds, in virtual time. A difference is this tree's figure
 less the other's, with its standard error over the seeds; a star marks more than two of them. With
@@ -52,7 +53,7 @@ from p2pfl.learning.simulated.threads import one_thread
 
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGE = "p2pfl", "scenarios", "topologies"
-SEEDS = range(40, 45)
+SEEDS, TUNING_SEEDS = range(40, 45), range(10, 12)
 
 
 def measure(folder: Path, case: str, seed: int, switch: Switch) -> Figures:
@@ -123,19 +124,42 @@ def rows_of(case: str, ours: list[Figures], theirs: list[Figures]) -> Iterator[d
         }
 
 
+def at_rate(factor: float) -> Switch:
+    return Switch() if factor == 1 else Switch(names={"_board_cases.RATE_FACTOR": factor})
+
+
+def best_rate(tree: Tree, case: str, switch: Switch, factors: Sequence[float]) -> float:
+    """Return the factor of the learning rate that ends best on the tuning seeds."""
+
+    def score(factor: float) -> float:
+        runs = [tree.run(case, seed, switch + at_rate(factor)) for seed in TUNING_SEEDS]
+        return fmean(run["accuracy"] if "accuracy" in run else -run["loss"] for run in runs)
+
+    return max(factors, key=score) if len(factors) > 1 else factors[0]
+
+
 def compare(
-    ours: Tree, other: Tree, switch: Switch, cases: Sequence[str], seeds: Sequence[int]
+    ours: Tree,
+    other: Tree,
+    switch: Switch,
+    cases: Sequence[str],
+    seeds: Sequence[int],
+    rates: Sequence[float] = (1,),
 ) -> tuple[list[dict[str, Any]], list[str]]:
     """Return the rows of the board, and the notes below it."""
     rows, notes, cpu_s = [], [], 0.0
     for case in cases:
         progress(case)
+        here = best_rate(ours, case, Switch(), rates)
         try:
-            theirs = [other.run(case, seed, switch) for seed in seeds]
+            there = best_rate(other, case, switch, rates)
+            theirs = [other.run(case, seed, switch + at_rate(there)) for seed in seeds]
+            if list(rates) != [1]:
+                notes.append(f"{case} has {here:g} times its rate here, and {there:g} times there.")
         except CannotRunError as lack:
             theirs = []
             notes.append(f"The other side cannot run {case}: {lack}.")
-        own = [ours.run(case, seed, Switch()) for seed in seeds]
+        own = [ours.run(case, seed, at_rate(here)) for seed in seeds]
         rows += rows_of(case, own, theirs)
         cpu_s += sum(run["cpu_s"] for run in own + theirs)
     return rows, [*notes, f"These runs took {cpu_s:.0f} s of CPU."]
@@ -164,6 +188,8 @@ def parse() -> argparse.Namespace:
     add("--without", **many, metavar="RULE", help=", ".join(RULES))
     add("--set", **many, metavar="KEY=VALUE", help="configure the other side's nodes")
     add("--replace", **many, metavar="NAME=VALUE", help="a constant in the other side's code")
+    factors = {"nargs": "+", "type": float, "default": [1], "metavar": "FACTOR"}
+    add("--rates", **factors, help="each side takes the best of these multiples of a case's rate")
     add("--seeds", nargs="+", type=int, default=SEEDS)
     add("--results", type=Path, default=ROOT / "runs/board.jsonl", help="keeps finished runs")
     add("--json", action="store_true", help="one JSON object as the last line")
@@ -172,6 +198,8 @@ def parse() -> argparse.Namespace:
         parser.error(f"no case '{min(unknown)}', there are {', '.join(CASES)}")
     if not (options.against or options.without or options.set or options.replace):
         parser.error("name the other side with --against, --without, --set or --replace")
+    if options.rates != [1] and "table" in options.cases:
+        parser.error("a table chooses its own rate, so name other cases for --rates")
     return options
 
 
@@ -183,7 +211,7 @@ def main() -> None:
         if options.against:
             other = trees.enter_context(checked_out(options.against, results))
         for title, switch in switches(options).items():
-            boards[title], notes = compare(ours, other, switch, options.cases, seeds)
+            boards[title], notes = compare(ours, other, switch, options.cases, seeds, options.rates)
             print(f"This tree against {title}; seeds", *seeds)
             print(table(boards[title]), *notes, "", sep="\n", flush=True)
     finish({"boards": boards}, as_json=options.json, packages=["numpy"])
