@@ -177,7 +177,8 @@ RARE: dict[str, Case] = {
     "long-round-trips": _sgd(
         "nodes=10", "duration.seconds=180", "network.latency_s=0.5", "checkpoint_every_s=100"
     ),
-    "long-churn": _sgd(_ON_OFF, "duration.seconds=60", "checkpoint_every_s=5"),
+    "long-churn": _sgd(_ON_OFF, "duration.seconds=50", "checkpoint_every_s=5"),
+    "rare-mixing": _sgd("nodes=10", "duration.seconds=30", "network.up_bytes_per_s=2000"),
     "jitter": _sgd("network.latency_s=0.05", "network.latency_sigma=1.5"),
     "unequal-rows": _sgd("task.partition=quantity:0.3"),
 }

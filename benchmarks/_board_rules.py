@@ -31,6 +31,10 @@ def _ignore(*_: object) -> None:
     pass
 
 
+def _any_peer(partners: Any, peers: tuple[str, ...]) -> str:
+    return peers[partners.rng.integers(len(peers))]
+
+
 RULES = {
     "stages": _train("momentum=0"),
     "momentum": _train(
@@ -52,5 +56,9 @@ RULES = {
     "leak": _core("update.correction.LEAK", 0.0),
     "pace": _core("update.correction.PACE_MIN", 1.0),
     "over-relaxation": _core("codecs.near.OVER_RELAXATION", 1.0),
+    "slow-start": _core("links.link_policy.LARGE_VALUES", 0),
+    "calls": Switch(names={"p2pfl.node.exchange.calls.Calls.hold": _ignore}),
+    "after-call": _core("cycle.pace._AFTER_CALL", 1.0),
+    "partners-by-mass": Switch(names={"p2pfl.node.exchange.partners.Partners._draw": _any_peer}),
     "staleness": Switch(("gossip.staleness_exponent=0",)),
 }
