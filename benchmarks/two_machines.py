@@ -4,6 +4,7 @@
     python benchmarks/two_machines.py --quick --classes skewed disjoint
     python benchmarks/two_machines.py p2pfl alone --models convnet --classes even --speeds equal
     python benchmarks/two_machines.py p2pfl --quick --set train.drift_correction=false
+    python benchmarks/two_machines.py p2pfl --without link-load     a rule of board.py
     python benchmarks/two_machines.py ddp --lines capped --seeds 0 --rate 0.003 --batch 512
 
 Two processes with a core each train on Fashion-MNIST with Adam. The runners:
@@ -48,19 +49,23 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
+from unittest.mock import patch
 
 import _machines_references as references
 import _machines_swarm as swarm
 import _machines_work as work
 import torch
 import torch.distributed as dist
+from _board_rules import RULES
 from _machines_score import Figures, figures
 from _machines_work import FAST, SLOW, Course, Machine, Run, Settings
 from _report import finish, progress, spread, table
+from _results import difference, join_options
 
 from p2pfl import P2pflError
 from p2pfl.build import config_from_options
@@ -136,6 +141,18 @@ def race(run: Run) -> tuple[Figures, Figures]:
     return found[FAST], found[SLOW]
 
 
+def race_without(rule: str, run: Run, keys: list[str]) -> tuple[Figures, Figures]:
+    with ExitStack() as patches:  # the machines are forked, and inherit them
+        for name, value in RULES[rule].names.items():
+            patches.enter_context(patch(name, value))
+        return race(run._replace(node=join_options([*keys, *RULES[rule].keys])))
+
+
+def gain(rule: str, ours: Seeds, theirs: Seeds) -> str:
+    points, error = difference(*([100 * fast.final for fast, _ in one] for one in (ours, theirs)))
+    return f"{rule} gains {points:.2f}{f' ± {error:.2f}' if error else ''} points at the end."
+
+
 def enter_own_network() -> None:
     """Move this thread, and so the machines that it forks, into a new network namespace."""
     if missing := [tool for tool in ("unshare", "ip", "tc") if not shutil.which(tool)]:
@@ -159,7 +176,7 @@ def summary(results: dict[str, Seeds]) -> list[dict[str, Any]]:
     for runner, seeds in results.items():
         fast, slow = zip(*seeds, strict=True)
         cycles = megabytes = None
-        if runner in swarm.RUNNERS:
+        if runner not in references.RUNNERS:
             cycles = "; ".join(f"{fmean(one.cycles for one in own):.0f}" for own in (fast, slow))
             megabytes = sum(one.sent_bytes for one in fast + slow) / len(seeds) / 1e6
         has_ratio = reference is not None and math.isfinite(times[runner])
@@ -198,6 +215,8 @@ def parse_arguments() -> argparse.Namespace:
     for name, kind in ("rate", float), ("batch", int), ("period", int):
         add(f"--{name}", type=kind, help="in place of each runner's own")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a key of both nodes")
+    rules = {"nargs": "+", "default": [], "choices": RULES, "metavar": "RULE"}
+    add("--without", **rules, help="also run p2pfl without each of these rules")
     add("--data", type=Path, default="/usr/share/datasets/fashion-mnist")
     add("--json", action="store_true", help="one JSON object as the last line")
     options = parser.parse_args()
@@ -208,6 +227,8 @@ def parse_arguments() -> argparse.Namespace:
         setattr(options, name, getattr(options, name) or value)
     if unknown := set(options.runners) - set(RUNNERS):
         parser.error(f"no runner '{min(unknown)}', there are {', '.join(RUNNERS)}")
+    if options.without and "p2pfl" not in options.runners:
+        parser.error("--without needs the runner p2pfl")
     if not options.data.is_dir():
         parser.error(f"no folder {options.data}; install dataset-fashion-mnist, or give --data")
     options.node = {}
@@ -230,10 +251,13 @@ def run_course(course: Course, options: argparse.Namespace) -> list[dict[str, An
         settings = settings_of(runner, course)._replace(**given)
         run = Run(runner, course, settings, seed, target, options.seconds, limit_s, options.node)
         results.setdefault(runner, []).append(race(run))
+        for rule in options.without if runner == "p2pfl" else ():
+            results.setdefault(f"without {rule}", []).append(race_without(rule, run, options.set))
     rows = summary(results)
     about = {**course._asdict(), "target": target}
     print(", ".join(f"{name} {value}" for name, value in about.items()))
-    print(table(rows), end="\n\n", flush=True)
+    gains = [gain(rule, results["p2pfl"], results[f"without {rule}"]) for rule in options.without]
+    print(table(rows), *gains, "", sep="\n", flush=True)
     return [{**about, **row} for row in rows]
 
 
