@@ -219,7 +219,7 @@ class Node:
         self._spawn = self._tasks.spawn
         self._proofs = ProofQueue(evidence, executor, self._spawn)
         self._build_peers(saved, signer, revocations, first_seq, home)
-        self._build_exchanges(lambda: cpu_clock() + queued_s())
+        self._build_exchanges()
         self._build_storage(saved, pace, store, models)
         self._choose_mode(saved, queued_s)
         self._build_what_calls_the_mode()
@@ -380,7 +380,7 @@ class Node:
             spawn=self._spawn,
         )
 
-    def _build_exchanges(self, busy_s: Clock) -> None:
+    def _build_exchanges(self) -> None:
         self._swaps = MomentSwaps(
             moments=self.state.rule.shared_moments,
             peers=self.peers,
@@ -395,7 +395,6 @@ class Node:
             me=self.id,
             config=self.config,
             partners=partners,
-            busy_s=busy_s,
             pace=self.pace,
             state=self.state,
             members=self.members,

@@ -210,25 +210,10 @@ class LinkPolicy:
 
     # --- what a transfer proves -----------------------------------------------------------------
 
-    def on_payload(
-        self, peer: str, sent: Encoded, seconds: float, busy_s: float = 0.0, held_s: float = 0.0
-    ) -> None:
-        """An exchange was answered with a payload.
-
-        Args:
-            busy_s: for how long the node has meanwhile computed, or waited for a processor. It
-                counts until the link has proved to be the limit, as the meter needs a second to
-                see a new load.
-            held_s: its wait at the peer, besides the `seconds`. The upload went on during that.
-        """
-        link = self._times.of(peer)
-        link.whole.on_reply(seconds)
-        upload_s = min(held_s, max(seconds - link.latency_s, 0.0))
-        # that upload is only assumed, so it must not make a busy node's link the limit
-        busy_s *= 1 + upload_s / seconds if seconds else 1
-        busy_s = busy_s if link.headroom or not link.rates else 0.0
-        seconds += upload_s
-        self._on_transfer(peer, sent, round_trip_nbytes(sent.codec, sent.size), seconds, busy_s)
+    def on_payload(self, peer: str, sent: Encoded, seconds: float) -> None:
+        """An exchange was answered with a payload."""
+        self._times.of(peer).whole.on_reply(seconds)
+        self._on_transfer(peer, sent, round_trip_nbytes(sent.codec, sent.size), seconds)
 
     def on_timeout(self, peer: str, sent: Encoded, seconds: float) -> None:
         """An exchange timed out, which lowers the link's rate unless it is a mere loss."""
@@ -246,11 +231,9 @@ class LinkPolicy:
         if not self._times.of(peer).rates and seconds > _SLOW_REFUSAL_S:
             self._on_transfer(peer, sent, sent.nbytes, seconds)
 
-    def _on_transfer(
-        self, peer: str, sent: Encoded, nbytes: int, seconds: float, busy_s: float = 0.0
-    ) -> None:
+    def _on_transfer(self, peer: str, sent: Encoded, nbytes: int, seconds: float) -> None:
         link = self._times.of(peer)
-        cpu_s = _CPU_MARGIN * max(self._cpu_s(link, sent.codec, sent.size), busy_s)
+        cpu_s = _CPU_MARGIN * self._cpu_s(link, sent.codec, sent.size)
         is_trial = self._is_untried and (sent.codec != "float32" or sent.size < self._size)
         self._is_untried = False
         if is_trial and seconds - cpu_s < _TRIAL_S:

@@ -89,11 +89,7 @@ class Attempt(Enum):
 
 @dataclass(kw_only=True)
 class Initiator:
-    """Starts and resolves exchanges.
-
-    Attributes:
-        busy_s: returns how long the node's thread has computed or waited for a processor so far.
-    """
+    """Starts and resolves exchanges."""
 
     me: str
     config: NodeConfig
@@ -107,7 +103,6 @@ class Initiator:
     rpc: Rpc
     swaps: MomentSwaps
     clock: Clock
-    busy_s: Clock
     rng: np.random.Generator
     spawn: Spawn
     _cursor: int = 0
@@ -327,14 +322,13 @@ class Initiator:
         transfer_s = self.throttle.transfer_s(request.payload.data.nbytes)
         timeout_s = self.rpc.timeout_s(peer, request) + transfer_s + wait_s
         extensions = pack_degree(len(self.neighbours())) | pack_wait(wait_s)
-        busy_s, policy = self.busy_s(), self.state.link_policy
+        policy = self.state.link_policy
         result = await self.rpc.call(peer, request, timeout_s, room, begin, extensions)
         waited_s = min(unpack_wait(result.packet), wait_s) if result.packet else wait_s
         if waited_s < result.seconds:
             result.seconds -= waited_s
         if payload_of(result.body) is not None:
-            busy_s = self.busy_s() - busy_s
-            policy.on_payload(peer, request.payload, result.seconds, busy_s, waited_s)
+            policy.on_payload(peer, request.payload, result.seconds)
         elif result.failure is Outcome.TIMEOUT:
             policy.on_timeout(peer, request.payload, result.seconds)
         elif result.body is not None:

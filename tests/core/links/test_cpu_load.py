@@ -121,22 +121,8 @@ def test_a_slow_processor_still_uses_int8_on_a_line_like_wifi():
     assert choices[-1].codec == "int8"
 
 
-@pytest.mark.parametrize(("busy_s", "codec"), [(0.09, "float32"), (0.01, "near")])
-def test_a_first_transfer_in_which_the_node_was_busy_proves_no_slow_link(busy_s, codec):
+def test_one_cold_transfer_does_not_lengthen_the_cycles():
     policy = Link(2_000_000, Load(), Load()).policy
-    policy.on_payload("peer", Encoded("float32", 33_000, np.empty(0)), 0.1, busy_s)
-    assert policy.choose("peer", 0.2, None).codec == codec
+    policy.on_payload("peer", Encoded("float32", 33_000, np.empty(0)), 0.1)
+    assert policy.choose("peer", 0.2, None).codec == "near"
     assert policy.shortest_cycle_s("peer", None) == 0
-
-
-def test_a_busy_node_takes_no_link_for_slow_before_the_meter_has_seen_the_load():
-    policy = Link(2_000_000, Load(), Load()).policy
-    for _ in range(4):
-        policy.on_payload("peer", Encoded("float32", 33_000, np.empty(0)), 0.1, 0.06, held_s=0.1)
-        assert policy.choose("peer", 0.2, None).codec == "float32"
-
-
-def test_an_upload_during_the_wait_at_the_peer_counts_for_the_rate():
-    link = Link(2_000_000, Load(), Load())
-    link.policy.on_payload("peer", Encoded("float32", 10**6, np.empty(0)), 0.4, held_s=1.5)
-    assert link.times.rate("peer") == pytest.approx(10e6)
