@@ -3,12 +3,13 @@
     event            is_behind   older     transfer
     fall_behind      set
     on_stale         set         set
-    on_current       cleared
+    on_current       cleared, unless it is stale and a fetch is due or under way
     on_replaced      cleared     cleared
     on_older_model               set
     take_older                   cleared
     fetching         cleared at its end    PULL or DOWNLOAD while it lasts
 
+An *older* model has more steps in it.
 `node/exchange/catch_up.py` does the fetching; `replica.py` replaces the weights.
 """
 
@@ -66,7 +67,7 @@ class CatchUpState:
         return self._transfer is Transfer.DOWNLOAD
 
     def is_due(self, age: int, others_age: int) -> bool:
-        """Whether a model of this age should be replaced by one of `others_age`."""
+        """Whether a model of this age should catch up with one of `others_age`."""
         return is_behind(age, others_age, 1 if self._is_behind else self._ratio)
 
     def fall_behind(self) -> None:
@@ -91,7 +92,8 @@ class CatchUpState:
 
     def on_older_model(self, peer: str, age: int) -> None:
         """An exchange of a part showed that `peer` has a model to download."""
-        self._older = peer, age
+        if self._older is None or age >= self._older[1]:  # a second sleeper is of less use
+            self._older = peer, age
 
     def take_older(self) -> tuple[str, int] | None:
         """Return and forget the peer and age of `on_older_model`."""

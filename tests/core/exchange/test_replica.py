@@ -68,3 +68,10 @@ def test_a_model_takes_no_flow_that_the_initiator_would_not_subtract(clip, flows
     state = gossip_state(ONES)
     respond(state, replace(make_request(2 * ONES), clip=clip))
     assert (state.x[0] > 1) == flows
+
+
+def test_of_several_older_models_the_oldest_is_fetched():
+    catching_up = gossip_state(np.zeros(4)).catching_up
+    for peer, age in ("a", 500), ("b", 900), ("c", 600):
+        catching_up.on_stale(peer, age)
+    assert catching_up.take_older() == ("b", 900)
