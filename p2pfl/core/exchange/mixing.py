@@ -5,8 +5,10 @@ the same decoded values, so the sum of the two models does not change, whatever 
 codec (AD-PSGD's pairwise averaging, Lian et al., ICML 2018, arXiv:1710.06952). With unequal
 masses, the heavier end takes only a share of f (`masses.py`).
 
-    Mixing         incremental arithmetic on one payload
-    MixingBudget   bounds the total weight of concurrent exchanges
+    add_flow_step        the responder's half of the averaging
+    subtract_flow_step   the initiator's half
+    Mixing               runs either on one payload
+    MixingBudget         bounds the total weight of concurrent exchanges
 
 Each chunk is processed atomically and every invariant holds per coordinate, so other work may
 interleave between chunks.
@@ -28,7 +30,7 @@ from p2pfl.core.parameters import Vector, squared
 from p2pfl.core.parameters.parts import FlowWatcher, Part, Step, Values
 
 STALENESS_MAX = 1e6
-"""Upper bound on staleness, in cycles."""
+"""Upper bound on a model's delay, in cycles."""
 
 WEIGHT_MIN = 0.05
 """Smallest mixing weight that justifies an exchange; below it the reply is `Busy`."""

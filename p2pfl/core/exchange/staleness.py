@@ -7,8 +7,8 @@ So a stale model x first catches up with its peer's v, alone, and is averaged on
 
 At `gossip.catch_up_ratio` s is 0, and any model is replaced, as a newcomer's is. Above that, the
 ages do not tell a sleeper from a slow device, or from the slower side of a split, whose training
-must be kept. Those have run about as many cycles as the peer, and a sleeper has not. Requests state
-the steps, so no clock is read.
+must be kept. Those have run about as many cycles as the peer, unless theirs are several times as
+long, and a sleeper has not. Requests state the steps, so no clock is read.
 
 Ages as weights: Hegedűs, Danner, Jelasity, DAIS 2019. Polynomial weights: FedAsync,
 arXiv:1903.03934, section 5.2.
@@ -33,12 +33,12 @@ STEEPNESS = 8
 AWAKE_SHARE = 0.25
 """A node has slept if it ran under this share of its peer's cycles, whose lengths may differ."""
 MASS_SHARE = 0.3
-"""A member with this share of all mass is never stale, nor is one of two, since the rest forget too
-much without it. With very skewed classes, two equal members would lose 7 points, and three 4."""
+"""A member with this share of all mass is not discounted, nor is one of two, since the rest forget
+too much without it. With very skewed classes, two equal members would lose 7 points, three 4."""
 
 
 class Steps(NamedTuple):
-    """What a request states of its sender's training: u, h and K."""
+    """What a request states of its sender's training: its age, its steps, and a cycle's."""
 
     age: int
     own: int

@@ -62,7 +62,7 @@ class Base:
         learning: Learning | None,
     ) -> Generator[None, None, float]:
         """Add an update to x, (d,) float32, and return its l2 norm; b moves only if one learns."""
-        learner = learning if self.keeps_flows else None
+        of_flows = learning if self.keeps_flows else None
         if learning is not None and not self.weights.size:
             self.weights = np.empty_like(x)
         delta_squared = 0.0
@@ -71,11 +71,11 @@ class Base:
                 yield
             part, added = x[at], delta[at]
             delta_squared += squared(added)
-            if learner is not None:
+            if of_flows is not None:
                 flow = part - self.weights[at]
                 if self._earlier_flow is not None:
                     flow += self._earlier_flow[at]
-                learner.learn(at, flow, added)
+                of_flows.learn(at, flow, added)
             part += added
             if learning is not None:
                 self.weights[at] = part

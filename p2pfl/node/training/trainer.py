@@ -183,11 +183,11 @@ class Trainer:
     async def _train(self, steps: int) -> None:
         """Take up to so many steps, add their update to the model, and record that."""
         state = self.state
-        lineage, drift = state.lineage, cast("Vector | None", state.drift())  # see `is_lean`
+        lineage, push = state.lineage, cast("Vector | None", state.drift())  # in 16 bits if lean
         weights, snapshot = await self._starting_weights()
         with snapshot or nullcontext():
             began = self.clock()
-            update, queued_s = await self.executor(self._step, self.learner, weights, steps, drift)
+            update, queued_s = await self.executor(self._step, self.learner, weights, steps, push)
             seconds = self.clock() - began
             await self._rollback.mark_good(weights, snapshot)
         now = self.clock()
@@ -224,11 +224,11 @@ class Trainer:
         return read_only(start.weights), snapshot
 
     def _step(
-        self, learner: Learner, weights: Vector, steps: int, drift: Vector | None
+        self, learner: Learner, weights: Vector, steps: int, push: Vector | None
     ) -> tuple[Update, float]:
         """Runs in the executor; returns the update, and its wait for a processor in seconds."""
         queued_s = self.queued_s()
-        update = _checked_step(learner, weights, steps, drift)
+        update = _checked_step(learner, weights, steps, push)
         return update, self.queued_s() - queued_s
 
     async def _add(self, update: Update, lineage: int) -> None:
@@ -349,9 +349,9 @@ class Trainer:
         return self.progress.data_change
 
 
-def _checked_step(learner: Learner, weights: Vector, steps: int, drift: Vector | None) -> Update:
+def _checked_step(learner: Learner, weights: Vector, steps: int, push: Vector | None) -> Update:
     """Call the learner and validate its update."""
-    update = learner.step(weights, steps, drift)
+    update = learner.step(weights, steps, push)
     if update.movement is not None:
         return update
     if update.delta.shape != weights.shape:
