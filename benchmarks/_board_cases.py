@@ -178,7 +178,8 @@ RARE: dict[str, Case] = {
         "nodes=10", "duration.seconds=180", "network.latency_s=0.5", "checkpoint_every_s=100"
     ),
     "long-churn": _sgd(_ON_OFF, "duration.seconds=50", "checkpoint_every_s=5"),
-    "rare-mixing": _sgd("nodes=10", "duration.seconds=30", "network.up_bytes_per_s=2000"),
+    "long-sleep": _sgd(_ON_OFF, "nodes=10", "duration.seconds=40", "churn.state=kept"),
+    "rare-mixing": _sgd("nodes=10", "duration.seconds=20", "network.up_bytes_per_s=8000"),
     "jitter": _sgd("network.latency_s=0.05", "network.latency_sigma=1.5"),
     "unequal-rows": _sgd("task.partition=quantity:0.3"),
 }

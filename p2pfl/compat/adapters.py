@@ -51,6 +51,10 @@ def can_mix_midway(_: object) -> bool:
     return False
 
 
+def no_delay(config: object) -> None:
+    """`Delay` and `GossipState.delay`: momentum does not depend on round trips."""
+
+
 def no_peer(_: object) -> None:
     """`Fault.peer`: every fault is the node's own; what concerns a peer is a `Notice`."""
 

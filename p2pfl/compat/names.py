@@ -40,7 +40,7 @@ MOVED: dict[str, str] = {
     **_moved("lan.storage", "support", "atomic_write"),
     **_moved("lan.discovery", "lan", "interfaces"),
     **_moved("core", "core.exchange", "mixing reply_cache catch_up byzantine"),
-    **_moved("core", "core.update", "momentum correction delay schedule moments sample_weighting"),
+    **_moved("core", "core.update", "momentum correction schedule moments sample_weighting"),
     **_moved("core", "core.update", "rest"),
     **_moved("core", "core.membership", "members failure_detector reachability vouching"),
     **_moved("core", "core.replication", "status documents"),
@@ -156,6 +156,8 @@ MODULES: Mapping[str, Mapping[str, str]] = {
     "p2pfl.core.compression": _from(
         "core.codecs.codecs", "CODECS Codec Encoded encode largest_nbytes"
     ),
+    "p2pfl.core.delay": _from("compat.adapters", Delay="no_delay"),
+    "p2pfl.core.update.delay": _from("compat.adapters", Delay="no_delay"),
     "p2pfl.core.shares": _from("core.exchange.mixing", Shares="MixingBudget"),
     "p2pfl.core.pace": _from("core.limits", Pace="StepController"),
     "p2pfl.core.outcomes": {
@@ -206,6 +208,8 @@ MODULES: Mapping[str, Mapping[str, str]] = {
 """Modules that are gone, and where their names are."""
 
 SUCCESSORS: Mapping[str, str] = {
+    "p2pfl.core.delay": "core.update.momentum",
+    "p2pfl.core.update.delay": "core.update.momentum",
     "p2pfl.scenario.real": "scenario.play",
     "p2pfl.scenario.virtual": "scenario.play",
 }
@@ -271,7 +275,10 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
     "core.events:Fault": {"peer": "compat.adapters:no_peer"},
     "core.events:Started": {"run": "swarm"},
     "core.limits:StepController": {"took": "record_cycle"},
-    "core.exchange.exchange:GossipState": {"can_mix_midway": "compat.adapters:can_mix_midway"},
+    "core.exchange.exchange:GossipState": {
+        "can_mix_midway": "compat.adapters:can_mix_midway",
+        "delay": "compat.adapters:no_delay",
+    },
     "core.membership.membership:Membership": {
         "heard": "on_message",
         "failed": "on_failure",

@@ -112,8 +112,7 @@ class GossipConfig(WithAuto):
     )
     fresh_cycles: Positive = Field(
         1.0,
-        description="a node that has missed at most 4 (1 + this) cycles is never stale; with round "
-        "trips of more cycles than this, momentum stays on between flows",
+        description="a node that has missed at most 4 (1 + this) cycles is never stale",
     )
     staleness_exponent: NonNegative = Field(
         0.5,

@@ -116,11 +116,14 @@ def _idle_keys(config: NodeConfig) -> Iterator[tuple[str, str]]:
         yield "gossip.mixing_weight gossip.fresh_cycles gossip.staleness_exponent", with_rule
     if gossip.missed_cycles:
         yield "gossip.missed_cycles", "any more; see gossip.staleness_exponent"
-    if gossip.staleness_exponent and gossip.mixing_rule == "staleness":
-        if is_robust and config.robust.rule == aggregation.CLIP:
-            yield "gossip.staleness_exponent", in_mode
+    if gossip.mixing_rule == "staleness" and config.robust.rule == aggregation.CLIP:
+        keys = "gossip.staleness_exponent gossip.fresh_cycles"
+        if not gossip.staleness_exponent:
+            yield "gossip.fresh_cycles", "with gossip.staleness_exponent = 0"
+        elif is_robust:
+            yield keys, in_mode
         elif not 0 < gossip.catch_up_ratio < STALE_AGE:
-            yield "gossip.staleness_exponent", "with this gossip.catch_up_ratio"
+            yield keys, "with this gossip.catch_up_ratio"
     if config.privacy.is_on:
         yield "train.steps_max train.cycle_target_s", "with privacy, where a cycle is one step"
     elif train.steps_max == 1:

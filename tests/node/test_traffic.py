@@ -174,7 +174,7 @@ async def test_signing_nodes_of_different_codecs_agree_on_the_mean_under_delay_a
 
 @pytest.mark.slow
 @virtual(latency_s=0.02, latency_sigma=0.5)
-async def test_over_relaxed_parts_converge_while_exchanges_overlap(swarm):
+async def test_small_parts_converge_while_exchanges_overlap(swarm):
     gossip = {"codec": "near", "part": 0.5, "staleness_exponent": 0}
     for seed, (name, cycle_s) in enumerate(zip(NAMES, (0.1, 5, 0.1, 5, 0.1), strict=False)):
         swarm.start_averaging(
@@ -182,7 +182,7 @@ async def test_over_relaxed_parts_converge_while_exchanges_overlap(swarm):
         )
     mean = swarm.vectors().mean(0)
     await asyncio.sleep(10)
-    assert max(event.weight for event in swarm.memories["a1"].of(Exchanged)) == 0.75
+    assert max(event.weight for event in swarm.memories["a1"].of(Exchanged)) == 0.5
     assert np.abs(swarm.vectors() - mean).max() < 0.01
 
 

@@ -76,11 +76,11 @@ NODE_CHANGES = {
     """,
     RESTART: "checkpoint_every_s=0.1",
     f"{RESTART} checkpoint_every_s=0.1": "checkpoint_bytes_per_day=1e3",
-    SLEEPER: "gossip.staleness_exponent=0",
+    SLEEPER: "gossip.staleness_exponent=0 gossip.fresh_cycles=99",
     "task.size=20000": "throttle.rate_bytes_per_s=65536 gossip.part=0.5",
     "status.enabled=true": "status.reports_per_message=0",
     "network.latency_s=0.1 duration.seconds=1.5": """
-        gossip.max_in_flight=1 gossip.fresh_cycles=9
+        gossip.max_in_flight=1
         gossip.exchange_timeout_s=0.01 gossip.dedup_window_s=0.01
     """,
     f"{PROBING} faults.events=[{{at=2,partition=0.5}}]": """
@@ -117,7 +117,8 @@ NODE_TOLD = {
         gossip.fresh_cycles=0.001 gossip.staleness_exponent=9
     """,
     PRIVATE: "train.steps_max=3 train.cycle_target_s=0.01 train.weighting=sqrt privacy.data=a",
-    "gossip.catch_up_ratio=0": "gossip.staleness_exponent=1",
+    "gossip.catch_up_ratio=0": "gossip.staleness_exponent=1 gossip.fresh_cycles=9",
+    "gossip.staleness_exponent=0": "gossip.fresh_cycles=9",
     DATA: "train.share_moments=true",
     "train.steps_max=1": "train.cycle_target_s=0.5",
     "stop.cycles=3": "train.rest_s=1",

@@ -193,6 +193,22 @@ def test_6_drift_correction_removes_most_of_the_bias_of_unequal_speeds() -> None
     assert bias(0.9, corrects=True, distribution="lognormal", sigma=0.8) < 0.5
 
 
+def test_6_the_clip_of_momentum_keeps_sleepers_together_where_the_loss_is_flat(monkeypatch):
+    def distance():
+        trace = ran(
+            15.0,
+            nodes=10,
+            task={"name": "quadratic", "size": 10, "learning_rate": 0.0002},
+            compute={"step_s": 0.02},
+            churn={"mode": "on-off", "offline": 0.3, "session_s": 2, "state": "kept"},
+        )
+        return np.median(trace.distance[20:])
+
+    clipped = distance()
+    monkeypatch.setattr("p2pfl.core.update.momentum.JUMP", np.inf)
+    assert distance() > 2 * clipped
+
+
 # --- 8: nothing is left over ---------------------------------------------------------------------
 
 

@@ -33,8 +33,6 @@ found, 0 for none. `basis` is a row of `_SIGNS`. `z` is a bfloat16; five trits s
 
 STEPS_PER_RANGE = 6
 """So differences of up to 7.5 steps, 1.25 times the range, are decoded."""
-OVER_RELAXATION = 1.5
-"""Multiplies the mixing weight of a small part, whose values get their turn rarely."""
 GROWTH, _DECAY, _FAST_DECAY = 2.0, 0.97, 0.7
 _FAIR_DRAWS = 0.2
 """Share of the draws that ignore ranges, so that wide or forged ones starve no unit."""

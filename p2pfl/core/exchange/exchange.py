@@ -56,7 +56,6 @@ from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import FlowWatcher, Part, size_of
 from p2pfl.core.update.correction import DriftCorrection
-from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
 from p2pfl.core.update.rule import UpdateRule
 from p2pfl.core.wire.messages import (
@@ -120,7 +119,7 @@ class GossipState(Replica):
         steps_apart: int = 0,
         first_seq: int = 0,
     ) -> None:
-        rule = _as_rule(momentum, correction, config)
+        rule = _as_rule(momentum, correction)
         super().__init__(
             weights,
             config,
@@ -150,7 +149,6 @@ class GossipState(Replica):
         self._config = config
         self._budget = MixingBudget(config.mixing_weight)
         self._next_expiry = -math.inf
-        self._round_trip_s = 0.0
         self._cycle_stalls = StallFilter()
         self._is_resumed = own_steps > 0
 
@@ -160,9 +158,8 @@ class GossipState(Replica):
         usual_s = self.cycle_s
         self.cycle_s = self._cycle_stalls.smoothed(usual_s, seconds) if usual_s else seconds
         steps = self.cycle_steps if learning_rate > 0 else 0
-        self._round_trip_s = self.times.median_s()
         # a long cycle may have as many more steps, so cutting its time would overstate the pace
-        self.rule.on_cycle(steps, smoothed(usual_s, seconds), self._round_trip_s, now)
+        self.rule.on_cycle(steps, smoothed(usual_s, seconds), self.times.median_s(), now)
 
     # --- the initiator --------------------------------------------------------------------------
 
@@ -422,8 +419,7 @@ class GossipState(Replica):
             if self.age and request.age and not is_behind:
                 return None
             # an untrained node has no reference to filter by; it pulls several models first
-            cache.keep(peer, incarnation, Cancelled(request.seq), now)
-            return Busy(_NO_HISTORY_RETRY_S), MixResult(Outcome.BUSY), None
+            return self._put_off(peer, incarnation, request, _NO_HISTORY_RETRY_S, now)
         # after a restart, only peers know whether this node has slept, so it calls one first
         cannot_judge = self._is_resumed and not (self.mixes or self.staleness.knows(peer))
         has_slept = self._has_younger_slept(peer, request)
@@ -433,8 +429,7 @@ class GossipState(Replica):
         if not (is_ahead or is_behind or has_slept):
             if not (cannot_judge and self._counts_less(request.age)):
                 return None
-            cache.keep(peer, incarnation, Cancelled(request.seq), now)
-            return Busy(_NO_HISTORY_RETRY_S), MixResult(Outcome.BUSY), None
+            return self._put_off(peer, incarnation, request, _NO_HISTORY_RETRY_S, now)
         is_whole = not request.payload.part and request.payload.codec != NEAR
         if not is_whole:
             if max(self.age, request.age) < DOWNLOAD_FROM_AGE:
@@ -453,6 +448,12 @@ class GossipState(Replica):
         caught_up = CaughtUp(request.seq)
         cache.keep(peer, incarnation, caught_up, now)
         return caught_up, MixResult(Outcome.CAUGHT_UP), self._catch_up(request.payload, request.age)
+
+    def _put_off(
+        self, peer: str, incarnation: int, request: Exchange, retry_s: float, now: float
+    ) -> tuple[Reply, MixResult, None]:
+        self.decline(peer, incarnation, request.seq, now)
+        return Busy(retry_s), MixResult(Outcome.BUSY), None
 
     def _has_younger_slept(self, peer: str, request: Exchange) -> bool:
         """Whether the younger model is stale; steps that move nothing cannot be missed."""
@@ -487,19 +488,15 @@ class GossipState(Replica):
             peers_pace: of the initiator, if both ends learn from the flow; else 0.
         """
         meeting = self._meeting(peer, request, newest_steps)
-        tau = meeting.staleness
+        delay = meeting.staleness
         weight = min(self._mixing_rule.weight(meeting), self._config.mixing_weight)
         if self.open_exchanges.is_asking(peer, request.payload.part):
             weight /= 2  # both flows take effect; at full weight they would swap the models
         carried = _carried(request.payload)
         weight = min(weight, request.weight, self.max_reply_weight() / carried) * admitted.scale
         if weight == 0:
-            # cached, so that a later duplicate of the request cannot take effect
-            self.reply_cache.keep(peer, incarnation, Cancelled(request.seq), now)
-            return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
+            return self._put_off(peer, incarnation, request, _BUSY_RETRY_S, now)
         norm = FlowNorm(weight * admitted.max_distance)
-        if self._may_over_relax(request):
-            weight *= near.OVER_RELAXATION
         self._budget.answered(weight * carried)
         self._raise_age(request.age)
         self.mixes += 1
@@ -507,7 +504,9 @@ class GossipState(Replica):
         if received.codec == NEAR:
             zeros = np.zeros(codec_of(TERNARY).nbytes(received.size), np.uint8)
             payload = Encoded(TERNARY, received.size, zeros, received.part)
-        flow = Flow(request.seq, self.age, weight, tau, payload, self.surroundings.mass_ratio(peer))
+        flow = Flow(
+            request.seq, self.age, weight, delay, payload, self.surroundings.mass_ratio(peer)
+        )
         cached = self.reply_cache.keep(peer, incarnation, flow, now)
         cached.is_mixing = True
         self._version += 1
@@ -529,15 +528,14 @@ class GossipState(Replica):
             )
         else:
             x = self._values(received.part)
-            self.link_policy.repeats.on_answer(received.part, self.own_steps)
             step = add_flow_step(x, received, weight, self._rng, norm, watchers, taken)
         mixing = Mixing(received, step, finalize, is_reply=payload is received)
-        return flow, MixResult(Outcome.FLOW, weight, tau, norm), mixing
+        return flow, MixResult(Outcome.FLOW, weight, delay, norm), mixing
 
     def _meeting(self, peer: str, request: Exchange, newest_steps: int) -> Meeting:
         times = self.times.of(peer)
         round_trip_s = max(times.small.mean_s, times.whole.mean_s)
-        tau = staleness(
+        delay = staleness(
             version_lag_steps=newest_steps - request.own_steps,
             cycle_steps=request.cycle_steps,
             lag_cycles=request.lag_cycles,
@@ -546,7 +544,7 @@ class GossipState(Replica):
             cycle_s=self.cycle_s,
         )
         return Meeting(
-            tau,
+            delay,
             round_trip_s / self.cycle_s if self.cycle_s > 0 else 0.0,
             generations.steps_of(self.age),
             generations.steps_of(request.age),
@@ -588,18 +586,6 @@ class GossipState(Replica):
         )
         return [watcher]
 
-    def _may_over_relax(self, request: Exchange) -> bool:
-        """Whether this is a small part in the near codec, and neither end has other requests out.
-
-        The excess weight is not reserved in `MixingBudget`, so crossing exchanges could diverge.
-        """
-        return (
-            request.payload.codec == NEAR
-            and 2 * request.payload.size <= self.x.size
-            and request.weight == 0.5  # only a node's sole request can reserve so much
-            and not self.open_exchanges.in_flight
-        )
-
     def on_query_outcome(
         self, peer: str, incarnation: int, request: QueryOutcome, now: float
     ) -> Reply:
@@ -630,14 +616,12 @@ def _carried(payload: Encoded) -> float:
 
 
 def _as_rule(
-    given: UpdateRule | QuasiGlobalMomentum,
-    correction: DriftCorrection | None,
-    config: GossipConfig,
+    given: UpdateRule | QuasiGlobalMomentum, correction: DriftCorrection | None
 ) -> UpdateRule:
     if isinstance(given, UpdateRule):
         return given
     beta = given.beta
-    momentum = Momentum(given, Delay(config), lambda _: beta)
+    momentum = Momentum(given, None, lambda _: beta)
     return UpdateRule(momentum=momentum, correction=correction)
 
 

@@ -36,7 +36,6 @@ from p2pfl.core.parameters.halves import Estimate
 from p2pfl.core.parameters.parts import Part, Values, size_of, values_of
 from p2pfl.core.update.base import Delta
 from p2pfl.core.update.correction import DriftCorrection
-from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.momentum import QuasiGlobalMomentum
 from p2pfl.core.update.rule import UpdateRule
 from p2pfl.core.wire.messages import (
@@ -105,11 +104,6 @@ class Replica:
     def correction(self) -> DriftCorrection | None:
         """That of `rule`."""
         return self.rule.correction
-
-    @property
-    def delay(self) -> Delay:
-        """That of `rule`."""
-        return self.rule.momentum.delay
 
     @property
     def is_downloading(self) -> bool:
@@ -314,7 +308,7 @@ class Replica:
             yield from self._replace(encoded, ages[len(ages) // 2])
 
     def should_catch_up(self, others_age: int) -> bool:
-        """Whether this model's age is negligible compared with `others_age` steps."""
+        """Whether a model of that age is far older, or older at all while this node is behind."""
         return self.catching_up.is_due(self.age, others_age)
 
     def _raise_age(self, age: int) -> None:

@@ -1,6 +1,6 @@
 """Avoids sending a large model to a peer that has the same already.
 
-The first exchange after a node's update has something to tell, whoever began it. Any further one,
+The first exchange that a node begins after its update has something to tell. Any further one,
 such as those of a node that does not train, begins with a random sample of the model, which is an
 ordinary exchange of a part. The rest follows only if the sample shows a distance that is worth it.
 """
@@ -14,7 +14,7 @@ import numpy as np
 from p2pfl.core.codecs import NEAR
 from p2pfl.core.links.links import Choice
 from p2pfl.core.parameters import LARGE_VALUES
-from p2pfl.core.parameters.parts import bitmap_of, size_of, units_in, units_of
+from p2pfl.core.parameters.parts import bitmap_of, size_of, units_in
 
 _SAMPLED_UNITS = 64
 _NEGLIGIBLE = 0.05
@@ -27,19 +27,13 @@ class Repeats:
     def __init__(self, size: int) -> None:
         self._size = size
         self._told_steps = -1
-        self._answered = np.zeros(units_in(size), np.bool_)
-        self._answered_steps = -1
         self._sample = b""
         self._distance = math.inf
-
-    def has_told(self, own_steps: int) -> bool:
-        """Whether a peer has mixed the model since the node's latest update."""
-        return own_steps == self._told_steps
 
     def sample(self, choice: Choice, own_steps: int, rng: np.random.Generator) -> bytes:
         """Return the part to exchange first; empty if the exchange needs no sample."""
         is_whole = choice.share == 1 and choice.codec != NEAR
-        if self._size < LARGE_VALUES or not is_whole or not self.has_told(own_steps):
+        if self._size < LARGE_VALUES or not is_whole or own_steps != self._told_steps:
             return b""
         units = rng.choice(units_in(self._size), _SAMPLED_UNITS, replace=False)
         self._sample = bitmap_of(self._size, units)
@@ -54,16 +48,6 @@ class Repeats:
     def is_equal(self, sample: bytes, update_norm: float) -> bool:
         """Whether this sample showed a negligible distance, given a training update's l2 norm."""
         return sample == self._sample and self._distance <= _NEGLIGIBLE * update_norm
-
-    def on_answer(self, part: bytes, own_steps: int) -> None:
-        """A peer's own exchange mixes this part of the model, as it is after so many own steps."""
-        if self._size < LARGE_VALUES:
-            return
-        if own_steps != self._answered_steps:
-            self._answered[:], self._answered_steps = False, own_steps
-        self._answered[units_of(self._size, part)] = True
-        if self._answered.all():
-            self.on_told(own_steps)
 
     def on_told(self, own_steps: int) -> None:
         """A peer has mixed the model as it was after so many own steps."""

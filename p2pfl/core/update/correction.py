@@ -112,7 +112,7 @@ class DriftCorrection(Stage):
 
     def __init__(self, size: int, term: Estimate | None = None, *, is_halved: bool = False) -> None:
         self._is_halved = is_halved
-        self.pace = Speed()
+        self.speed = Speed()
         self._size = size
         self._rate = 1.0
         self._is_pair = True
@@ -132,13 +132,13 @@ class DriftCorrection(Stage):
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """Measure the pace."""
-        self.pace.on_cycle(steps, cycle_s, now)
+        self.speed.on_cycle(steps, cycle_s, now)
 
     def extensions(self, body: Body, request: Packet | None, now: float) -> dict[str, bytes]:
         """The pace: an initiator offers to learn from the flow, and a responder confirms."""
         is_offered = request is not None and unpack_pace(request.extensions) > 0
         if is_offered or isinstance(body, Exchange | QueryOutcome):
-            return pack_pace(self.pace.steps_per_s(now))
+            return pack_pace(self.speed.steps_per_s(now))
         return {}
 
     def saved(self) -> dict[str, Estimate | None]:
@@ -148,7 +148,7 @@ class DriftCorrection(Stage):
     def on_flow(self, peers_pace: float) -> None:
         """Note a flow; `peers_pace` is the peer's steps per second if it learns from it, else 0."""
         if peers_pace:
-            self.pace.on_peer(peers_pace)
+            self.speed.on_peer(peers_pace)
             self._has_counted = True
         else:
             self._has_excluded = True
@@ -165,7 +165,7 @@ class DriftCorrection(Stage):
             if not learns:
                 return None
             self.term = zeros(self._size, is_halved=self._is_halved)
-        gain = self._rate * GAIN * self.pace.relative / rates if learns else 0.0
+        gain = self._rate * GAIN * self.speed.relative / rates if learns else 0.0
         return CorrectionUpdate(self.term, gain, 1 - self._rate * LEAK, self._is_pair)
 
 

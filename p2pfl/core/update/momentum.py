@@ -4,8 +4,7 @@ Lin, Karimireddy, Stich, Jaggi: Quasi-Global Momentum, ICML 2021, arXiv:2102.047
 with four additions:
 - It learns faster while the model is fresh (`FRESH_RATE`). At the paper's rate of 1 - beta it takes
   1 / (1 - beta)^2 updates to build up, which is a hundred among ten nodes.
-- Momentum is applied and updated only if an exchange happened since the last cycle. Otherwise a
-  node that rarely mixes accelerates along its own data.
+- It stops when the node no longer mixes (`UNMIXED_CYCLES`).
 - Movement is clipped (`JUMP`). Mixing after an absence makes the weights jump, and momentum along
   jumps lets models diverge where the loss is flat.
 - A value that the user's steps leave alone, as in a frozen layer, gets none (`UNMOVED`).
@@ -27,7 +26,6 @@ from p2pfl.core.parameters import Vector, squared
 from p2pfl.core.parameters.halves import Estimate, lent, zeros
 from p2pfl.core.update.base import Base
 from p2pfl.core.update.correction import CorrectionUpdate
-from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
 from p2pfl.core.wire.messages import Exchange, Packet
 
@@ -36,11 +34,14 @@ JUMP = 2.0
 FRESH_WEIGHT = 1.0
 """A model is fresh if it takes part in two full averages for each update."""
 FRESH_RATE = 0.5
-"""The rate at which m learns in a fresh model, whose movement is the swarm's. A stale one moves
-along its own data, and ends up to a point lower at such a rate."""
+"""The rate at which m learns in a fresh model, whose movement is the swarm's. One that mixes
+rarely moves along its own data, and ends up to a point lower at such a rate."""
 MEMORY_STEPS = 18
 """m spans at least so many steps, or it would resonate with an optimizer's own momentum of about
 ten. Two Adam loops with K = 2 would lose three points, and eight nodes with K = 1 diverge."""
+UNMIXED_CYCLES = 25
+"""Momentum outlasts a mix by so many cycles, which covers long round trips. Without an end, a node
+that is cut off would go on along its own data at up to ten times its learning rate."""
 UNMOVED = 1e-3
 """The user's steps have left a value alone if they moved it by less than this share of what the
 rule would add. It is not 0, since they are known only up to rounding."""
@@ -93,11 +94,6 @@ class QuasiGlobalMomentum:
         """The share of m that one cycle replaces."""
         rate = max(1 - self.beta, FRESH_RATE * min(self.freshness / FRESH_WEIGHT, 1))
         return min(rate, self.steps / MEMORY_STEPS)
-
-    @property
-    def update_norm(self) -> float:
-        """The mean l2 norm of a whole update."""
-        return math.hypot(*self.update_norms.values())
 
     def reset(self) -> None:
         """Discard the momentum after the weights were replaced."""
@@ -216,13 +212,10 @@ class MomentumUpdate:
 
 
 class Momentum(Stage):
-    """The stage that chooses beta, and the cycles in which momentum is applied and updated.
-
-    Those are the cycles with a mix, and those within a long round trip of one (`delay.py`). Mixes
-    are counted from start to start, and from end to end, because most exchanges finish during
-    training: a node that trains without pauses has almost none between two cycles.
+    """The stage that chooses beta. It acts for `UNMIXED_CYCLES` after each mix.
 
     Args:
+        delay: has no effect; released programs pass it.
         beta_among: returns beta for so many nodes that train.
         is_plain_sgd: nothing can resonate, so `MEMORY_STEPS` does not apply.
 
@@ -233,13 +226,12 @@ class Momentum(Stage):
     def __init__(
         self,
         estimate: QuasiGlobalMomentum,
-        delay: Delay,
+        delay: object,
         beta_among: Callable[[int], float],
         *,
         is_plain_sgd: bool = False,
     ) -> None:
         self.estimate = estimate
-        self.delay = delay
         self._beta_among = beta_among
         self._is_plain_sgd = is_plain_sgd
         self.mixed_weight = self._peers_steps = 0.0
@@ -247,37 +239,38 @@ class Momentum(Stage):
 
     @property
     def is_on(self) -> bool:
-        """Whether it acts beside a peer; a loop can turn out to be a game, which has none."""
+        """Whether it acts beside a peer; see `choose_rule` for the learners that get none."""
         return self._beta_among(2) > 0
 
     def ignore_mixes(self, mixes: int) -> None:
         """Count only the mixes after so many."""
-        self._mixes_at_start = self._mixes_at_end = mixes
+        self._mixes, self._unmixed_cycles = mixes, UNMIXED_CYCLES
 
     def begin_cycle(self, mixes: int) -> Estimate | None:
         """Return `estimate.drift` if it applies to the cycle that begins."""
-        has_mixed = mixes > self._mixes_at_start
-        self._mixes_at_start = mixes
-        return self.estimate.gated(has_mixed or self.delay.is_between_flows)
+        return self.estimate.gated(self._acts(mixes))
 
     def end_cycle(self, mixes: int) -> bool:
         """Return whether the estimate learns from the cycle that has ended."""
-        has_mixed = mixes > self._mixes_at_end
-        self._mixes_at_end = mixes
         self.estimate.freshness += SMOOTHING * (self.mixed_weight - self.estimate.freshness)
         self.mixed_weight = 0.0
-        self.delay.on_cycle(has_mixed=has_mixed)
-        return has_mixed or self.delay.is_between_flows
+        learns = self._acts(mixes)
+        self._unmixed_cycles += 1
+        return learns
+
+    def _acts(self, mixes: int) -> bool:
+        if mixes > self._mixes:
+            self._mixes, self._unmixed_cycles = mixes, 0
+        return self._unmixed_cycles < UNMIXED_CYCLES
 
     def adjust(self, factors: Factors, swarm: SwarmView) -> None:
         """Set beta by the size of the swarm."""
         factors.beta = self._beta_among(1 + len(swarm.trainers))
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
-        """Measure the delay and the cycle."""
+        """Note the own K."""
         if not self._is_plain_sgd:
             self.estimate.steps = max(steps, self._peers_steps)
-        self.delay.measure(round_trip_s, cycle_s)
 
     def on_packet(self, packet: Packet, now: float) -> None:
         """Note the K of a peer."""
@@ -290,5 +283,4 @@ class Momentum(Stage):
 
     def reset(self) -> None:
         """See `Stage`."""
-        self.delay.on_replaced()
         self.estimate.reset()

@@ -8,10 +8,9 @@ A cycle has K local steps at the learning rate eta:
     3. `add`      x += delta, while exchanges go on adding flows to x; in the same pass (`base.py`),
                   m and c learn from all that has moved x since the previous cycle
 
-`Trainer` runs the cycle. m is applied and updated only around cycles with a mix (`Momentum`), and
-an update is dropped if the weights were replaced while it was computed.
+`Trainer` runs the cycle. An update is dropped if the weights were replaced while it was computed.
 
-`choose_rule` lists the stages in their order. It decides once, at the start, which are in force;
+`choose_rule` lists the stages in their order. It decides at the start which are in force;
 `NodeConfig` switches all off with privacy or in robust mode, and with `momentum = 0` those that are
 "auto". docs/optimizer.md describes each.
 """
@@ -30,7 +29,6 @@ from p2pfl.core.parameters.halves import Estimate, Halves, lent
 from p2pfl.core.plan import Plan
 from p2pfl.core.update.base import Base, Delta
 from p2pfl.core.update.correction import DriftCorrection
-from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.moments import SharedMoments
 from p2pfl.core.update.momentum import Momentum, MomentumUpdate, OwnSteps, QuasiGlobalMomentum
 from p2pfl.core.update.sample_weighting import DataShare
@@ -52,6 +50,7 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
     is_shared, limit = config.shares_schedule, config.limits.max_peers
 
     def beta_among(members: int) -> float:
+        # In a run by epochs a rate means what it does under DDP, and a GAN (a game) would circle.
         has_own = learner.plan is not None and learner.plan.has_momentum
         is_left_out = (has_own or learner.is_game) and not config.is_momentum_set
         return 0.0 if is_left_out else config.momentum_among(members)
@@ -62,9 +61,7 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
         # rate: m and c learn as if the learning rate had decayed no further than any peer's
         schedule=Schedule(learner.schedule, saved.rates, is_shared=is_shared, limit=limit),
         # beta and m: steps go on in the direction in which the swarm has moved
-        momentum=Momentum(
-            estimate, Delay(config.gossip), beta_among, is_plain_sgd=learner.is_plain_sgd
-        ),
+        momentum=Momentum(estimate, None, beta_among, is_plain_sgd=learner.is_plain_sgd),
         # c: steps stop doing what mixing keeps undoing
         correction=correction if config.corrects_drift else None,
         # inside the optimizer: Adam's second moments are averaged with those of peers
@@ -145,26 +142,27 @@ class UpdateRule:
         x: Vector,
         delta: Delta,
         rates: float,
-        scale: float,
+        share: float,
         mixes: int,
     ) -> Generator[None, None, float]:
         """Add an update to x and learn from the cycle; return the update's l2 norm.
 
         Args:
             rates: eta K.
-            scale: by which the update was scaled.
+            share: by which the update was scaled.
+            mixes: how many exchanges have changed x.
         """
         estimate, correction, resets = self.momentum.estimate, self.correction, self._resets
-        is_mixed = self.momentum.end_cycle(mixes)
-        of_correction = None if correction is None else correction.begin_update(rates * scale)
+        m_learns = self.momentum.end_cycle(mixes)
+        of_correction = None if correction is None else correction.begin_update(rates * share)
         if not estimate.beta:
             estimate.drift = None
         own_rates = rates / self.factors.rate if self.factors.rate else 0.0
         pushed = own_rates if self._pushed is None else self._pushed
-        own, self._push = OwnSteps(self._push, pushed, own_rates, scale), None
+        own, self._push = OwnSteps(self._push, pushed, own_rates, share), None
         learning = None
         if of_correction is not None or (estimate.beta and (mixes or estimate.base.keeps_flows)):
-            learning = MomentumUpdate(estimate, rates if is_mixed else 0.0, of_correction, own=own)
+            learning = MomentumUpdate(estimate, rates if m_learns else 0.0, of_correction, own=own)
         norm = yield from estimate.base.add(x, delta, learning)
         if resets != self._resets:
             estimate.reset()
@@ -198,7 +196,7 @@ class UpdateRule:
 
     def pace(self, now: float) -> float:
         """Return the local steps per second; 0 unless the node learns from flows."""
-        return 0.0 if self.correction is None else self.correction.pace.steps_per_s(now)
+        return 0.0 if self.correction is None else self.correction.speed.steps_per_s(now)
 
     def on_flow(self, peers_pace: float, mixed_weight: float) -> None:
         """Note a flow; see `DriftCorrection.on_flow` and `Momentum.mixed_weight`."""

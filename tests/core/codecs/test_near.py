@@ -91,23 +91,14 @@ def test_the_sum_stays_for_any_part_range_weight_and_broken_request(
     np.testing.assert_allclose(sum64(i.x, j.x), before, atol=1e-5)
 
 
-@pytest.mark.parametrize(("share", "c"), [(1, 0.5), (0.6, 0.5), (0.25, 0.75)])
-def test_one_exchange_contracts_as_the_closed_form_says(share, c):
+@pytest.mark.parametrize("share", [1, 0.6, 0.25])
+def test_one_exchange_contracts_as_the_closed_form_says(share):
     i, j = (gossip_state(normal(256 * 400, seed)) for seed in (0, 1))
     i.ranges.of_blocks[:], before = 2**2.5, consensus_distance(np.stack([i.x, j.x]))
     exchange(i, j, i.ranges.draw(share * i.x.size, np.random.default_rng(0)))
     ratio = (consensus_distance(np.stack([i.x, j.x])) / before) ** 2
     lost = 0.19 + (2**2.5 / near.STEPS_PER_RANGE) ** 2 / 24
-    assert ratio == pytest.approx(1 - share * 4 * c * (1 - c) * (1 - lost), abs=0.015)
-
-
-@pytest.mark.parametrize(("busy", "weight"), [(None, 0.75), (0, 0.25), (1, 0.5)])
-def test_a_part_is_over_relaxed_only_between_nodes_without_other_requests(busy, weight):
-    ends = [gossip_state(normal(1024, seed)) for seed in (0, 1)]
-    if busy is not None:
-        initiate(ends[busy], "k", 0.0)
-    _, request = initiate(ends[0], "j", 0.0, "near", b"\x80")
-    assert respond(ends[1], request)[0].weight == weight
+    assert ratio == pytest.approx(1 - share * (1 - lost), abs=0.015)
 
 
 def test_units_take_turns_and_one_that_differs_more_comes_more_often():

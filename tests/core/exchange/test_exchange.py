@@ -548,22 +548,14 @@ def test_a_near_flow_keeps_the_sum_and_both_ends_adapt_their_ranges():
     assert (j.ranges.of_blocks != ranges[1]).any()
 
 
-@pytest.mark.parametrize(
-    ("codec", "part", "busy", "exceeds"),
-    [
-        ("near", QUARTER, "", True),
-        ("near", QUARTER, "i", False),
-        ("near", QUARTER, "j", False),
-        ("near", b"", "", False),
-        ("int8", QUARTER, "", False),
-    ],
-)
-def test_only_a_small_near_part_between_idle_nodes_exceeds_its_weight(codec, part, busy, exceeds):
+@pytest.mark.parametrize("busy", ["", "i", "j"])
+@pytest.mark.parametrize(("codec", "part"), [("near", QUARTER), ("near", b""), ("int8", QUARTER)])
+def test_no_flow_exceeds_the_weight_that_its_request_has_reserved(codec, part, busy):
     states = {name: gossip_state(normal(SIZE)) for name in "ij"}
     if busy:
         states[busy].open("k", 0.0)
     _, request = initiate(states["i"], "j", 0.0, codec, part)
-    assert (respond(states["j"], request)[0].weight > request.weight) == exceeds
+    assert 0 < respond(states["j"], request)[0].weight <= request.weight
 
 
 # --- training and averaging together (invariant 6) -----------------------------------------------

@@ -61,6 +61,7 @@ def test_steps_turn_towards_where_mixing_moved_the_weights(beta):
     momentum = plain.drift() if beta else 0
     np.testing.assert_allclose(state.correction.term, expected(flow), atol=1e-6)
     np.testing.assert_allclose(state.drift(), expected(flow) + momentum, atol=1e-6)
+    state.rule.momentum.ignore_mixes(state.mixes)
     np.testing.assert_allclose(state.drift(), expected(flow), atol=1e-6, err_msg="no new mix")
 
 

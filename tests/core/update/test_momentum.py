@@ -1,6 +1,6 @@
 """Quasi-global momentum against a naive implementation of PROTOCOL section 3.
 
-Lin et al., ICML 2021, arXiv:2102.04761, algorithm 1; the gate is ours.
+Lin et al., ICML 2021, arXiv:2102.04761, algorithm 1.
 """
 
 from __future__ import annotations
@@ -10,7 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.core.update.momentum import FRESH_RATE, MEMORY_STEPS, UNMOVED, QuasiGlobalMomentum
+from p2pfl.core.update.momentum import (
+    FRESH_RATE,
+    MEMORY_STEPS,
+    UNMIXED_CYCLES,
+    UNMOVED,
+    QuasiGlobalMomentum,
+)
 from tests.core.world import gossip_state, make_request, run_all
 
 ETA = 0.05
@@ -26,12 +32,11 @@ class Reference:
         self.m = [0.0] * len(self.x)
         self.x_previous: list[float] | None = None
         self.beta = beta
-        self.exchanges_since_last_cycle = 0
 
     def cycle(self, steps: int) -> None:
         s = list(self.x)
         z = list(s)
-        b = self.beta if self.exchanges_since_last_cycle > 0 else 0.0
+        b = self.beta
         for _ in range(steps):
             for k in range(len(z)):
                 z[k] -= ETA * (b * self.m[k] + (z[k] - TARGET[k]))
@@ -51,7 +56,6 @@ class Reference:
             if abs(by_user[k]) < UNMOVED * abs(self.beta * self.m[k]):
                 self.m[k] = 0.0
         self.x_previous = list(self.x)
-        self.exchanges_since_last_cycle = 0
 
 
 def local_steps(x: np.ndarray, steps: int, drift: np.ndarray | None) -> np.ndarray:
@@ -66,7 +70,7 @@ def local_steps(x: np.ndarray, steps: int, drift: np.ndarray | None) -> np.ndarr
 
 @given(
     st.floats(0.05, 0.95),
-    st.lists(st.tuples(st.integers(1, 8), st.booleans()), min_size=1, max_size=25),
+    st.lists(st.tuples(st.integers(1, 8), st.booleans()), min_size=1, max_size=UNMIXED_CYCLES - 1),
 )
 def test_momentum_is_section_3_step_by_step(beta, cycles):
     state = gossip_state(np.ones(4), beta=beta)
@@ -80,7 +84,6 @@ def test_momentum_is_section_3_step_by_step(beta, cycles):
             state.x += flow
             state.mixes += 1
             reference.x = [a + float(f) for a, f in zip(reference.x, flow, strict=True)]
-            reference.exchanges_since_last_cycle += 1
         delta = local_steps(state.x, steps, state.drift())
         run_all(state.apply(delta, steps, ETA, state.lineage))
         reference.cycle(steps)
@@ -119,15 +122,22 @@ def test_without_an_exchange_momentum_is_neither_applied_nor_updated():
     )
 
 
-def test_an_exchange_during_a_cycle_opens_the_gate_of_the_next_one_only():
+def test_a_node_that_is_cut_off_returns_to_its_own_learning_rate():
     state = gossip_state(np.zeros(2), beta=0.9)
-    state.momentum.drift = np.ones(2, np.float32)
-    used = []
-    for mixes_while_training in (0, 3, 0, 0, 1, 1, 0):
-        used.append(state.drift() is not None)
-        state.mixes += mixes_while_training
-        run_all(state.apply(np.zeros(2, np.float32), 1, 0.1, state.lineage))
-    assert used == [False, False, True, False, False, True, True]
+
+    def speeds(cycles):
+        for _ in range(cycles):
+            push = state.drift()
+            step = np.ones(2, np.float32) + (0 if push is None else push)
+            run_all(state.apply(-step, 1, 1.0, state.lineage))
+            yield step[0]
+
+    assert set(speeds(5)) == {1}
+    state.mixes += 1
+    assert list(speeds(UNMIXED_CYCLES))[-1] > 2
+    assert set(speeds(5)) == {1}
+    state.mixes += 1
+    assert next(speeds(1)) > 2
 
 
 def test_a_zero_learning_rate_leaves_momentum_unchanged():
