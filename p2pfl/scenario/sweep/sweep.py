@@ -339,13 +339,13 @@ def outdated(path: Path, runs: Sequence[Run], done: Mapping[str, Summary]) -> di
 
     finished = (run for run in runs if run.id in done)
     reasons = {run.id: why(run.cell.scenario, done[run.id].get("inputs")) for run in finished}
-    old = [run for run in runs if run.id in done and is_before_0_8(done[run.id])]
+    old = [run for run in runs if run.id in done and is_before_0_9(done[run.id])]
     for run in old:
         if is_before_0_6(done[run.id]):
             reasons[run.id] = reasons[run.id] or _correction(run.cell.scenario)
     if len(old) < len(runs) or any(reasons.values()):
         for run in old:
-            reasons[run.id] = reasons[run.id] or "runs from before 0.8 do not compare with new ones"
+            reasons[run.id] = reasons[run.id] or "runs from before 0.9 do not compare with new ones"
     return {name: reason for name, reason in reasons.items() if reason}
 
 
@@ -362,6 +362,11 @@ def is_before_0_7(summary: Summary) -> bool:
 def is_before_0_8(summary: Summary) -> bool:
     """Whether a run has an earlier cycle and correction, and no masses."""
     return re.match(r"0\.[1-7]\.", version_of(summary)) is not None
+
+
+def is_before_0_9(summary: Summary) -> bool:
+    """Whether a run has earlier rules for stale models and for momentum."""
+    return re.match(r"0\.[1-8]\.", version_of(summary)) is not None
 
 
 def _correction(scenario: Scenario) -> str:

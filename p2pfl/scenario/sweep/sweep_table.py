@@ -38,6 +38,7 @@ from p2pfl.scenario.sweep.sweep import (
     is_before_0_6,
     is_before_0_7,
     is_before_0_8,
+    is_before_0_9,
     version_of,
 )
 from p2pfl.scenario.sweep.workers import Summary
@@ -182,6 +183,8 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
             said.append(
                 "runs of 0.7 have an earlier cycle and weighting; a new --out computes them anew"
             )
+        elif any(map(is_before_0_9, summaries)):
+            said.append("runs of 0.8 have an earlier update rule; a new --out computes them anew")
         hashes = tuple(summary.get("event_hash", "") for summary in summaries)
         if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
             said.append(f"its nodes did exactly the same as with {twin}")
