@@ -395,11 +395,13 @@ class GossipState(Replica):
             return misfit, MixResult(refused(Reason.SHAPE)), None
         if not cache.has_place(peer):
             return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
-        if unequal := self._on_unequal_ages(peer, incarnation, request, now):
+        ours = Steps(self.age, self.own_steps, self.cycle_steps, self.rule.pace(now))
+        theirs = Steps(request.age, request.own_steps, request.cycle_steps, peers_pace)
+        if unequal := self._on_unequal_ages(peer, incarnation, request, ours, theirs, now):
             return unequal
         verdict = self.filter.judge(peer, self.x, request)
         if isinstance(verdict, Admitted):
-            peers_pace = peers_pace if self.pace(now) else 0.0
+            peers_pace = peers_pace if ours.per_s else 0.0
             return self._mix(peer, incarnation, request, verdict, newest_steps, peers_pace, now)
         self.decline(peer, incarnation, request.seq, now)
         if verdict.refusal is not None:
@@ -410,7 +412,7 @@ class GossipState(Replica):
         return reply, verdict.result, self._encoding(mine)
 
     def _on_unequal_ages(
-        self, peer: str, incarnation: int, request: Exchange, now: float
+        self, peer: str, incarnation: int, request: Exchange, ours: Steps, theirs: Steps, now: float
     ) -> tuple[Reply, MixResult, Mixing | None] | None:
         """Answer a request if either model is so far behind that it must not be averaged."""
         cache = self.reply_cache
@@ -422,7 +424,11 @@ class GossipState(Replica):
             return self._put_off(peer, incarnation, request, _NO_HISTORY_RETRY_S, now)
         # after a restart, only peers know whether this node has slept, so it calls one first
         cannot_judge = self._is_resumed and not (self.mixes or self.staleness.knows(peer))
-        has_slept = self._has_younger_slept(peer, request)
+        has_slept = (
+            self.staleness.on_request(peer, ours, theirs)
+            and self._has_learnt  # steps that move nothing cannot be missed
+            and self.surroundings.is_outweighed(peer if request.age < self.age else None)
+        )
         ratio = 1 if has_slept else self._config.catch_up_ratio
         is_ahead = generations.is_behind(request.age, self.age, ratio)
         is_behind = self.should_catch_up(request.age)
@@ -454,16 +460,6 @@ class GossipState(Replica):
     ) -> tuple[Reply, MixResult, None]:
         self.decline(peer, incarnation, request.seq, now)
         return Busy(retry_s), MixResult(Outcome.BUSY), None
-
-    def _has_younger_slept(self, peer: str, request: Exchange) -> bool:
-        """Whether the younger model is stale; steps that move nothing cannot be missed."""
-        ours = Steps(self.age, self.own_steps, self.cycle_steps)
-        theirs = Steps(request.age, request.own_steps, request.cycle_steps)
-        return (
-            self.staleness.on_request(peer, ours, theirs)
-            and self._has_learnt
-            and self.surroundings.is_outweighed(peer if request.age < self.age else None)
-        )
 
     def _counts_less(self, others_age: int) -> bool:
         """Whether this model is to catch up with one of that age, if it has slept."""

@@ -7,8 +7,8 @@ So a stale model x first catches up with its peer's v, alone, and is averaged on
 
 At `gossip.catch_up_ratio` s is 0, and any model is replaced, as a newcomer's is. Above that, the
 ages do not tell a sleeper from a slow device, or from the slower side of a split, whose training
-must be kept. Those have run about as many cycles as the peer, unless theirs are several times as
-long, and a sleeper has not. Requests state the steps, so no clock is read.
+must be kept. Those have trained for about as long as the peer, and a sleeper has not. Requests
+state the steps and their speed, so no clocks are compared.
 
 Ages as weights: Hegedűs, Danner, Jelasity, DAIS 2019. Polynomial weights: FedAsync,
 arXiv:1903.03934, section 5.2.
@@ -31,18 +31,29 @@ the momentum and the drift correction."""
 STEEPNESS = 8
 """Multiplies `gossip.staleness_exponent`, so that by default little is left of half the age."""
 AWAKE_SHARE = 0.25
-"""A node has slept if it ran under this share of its peer's cycles, whose lengths may differ."""
+"""A node has slept if it trained for under this share of its peer's cycles."""
 MASS_SHARE = 0.3
 """A member with this share of all mass is not discounted, nor is one of two, since the rest forget
 too much without it. With very skewed classes, two equal members would lose 7 points, three 4."""
 
 
 class Steps(NamedTuple):
-    """What a request states of its sender's training: its age, its steps, and a cycle's."""
+    """What a request states of its sender's training: its age, and its steps.
+
+    Attributes:
+        per_s: 0 if it is not stated, as without the drift correction.
+    """
 
     age: int
     own: int
     per_cycle: int
+    per_s: float = 0.0
+
+    def cycle_over(self, other: Steps) -> float:
+        """Return how many times longer a cycle lasts than the other's; 1 if that is not known."""
+        if not (self.per_s and other.per_s):
+            return 1.0
+        return self.per_cycle / self.per_s * other.per_s / max(other.per_cycle, 1)
 
 
 class Staleness:
@@ -87,6 +98,7 @@ class Staleness:
         # The K of a first cycle is 1, and that of a loop without peers is large. Neither may make
         # a node that has trained look asleep.
         ran = max(now[young].own - before[young].own, 0) / max(before[young].per_cycle, 1)
+        ran *= max(before[young].cycle_over(before[old]), 1)
         could = (now[old].own - before[old].own) / max(before[old].per_cycle, now[old].per_cycle, 1)
         return ran + 1 + self._config.fresh_cycles < AWAKE_SHARE * could
 
