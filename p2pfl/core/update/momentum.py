@@ -217,23 +217,16 @@ class Momentum(Stage):
     Args:
         delay: has no effect; released programs pass it.
         beta_among: returns beta for so many nodes that train.
-        is_plain_sgd: nothing can resonate, so `MEMORY_STEPS` does not apply.
 
     Attributes:
         mixed_weight: of the flows since the latest update, each times its share of the model.
     """
 
     def __init__(
-        self,
-        estimate: QuasiGlobalMomentum,
-        delay: object,
-        beta_among: Callable[[int], float],
-        *,
-        is_plain_sgd: bool = False,
+        self, estimate: QuasiGlobalMomentum, delay: object, beta_among: Callable[[int], float]
     ) -> None:
         self.estimate = estimate
         self._beta_among = beta_among
-        self._is_plain_sgd = is_plain_sgd
         self.mixed_weight = self._peers_steps = 0.0
         self.ignore_mixes(0)
 
@@ -269,8 +262,7 @@ class Momentum(Stage):
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """Note the own K."""
-        if not self._is_plain_sgd:
-            self.estimate.steps = max(steps, self._peers_steps)
+        self.estimate.steps = max(steps, self._peers_steps)
 
     def on_packet(self, packet: Packet, now: float) -> None:
         """Note the K of a peer."""
