@@ -101,7 +101,7 @@ test-newest:  ## the same tests on the newest Python, with the newest libraries;
 		hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 	$(NEWEST)/bin/pytest -n 3 --dist worksteal --durations=$(SLOWEST) -m 'not slow' $(WITHOUT_TORCH)
 
-test-extended: install  ## before a release, about two hours of CPU: all scenarios, JAX, Keras, pretrained models
+test-extended: install  ## before a release, two to four hours of CPU: all scenarios, JAX, Keras, pretrained models
 	@$(PIP_INSTALL) $(PINS) -e '.[frameworks]'
 	@# a part that fails does not hide the others
 	failed=0; \

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -18,6 +19,7 @@ from _results import Figures, join_options
 
 from p2pfl import NodeConfig, Swarm
 from p2pfl.config.configuring import from_mapping
+from p2pfl.learning.task import prepare
 from p2pfl.scenario.load import load
 from p2pfl.scenario.play import play
 from p2pfl.scenario.spec import Scenario
@@ -119,6 +121,16 @@ def _short_schedule(seed: int, keys: Sequence[str]) -> Figures:
     return _tasks_on(course, keys)
 
 
+def _lopsided(seed: int, keys: Sequence[str]) -> Figures:
+    """One device has 5,000 rows, and eleven have 100 like ones. They count by their rows."""
+    course = _course("lan", seed, devices=12, seconds=3, partition="iid")
+    for place, device in enumerate(course.devices[1:], 1):
+        few = tuple(part[:100] for part in device.rows)
+        learner = prepare(course.task, f"race {seed}").learner(few, device.seed)
+        course.devices[place] = replace(device, learner=learner, rows=few)
+    return _tasks_on(course, ["train.weighting=rows", *keys])
+
+
 def _script(name: str, runner: str, **changes: Any) -> Case:
     """A case of `recipes.py`."""
 
@@ -181,6 +193,7 @@ RARE: dict[str, Case] = {
     "long-sleep": _sgd(_ON_OFF, "nodes=10", "duration.seconds=40", "churn.state=kept"),
     "rare-mixing": _sgd("nodes=10", "duration.seconds=20", "network.up_bytes_per_s=8000"),
     "jitter": _sgd("network.latency_s=0.05", "network.latency_sigma=1.5"),
+    "lopsided": _lopsided,
     "unequal-rows": _sgd("task.partition=quantity:0.3"),
 }
 """These are dear, or provoke what one rule is for. They run only when they are named."""
