@@ -339,9 +339,9 @@ def outdated(path: Path, runs: Sequence[Run], done: Mapping[str, Summary]) -> di
 
     finished = (run for run in runs if run.id in done)
     reasons = {run.id: why(run.cell.scenario, done[run.id].get("inputs")) for run in finished}
-    old = [run for run in runs if run.id in done and is_before_0_9(done[run.id])]
+    old = [run for run in runs if run.id in done and is_before((0, 9), done[run.id])]
     for run in old:
-        if is_before_0_6(done[run.id]):
+        if is_before((0, 6), done[run.id]):
             reasons[run.id] = reasons[run.id] or _correction(run.cell.scenario)
     if len(old) < len(runs) or any(reasons.values()):
         for run in old:
@@ -349,24 +349,10 @@ def outdated(path: Path, runs: Sequence[Run], done: Mapping[str, Summary]) -> di
     return {name: reason for name, reason in reasons.items() if reason}
 
 
-def is_before_0_6(summary: Summary) -> bool:
-    """Whether a run has scored the nodes' own models, and lacks the corrections of that release."""
-    return re.match(r"0\.[1-5]\.", version_of(summary)) is not None
-
-
-def is_before_0_7(summary: Summary) -> bool:
-    """Whether a run has an earlier update rule, and did not score the nodes' results."""
-    return re.match(r"0\.[1-6]\.", version_of(summary)) is not None
-
-
-def is_before_0_8(summary: Summary) -> bool:
-    """Whether a run has an earlier cycle and correction, and no masses."""
-    return re.match(r"0\.[1-7]\.", version_of(summary)) is not None
-
-
-def is_before_0_9(summary: Summary) -> bool:
-    """Whether a run has earlier rules for stale models and for momentum."""
-    return re.match(r"0\.[1-8]\.", version_of(summary)) is not None
+def is_before(release: tuple[int, int], summary: Summary) -> bool:
+    """Whether a run was computed before this release; False if it names no version."""
+    found = re.match(r"(\d{1,9})\.(\d{1,9})\.", version_of(summary))
+    return found is not None and (int(found[1]), int(found[2])) < release
 
 
 def _correction(scenario: Scenario) -> str:

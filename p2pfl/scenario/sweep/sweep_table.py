@@ -35,10 +35,7 @@ from p2pfl.scenario.sweep.sweep import (
     Axis,
     Cell,
     Sweep,
-    is_before_0_6,
-    is_before_0_7,
-    is_before_0_8,
-    is_before_0_9,
+    is_before,
     version_of,
 )
 from p2pfl.scenario.sweep.workers import Summary
@@ -169,21 +166,21 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
             for name, value in figures(summary).items():
                 measured.setdefault(name, []).append(value)
         said = _notes_of(summaries)
-        if any(map(is_before_0_6, summaries)):
+        if any(is_before((0, 6), one) for one in summaries):
             said.append(
                 "runs from before 0.6 score the nodes' own models and lack later corrections; a "
                 "new --out computes them anew"
             )
-        elif any(map(is_before_0_7, summaries)):
+        elif any(is_before((0, 7), one) for one in summaries):
             said.append(
                 "runs of 0.6 score the mean even where nodes have left, and have no curves or loss "
                 "of baselines; a new --out computes them anew"
             )
-        elif any(map(is_before_0_8, summaries)):
+        elif any(is_before((0, 8), one) for one in summaries):
             said.append(
                 "runs of 0.7 have an earlier cycle and weighting; a new --out computes them anew"
             )
-        elif any(map(is_before_0_9, summaries)):
+        elif any(is_before((0, 9), one) for one in summaries):
             said.append("runs of 0.8 have an earlier update rule; a new --out computes them anew")
         hashes = tuple(summary.get("event_hash", "") for summary in summaries)
         if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
