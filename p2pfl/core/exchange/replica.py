@@ -308,7 +308,7 @@ class Replica:
             yield from self._replace(encoded, ages[len(ages) // 2])
 
     def should_catch_up(self, others_age: int) -> bool:
-        """Whether a model of that age is far older, or older at all while this node is behind."""
+        """Whether a peer's model has far more steps; any more suffice while this node is behind."""
         return self.catching_up.is_due(self.age, others_age)
 
     def _raise_age(self, age: int) -> None:

@@ -34,14 +34,15 @@ AWAKE_SHARE = 0.25
 """A node has slept if it trained for under this share of its peer's cycles."""
 MASS_SHARE = 0.3
 """A member with this share of all mass is not discounted, nor is one of two, since the rest forget
-too much without it. With very skewed classes, two equal members would lose 7 points, three 4."""
+too much without it. With very skewed classes, two equal members would lose 7 points, and three
+would lose 4."""
 
 
 class Steps(NamedTuple):
     """What a request states of its sender's training: its age, and its steps.
 
     Attributes:
-        per_s: 0 if it is not stated, as without the drift correction.
+        per_s: steps a second; 0 from a node without the drift correction, which states none.
     """
 
     age: int
