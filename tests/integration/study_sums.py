@@ -104,7 +104,7 @@ def play(study_file, tables, folder):
         first.answer(r"Take part\?", "y")
         digits = {name: one.shows(r"digits of \w+: (\d+ \d+)")[1] for name, one in screens.items()}
         first.answer(f"What does {names[1]} say", "12 34")
-        first.answer(r"has 6 digits.*\nWhat does", digits[names[1]])
+        first.answer(r"(?s)has 6 digits.*\nWhat does", digits[names[1]])  # news may come between
         for name in names[2:]:
             first.answer(f"What does {name} say", digits[name])
         for name in names[1:]:
