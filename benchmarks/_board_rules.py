@@ -48,6 +48,7 @@ RULES = {
     "clip": _core("update.momentum.JUMP", math.inf),
     "fresh-models": _core("update.momentum.FRESH_RATE", 0),
     "stale-models": _core("update.momentum.FRESH_WEIGHT", 1e-9),
+    "plain-sgd": Switch(names={"p2pfl.learning.numpy_learner.NumpyLearner.is_plain_sgd": False}),
     "peers-steps": _core("update.momentum.Momentum.on_packet", _ignore),
     "correction-by-size": _core("update.correction.FULL_RATE_NODES", math.inf),
     "leak": _core("update.correction.LEAK", 0.0),

@@ -104,10 +104,14 @@ def test_packets_reach_every_stage_that_has_a_use_for_them(hook, arguments):
     assert reached == users != []
 
 
+@pytest.mark.parametrize(("is_plain_sgd", "rate"), [(True, 0.5), (False, 2 / MEMORY_STEPS)])
 @virtual
-async def test_short_cycles_slow_momentum_down(swarm):
+async def test_short_cycles_slow_momentum_down_unless_the_steps_have_none(
+    swarm, is_plain_sgd, rate
+):
     for name in ("a1", "b2"):
         learner = Quadratic(np.ones(4, np.float32), 0.01)
+        learner.is_plain_sgd = is_plain_sgd
         node = swarm.start(name, learner, train={"steps_max": 2})
     await asyncio.sleep(3)
-    assert node.state.momentum.rate == pytest.approx(2 / MEMORY_STEPS)
+    assert node.state.momentum.rate == pytest.approx(rate)

@@ -217,16 +217,24 @@ class Momentum(Stage):
     Args:
         delay: has no effect; released programs pass it.
         beta_among: returns beta for so many nodes that train.
+        is_plain_sgd: nothing can resonate, so `MEMORY_STEPS` does not apply. With it, table sites
+            that run briefly each day find up to a tenth less of a class that one of them has.
 
     Attributes:
         mixed_weight: of the flows since the latest update, each times its share of the model.
     """
 
     def __init__(
-        self, estimate: QuasiGlobalMomentum, delay: object, beta_among: Callable[[int], float]
+        self,
+        estimate: QuasiGlobalMomentum,
+        delay: object,
+        beta_among: Callable[[int], float],
+        *,
+        is_plain_sgd: bool = False,
     ) -> None:
         self.estimate = estimate
         self._beta_among = beta_among
+        self._is_plain_sgd = is_plain_sgd
         self.mixed_weight = self._peers_steps = 0.0
         self.ignore_mixes(0)
 
@@ -262,7 +270,8 @@ class Momentum(Stage):
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """Note the own K."""
-        self.estimate.steps = max(steps, self._peers_steps)
+        if not self._is_plain_sgd:
+            self.estimate.steps = max(steps, self._peers_steps)
 
     def on_packet(self, packet: Packet, now: float) -> None:
         """Note the K of a peer."""

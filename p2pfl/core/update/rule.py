@@ -61,7 +61,7 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
         # rate: m and c learn as if the learning rate had decayed no further than any peer's
         schedule=Schedule(learner.schedule, saved.rates, is_shared=is_shared, limit=limit),
         # beta and m: steps go on in the direction in which the swarm has moved
-        momentum=Momentum(estimate, None, beta_among),
+        momentum=Momentum(estimate, None, beta_among, is_plain_sgd=learner.is_plain_sgd),
         # c: steps stop doing what mixing keeps undoing
         correction=correction if config.corrects_drift else None,
         # inside the optimizer: Adam's second moments are averaged with those of peers
@@ -233,6 +233,7 @@ class LearnerTraits(Protocol):
     layout: Layout
     is_lean: bool
     is_game: bool
+    is_plain_sgd: bool
     samples: int
     plan: Plan | None
     moments: SharedMoments | None
