@@ -11,6 +11,7 @@ import socket
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
@@ -107,19 +108,26 @@ def _fedavg(device: _Device) -> None:
 _REFERENCES = {"alone": _alone, "ddp": _ddp, "ddp-by-speed": _ddp, "fedavg": _fedavg}
 
 
+def _written_bytes() -> int:
+    """By the kernel's count. A reference writes to nothing but gloo's sockets."""
+    counts = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
+    return int(counts["wchar"])
+
+
 def _process(rank: int, run: _Run, outcomes: Any) -> None:
     os.sched_setaffinity(0, [sorted(os.sched_getaffinity(0))[rank]])
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     group = f"file://{run.folder}/group"
     dist.init_process_group("gloo", group, rank=rank, world_size=len(run.ports))
     device = _Device(run, rank)
+    written = _written_bytes()
     if run.runner in _REFERENCES:
         _REFERENCES[run.runner](device)
     else:
         _recipes_swarm.RUNNERS[run.runner](device, device.join)
     seconds = time.perf_counter() - device.began
     dist.barrier()
-    sent = device.swarm.status()["bytes_out"] if device.swarm else 0
+    sent = device.swarm.status()["bytes_out"] if device.swarm else _written_bytes() - written
     outcomes.put((_recipes_swarm.fingerprint(device), device.score(), seconds, sent))
     dist.destroy_process_group()
 
@@ -131,7 +139,6 @@ def _free_ports(count: int) -> list[int]:
 
 
 def measure(case: Case, runner: str, seed: int, options: Mapping[str, Any]) -> Figures:
-    """Only a swarm's bytes are counted."""
     count = 1 if runner == "alone" else case.devices
     if (cores := len(os.sched_getaffinity(0))) < count:
         raise ConfigError(f"real processes need {count} cores, and this one may use {cores}")
@@ -142,4 +149,4 @@ def measure(case: Case, runner: str, seed: int, options: Mapping[str, Any]) -> F
         torch.multiprocessing.start_processes(_process, (run, outcomes), count, start_method="fork")
     held, scores, seconds, sent = zip(*(outcomes.get() for _ in range(count)), strict=True)
     score = _recipes_swarm.mean_score(list(held), dict(zip(held, scores, strict=True)))
-    return score | {"seconds": max(seconds)} | ({"MB": sum(sent) / 1e6} if any(sent) else {})
+    return score | {"seconds": max(seconds), "MB": sum(sent) / 1e6}

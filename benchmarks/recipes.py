@@ -121,7 +121,7 @@ def rows_of(runs: Runs, score: str) -> list[dict[str, Any]]:
                 score: fmean(scores),
                 "seconds": fmean(one["seconds"] for one in own),
                 **(dict.fromkeys(compared) if own is first else compared),
-                "MB": fmean(one["MB"] for one in own) if "MB" in own[0] else None,
+                "MB": fmean(one["MB"] for one in own),
                 "models": max(one.get("models", 1) for one in own),
                 "CPU s a run": fmean(one["cpu_s"] for one in own),
             }
