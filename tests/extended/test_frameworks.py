@@ -2,7 +2,9 @@
 
 import os
 import time
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
+from threading import Event
 from typing import NamedTuple
 
 import numpy as np
@@ -56,12 +58,12 @@ class Linear(NamedTuple):
 
 
 @jax.jit
-def sgd_step(model, x, y):
+def sgd_step(model, x, y, rate=0.05):
     def loss(model):
         scores = jax.nn.log_softmax(x @ model.weight + model.bias)
         return -(scores * jax.nn.one_hot(y, 10)).sum(axis=1).mean()
 
-    return jax.tree.map(lambda value, slope: value - 0.05 * slope, model, jax.grad(loss)(model))
+    return jax.tree.map(lambda value, slope: value - rate * slope, model, jax.grad(loss)(model))
 
 
 def test_two_jax_loops_learn_all_digits_and_keep_their_pytree(swarms):
@@ -84,15 +86,16 @@ def test_two_jax_loops_learn_all_digits_and_keep_their_pytree(swarms):
     assert isinstance(models[0], Linear)
 
 
-def test_two_keras_loops_learn_all_digits(swarms):
-    def build():
-        keras.utils.set_random_seed(0)
-        layers = [keras.layers.Dense(32, activation="relu"), keras.layers.Dense(10)]
-        model = keras.Sequential([keras.Input((64,)), *layers])
-        loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
-        model.compile(keras.optimizers.SGD(0.05), loss)
-        return model
+def build():
+    keras.utils.set_random_seed(0)
+    layers = [keras.layers.Dense(32, activation="relu"), keras.layers.Dense(10)]
+    model = keras.Sequential([keras.Input((64,)), *layers])
+    loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
+    model.compile(keras.optimizers.SGD(0.05), loss)
+    return model
 
+
+def test_two_keras_loops_learn_all_digits(swarms):
     *models, tested = (build() for _ in range(3))
     nodes = swarms(tested.weights)
     rng = np.random.default_rng(0)
@@ -109,3 +112,48 @@ def test_two_keras_loops_learn_all_digits(swarms):
         return (np.asarray(tested(x)).argmax(axis=1) == y).mean()
 
     until_learnt(cycle, accuracy)
+
+
+def result_of_epochs(nodes, step):
+    """Run `step(half, x, y, rate)` in a thread for each node, and return their one result."""
+
+    def train(half):
+        loader = list(batches(half, np.random.default_rng(half)))
+        with nodes[half] as swarm:
+            for epoch in swarm.epochs(20, loader, wait_for=2):
+                for x, y in epoch:
+                    step(half, x, y, 0.3 * (1 - swarm.progress))
+                    Event().wait(0.01)  # or the run would be over within a few exchanges
+            return swarm.result()
+
+    with ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(train, range(2))
+    np.testing.assert_equal(first, second)
+    return first
+
+
+def test_two_jax_loops_end_their_epochs_with_one_model(swarms):
+    models = [Linear(jax.numpy.zeros((64, 10)), jax.numpy.zeros(10))] * 2
+    nodes = swarms(models[0])
+
+    def step(half, x, y, rate):
+        models[half] = nodes[half].mix(sgd_step(models[half], x, y, rate))
+
+    result = result_of_epochs(nodes, step)
+    x, y = digits().test
+    assert ((x @ result.weight + result.bias).argmax(axis=1) == y).mean() > 0.85
+
+
+def test_two_keras_loops_end_their_epochs_with_one_model(swarms):
+    *models, tested = (build() for _ in range(3))
+    nodes = swarms(tested.weights)
+
+    def step(half, x, y, rate):
+        model = models[half]
+        model.optimizer.learning_rate = rate
+        model.train_on_batch(x, y)
+        model.set_weights(nodes[half].mix(model.weights))
+
+    tested.set_weights(result_of_epochs(nodes, step))
+    x, y = digits().test
+    assert (np.asarray(tested(x)).argmax(axis=1) == y).mean() > 0.85
