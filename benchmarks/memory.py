@@ -1,11 +1,11 @@
 """The peak memory of a node, against that of a plain loop and against the node's own estimate.
 
-    python benchmarks/memory.py [--kinds task loop] [--optimizers sgd adamw] [--nodes 2 4]
+    python benchmarks/memory.py [--kinds task loop epochs] [--optimizers sgd adamw] [--nodes 2 4]
                                 [--weights 20e6] [--resume] [--json]
 
 The peak is the highest resident memory of any of the swarm's processes, from its start to its exit,
-as Linux reports it. That includes evaluations, checkpoints and, for a task file, a sealed end. A
-copy is the model in float32.
+as Linux reports it. That includes evaluations, checkpoints and, for a task file or a loop by
+`swarm.epochs`, a sealed end. A copy is the model in float32.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from _nodes import Nodes, Running, free_port, nodes
 from _report import finish, progress, table
 
 _TASK = str(Path(__file__).with_name("memory_task.py"))
+_KINDS = ["task", "loop", "epochs"]
 _PLAIN_STEPS, _LOOP_STEPS = 30, 70
 _CYCLES, _CYCLE_STEPS = 10, 2
 _LEAST_FLOWS = 10
@@ -48,8 +49,9 @@ def _start(group: Nodes, kind: str, ports: list[int], env: Mapping[str, str]) ->
         return
     options = {"name": f"n{number}", "state_dir": str(state_dir), "quiet": True, "mdns": False}
     options |= {"bind": "127.0.0.1", "port": port, "peers": peers}
-    steps, given = (_LOOP_STEPS, options) if kind == "loop" else (_PLAIN_STEPS, {})
-    process = subprocess.Popen([sys.executable, _TASK, str(steps), json.dumps(given)], env=env)
+    steps, given = (_PLAIN_STEPS, {}) if kind == "plain" else (_LOOP_STEPS, options)
+    command = [sys.executable, _TASK, str(steps), json.dumps(given), kind]
+    process = subprocess.Popen(command, env=env)
     group.running.append(Running(process, port, time.monotonic(), state_dir))
 
 
@@ -100,7 +102,7 @@ def _figures(peak: int, plain: int, status: Mapping[str, Any]) -> dict[str, floa
 def main() -> None:
     """Measure and report."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    for name, choices in {"--kinds": ["task", "loop"], "--optimizers": ["sgd", "adamw"]}.items():
+    for name, choices in {"--kinds": _KINDS, "--optimizers": ["sgd", "adamw"]}.items():
         parser.add_argument(name, nargs="+", choices=choices, default=choices)
     parser.add_argument("--nodes", nargs="+", type=int, default=[2, 4])
     parser.add_argument("--weights", type=float, default=20e6)

@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Iterable
 from contextlib import nullcontext
+from itertools import chain
 from typing import Any
 
 import torch
@@ -46,7 +47,7 @@ def optimizer(parameters: Iterable[Tensor]) -> torch.optim.Optimizer:
     return torch.optim.AdamW(parameters, lr=1e-5)
 
 
-def train(steps: int, options: dict[str, Any]) -> None:
+def train(steps: int, options: dict[str, Any], *, by_epochs: bool) -> None:
     """Train and evaluate; in a swarm if there are options for `join`."""
     torch.manual_seed(0)
     network, (x, y), (test_x, test_y) = model(), train_data(), test_data()
@@ -56,7 +57,10 @@ def train(steps: int, options: dict[str, Any]) -> None:
         import p2pfl
 
         swarm = p2pfl.join("bench-memory", network, stepper, **options)
-    for step in range(1, steps + 1):
+    numbers: Iterable[int] = range(1, steps + 1)
+    if swarm and by_epochs:
+        numbers = chain.from_iterable(swarm.epochs(1, numbers, wait_for=1 + len(options["peers"])))
+    for step in numbers:
         rows = torch.randint(len(y), (batch_size,))
         stepper.zero_grad()
         nn.functional.cross_entropy(network(x[rows]), y[rows]).backward()
@@ -73,4 +77,4 @@ def train(steps: int, options: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    train(int(sys.argv[1]), json.loads(sys.argv[2]))
+    train(int(sys.argv[1]), json.loads(sys.argv[2]), by_epochs=sys.argv[3] == "epochs")
