@@ -217,8 +217,8 @@ class Momentum(Stage):
     Args:
         delay: has no effect; released programs pass it.
         beta_among: returns beta for so many nodes that train.
-        is_plain_sgd: nothing can resonate, so `MEMORY_STEPS` does not apply. With it, table sites
-            that run briefly each day find up to a tenth less of a class that one of them has.
+        is_plain_sgd: nothing can resonate, so `MEMORY_STEPS` does not apply. If it did, sites
+            that run briefly each day would find up to a tenth less of a class that one has.
 
     Attributes:
         mixed_weight: of the flows since the latest update, each times its share of the model.
