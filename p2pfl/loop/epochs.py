@@ -1,31 +1,59 @@
-"""Cuts a program's batches into the epochs of the swarm, and keeps its schedules in step.
+"""Cuts a program's batches into the epochs of the swarm, and counts those that it trains on.
 
 The loader is gone through again and again, whatever the epochs. An epoch ends when the swarm's
 progress passes its end, so a fast device has more batches in it, and a slow one goes on where it
 stopped. For a member alone both coincide, and every call is that of the plain script.
+
+With others, a batch counts once a step has used its gradients. Alone it counts in any case, since
+the plain script does not make up for a batch that it skips.
 """
 
 from __future__ import annotations
 
+import dis
 import inspect
-from collections.abc import Generator, Iterable, Iterator, Sequence
-from typing import Any, NoReturn
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from types import FrameType
+from typing import TYPE_CHECKING, Any, NoReturn
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, RunError
+from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.passes import END, Passes
 from p2pfl.loop.planned import PlannedLoop
+from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.schedulers import Scheduler
+from p2pfl.loop.schedules import Schedules
+from p2pfl.loop.start import OF_EPOCHS
+from p2pfl.ports import pack_json, unpack_json
 from p2pfl.results.rules.progress import DONE
 
-_END = object()
+if TYPE_CHECKING:
+    from p2pfl.loop.activity import Activity
+
+log = logging.getLogger(__name__)
 
 
 class Epoch(int):
-    """The number of an epoch, from 0 as in `range(count)`; iterate over it for its batches."""
+    """The number of an epoch, from 0 as in `range(count)`; iterate over it for its batches.
 
-    _batches: Iterator[Any]
+    Its length is exact for a member alone, and after the loop; until then it is an estimate.
+    """
+
+    _epochs: Epochs
+    _length: int
 
     def __iter__(self) -> Iterator[Any]:
-        return self._batches
+        return self._epochs.batches(self)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"an epoch of swarm.epochs has no attribute {name!r}; it is a number that gives "
+            "batches, so ask your loader for anything else"
+        )
 
     def __deepcopy__(self, memo: object) -> int:
         return int(self)
@@ -41,129 +69,109 @@ class Epochs:
     def __init__(
         self,
         loop: PlannedLoop,
+        learner: LoopLearner,
         loader: Iterable[Any],
         each_step: Sequence[Scheduler],
         each_epoch: Sequence[Scheduler],
     ) -> None:
         self._loop = loop
+        self._learner = learner
         self._run = loop.run
-        self._plan = loop.run.plan
+        self._plan = plan = loop.run.plan
         self._loader = loader
-        self._each_step = each_step
-        self._each_epoch = each_epoch
-        self._pass: Iterator[Any] | None = None
-        self._left_in_pass = 0
-        self._steps = self._counted = self._uncounted = 0
-        self._has_stepped = False
-        self._value = 0
-        self._is_followed = bool(each_step or each_epoch)
+        self._passes = Passes(loader, plan.epoch_batches)
+        self._schedules = Schedules(plan, each_step, each_epoch)
+        self._is_followed = bool(self._schedules)
+        self._activity: Activity | None = None
+        if learner.contract is not None:
+            from p2pfl.loop.activity import Activity
+
+            self._activity = Activity(learner.contract, tells_turns=bool(each_step))
+            learner.contract.steps.listeners.append(self)
+        self._value = self._steps = self._skipped = 0
+        self._trainable: list[list[bool]] = []
+        self._has_begun = self._was_left = self._has_missed = False
+        # batches since the latest step: all, those not counted, and those in the gradients
+        self._stepless = self._uncounted = self._trained = 0
+        self._is_in_hand = False  # a batch has been given, and it is not known whether it trains
+        # of the present epoch
+        self._epoch: Epoch | None = None
+        self._given = self._drawn = self._first_step = self._first_place = 0
+        self._is_exhausted = False
 
     @property
     def progress(self) -> float:
         """See `Swarm.progress`."""
         self._is_followed = True
         # in whole batches, so that it is rounded as the plain script's `step / steps`
-        return self._share_of(self._plan.batches) / self._plan.batches
+        done = self._uncounted - self._is_in_hand if self._is_alone else 0
+        return min((self._position + max(done, 0)) / self._plan.batches, 1.0)
 
-    def _share_of(self, whole: int) -> int:
+    @property
+    def _position(self) -> int:
+        """The progress in batches of this member's plan."""
         self._value = max(self._value, self._run.value)
-        return self._value * whole // DONE
+        return self._value * self._plan.batches // DONE
+
+    @property
+    def _is_alone(self) -> bool:
+        return not self._run.progress.others
+
+    # --- epochs ----------------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[Epoch]:
+        self._begin()
         last, number = self._plan.epochs - 1, 0
-        for scheduler in (*self._each_step, *self._each_epoch):
-            scheduler.begin(is_resumed=self._run.is_resumed)
         while True:
-            number = min(max(number, self._share_of(last + 1)), last)
-            self._advance_epochs(number)
-            epoch, counted = Epoch(number), self._counted
-            epoch._batches = batches = self._batches(number)
-            yield epoch
-            if inspect.getgeneratorstate(batches) != inspect.GEN_CLOSED:
-                self._skip_rest(counted)
-                batches.close()
-            self._check_epoch()
+            due = min(self._position // self._plan.epoch_batches, last)
+            if due > number:
+                self._tell_of_missed(number, due)
+            number = max(number, due)
+            try:
+                yield self._open_epoch(number)
+            except GeneratorExit:
+                self._was_left = _is_break(inspect.currentframe())
+                raise
+            self._close_epoch()
             number += 1
             if number > last or self._is_cut_short():
                 break
-        self._advance_epochs(number)
+        if self._is_idle():
+            raise RunError(
+                f"swarm.epochs: the last {self._stepless:,} batches were skipped without a step, "
+                "so this member leaves the run to the others; call swarm.step() or swarm.mix() "
+                "after training, and start it again"
+            )
+        self._schedules.on_epoch(number)
+        self._move(is_in_turn=True, is_at_end=True)
         self._end()
 
-    def _end(self) -> None:
-        with self._loop.checked():
-            self._loop.end()
+    def _open_epoch(self, number: int) -> Epoch:
+        is_first, length = self._epoch is None, self._plan.epoch_batches - self._passes.at
+        if not self._is_alone:
+            length = self._given or self._plan.epoch_batches
+        self._epoch = epoch = Epoch(number)
+        epoch._epochs, epoch._length = self, length
+        self._given = self._drawn = 0
+        self._first_step, self._first_place = self._steps, self._passes.at
+        self._is_exhausted = False
+        self._schedules.on_epoch(number)
+        self._move(is_in_turn=not is_first)
+        self._trainable[1:] = [self._find_trainable()]
+        self._save()
+        return epoch
 
-    def _is_cut_short(self) -> bool:
-        return self._loop.has_ended or (self._loop.is_over and self._run.value < DONE)
-
-    # --- batches ---------------------------------------------------------------------------------
-
-    def _batches(self, number: int) -> Generator[Any, None, None]:
-        first = self._counted
-        while True:
-            self._loop.wait_while_paused()
-            # at the end of a pass, the loader is asked once more, as a `for` loop would
-            is_at_end = self._pass is not None and not self._left_in_pass
-            if not is_at_end and self._is_due(number, self._counted - first):
-                break
-            if (batch := self._draw()) is not _END:
-                self._advance_steps()
-                self._has_stepped = False
-                yield batch
-            self._count()
-        self._loop.has_last_batch = number == self._plan.epochs - 1 or self._is_cut_short()
-        if self._loop.has_last_batch and self._has_stepped:  # else one more step may follow
-            self._end()
-
-    def _is_due(self, number: int, batches: int) -> bool:
-        """Whether an epoch ends after so many batches.
-
-        While gradients accumulate, it does so only where the plain script's would.
-        """
-        if not batches or (batches % self._plan.epoch_batches and not self._has_stepped):
-            return False
-        return self._loop.is_over or self._share_of(self._plan.epochs) > number
-
-    def _draw(self) -> Any:
-        """A pass counts as `len(loader)` batches, even where that is only an estimate."""
-        if self._pass is None:
-            self._pass, self._left_in_pass = iter(self._loader), self._plan.epoch_batches
-        batch = next(self._pass, _END)
-        if batch is _END:
-            if self._left_in_pass == self._plan.epoch_batches:
-                raise ConfigError(
-                    "swarm.epochs: the loader gives no batch; it must begin anew each time, as a "
-                    "DataLoader or a list does"
-                )
-            self._pass = None
-        self._uncounted = self._left_in_pass if batch is _END else min(self._left_in_pass, 1)
-        self._left_in_pass -= self._uncounted
-        return batch
-
-    def _count(self) -> None:
-        if self._uncounted:
-            self._run.progress.count(self._uncounted)
-            self._counted += self._uncounted
-            self._uncounted = 0
-
-    def _skip_rest(self, first: int) -> None:
-        """The program has left an epoch early, after which a plain one begins its loader anew."""
-        self._count()
-        if self._counted == first:
+    def _close_epoch(self) -> None:
+        if not self._given:
             raise ConfigError(
                 "swarm.epochs: no batch was taken from this epoch; write `for batch in epoch:` in "
                 "place of `for batch in loader:`"
             )
-        self._pass = None
-        self._uncounted = max(first + self._plan.epoch_batches - self._counted, 0)
-        self._count()
-        if self._run.progress.others:
-            self._loop.warn_once(
-                "this program leaves its epochs early, so it may get ahead of the swarm and end "
-                "the run for all; give swarm.epochs a shorter loader instead"
-            )
-
-    def _check_epoch(self) -> None:
+        if not self._is_exhausted:
+            self._skip_rest()
+        if self._is_alone:
+            self._count(self._uncounted)
+        self._schedules.check()
         if not self._steps:
             self._loop.warn_once(
                 "an epoch has passed without swarm.step() or swarm.mix(), so nothing is shared"
@@ -174,37 +182,246 @@ class Epochs:
                 "swarm.epochs as each_step= or each_epoch=, and do not step it yourself"
             )
 
-    # --- schedules -------------------------------------------------------------------------------
+    def _skip_rest(self) -> None:
+        """The program has left an epoch early, after which a plain one begins its loader anew."""
+        rest = self._plan.epoch_batches - (self._passes.at if self._is_alone else self._drawn)
+        self._passes.reopen(0)
+        self._is_in_hand = False
+        self._on_drawn(max(rest, 0))
+        if self._is_alone:
+            return
+        if self._steps > self._first_step:  # such an epoch is the whole of its plain script's
+            self._count(self._uncounted)
+            self._stepless = 0
+        self._loop.warn_once(
+            "this program leaves its epochs early, so it may get ahead of the swarm and end the "
+            "run for all; give swarm.epochs a shorter loader instead"
+        )
 
-    def on_steps(self, steps: int) -> None:
-        """Count steps of the program's optimizer, which the node has been told of."""
-        self._count()
-        self._steps += steps
-        self._has_stepped = True
-        if not self._loop.has_ended:
-            self._advance_steps()
-        self._loop.after_step()
-        if self._loop.has_last_batch:
+    def _tell_of_missed(self, first: int, present: int) -> None:
+        if not self._has_missed:
+            self._has_missed = True
+            log.warning(
+                "the run is at epoch %d, so this program skips %s; if it changes its training at "
+                "one epoch, write `if epoch >= n` in place of `if epoch == n`",
+                present,
+                f"epochs {first} to {present - 1}" if present > first + 1 else f"epoch {first}",
+            )
+
+    # --- the end ---------------------------------------------------------------------------------
+
+    def _end(self) -> None:
+        with self._loop.checked():
+            self._loop.end()
+
+    def _is_cut_short(self) -> bool:
+        return self._loop.has_ended or (self._loop.is_over and self._run.value < DONE)
+
+    def _is_idle(self) -> bool:
+        """Whether this member has got ahead of the run by skipping; it must not end it for all."""
+        plan = self._plan
+        if self._is_alone or self._loop.is_over or self._stepless < plan.epoch_batches:
+            return False
+        return self._position < plan.batches - (plan.epoch_batches if self._trained else 0)
+
+    def _end_if_last(self) -> None:
+        is_last = self._epoch == self._plan.epochs - 1 or self._is_cut_short()
+        self._loop.has_last_batch = is_last and not self._is_idle()
+        if self._loop.has_last_batch and not self._stepless:  # else one more step may follow
             self._end()
 
+    def cause_to_close(self, cause: CloseCause) -> CloseCause:
+        """A program that has left its epochs by `break` means to end the run, also if it exits."""
+        if self._was_left and cause in ("exit", "replaced"):
+            return "call"
+        if cause == "exit" and self._epoch is not None and not self._loop.has_ended:
+            log.warning("if this program means to end the run for all, call swarm.close()")
+        return cause
+
+    # --- batches ---------------------------------------------------------------------------------
+
+    def batches(self, epoch: Epoch) -> Iterator[Any]:
+        """Begin a loop over an epoch. Once it has trained, a further loop is a plain pass."""
+        if epoch is self._epoch and not (self._given and self._steps > self._first_step):
+            return self._training_batches(epoch)
+        return iter(self._loader)
+
+    def _training_batches(self, epoch: Epoch) -> Iterator[Any]:
+        if self._given:  # the earlier loop has only looked at them
+            self._on_drawn(-min(self._drawn, self._uncounted))
+            self._passes.reopen(self._first_place)
+            self._given, self._is_exhausted = 0, False
+        while True:
+            self._loop.wait_while_paused()
+            # at the end of a pass, the loader is asked once more, as a `for` loop would
+            if not self._passes.is_at_end and self._is_due(epoch):
+                break
+            if (batch := self._draw()) is not END:
+                yield batch
+                self._after_batch()
+        epoch._length, self._is_exhausted = self._given, True
+        if self._steps > self._first_step:  # else the program may be about to train on them
+            if self._is_alone:
+                self._count(self._uncounted)
+                self._save()
+            self._end_if_last()
+
+    def _is_due(self, number: int) -> bool:
+        """Whether the epoch ends here; while gradients accumulate, only where a plain one would."""
+        if not self._given:
+            return False
+        plan, position = self._plan, self._position
+        end = (number + 1) * plan.epoch_batches
+        if self._is_alone and position + self._uncounted >= end:
+            return True
+        if self._stepless and self._drawn % plan.epoch_batches:
+            return False
+        if self._loop.is_over or position >= end:
+            return True
+        if self._is_alone or self._stepless < plan.epoch_batches:
+            return False
+        # the program skips all its batches, or steps only after its loop
+        assert plan.position is not None
+        return not self._trained or plan.position(self._trained) >= end
+
+    def _draw(self) -> Any:
+        passes, note, place = self._passes, self._passes.note, self._passes.at
+        batch, length = passes.draw(self._run.progress.own.batches + self._uncounted)
+        if batch is END:
+            if self._is_alone:
+                self._on_drawn(length)
+                self._stepless -= length
+            elif length and not self._given and place == self._first_place:
+                passes.reopen(place)  # persistent workers serve one pass, and scoring has used it
+                self._first_place = 0
+            return END
+        if passes.note is not note:
+            self._learner.notes[f"{OF_EPOCHS}passes"] = pack_json(passes.note)
+        self._move()
+        self._on_drawn(length)
+        self._stepless = max(self._stepless, 1)
+        self._given += 1
+        self._is_in_hand = True
+        if self._activity is not None:
+            self._activity.on_batch()
+        return batch
+
+    def _on_drawn(self, batches: int) -> None:
+        self._drawn += batches
+        self._uncounted += batches
+        self._stepless += batches
+        self._schedules.on_batches(batches)
+
+    def _after_batch(self) -> None:
+        if self._is_in_hand:
+            self._is_in_hand = False
+            self._trained = self._accumulated()
+        elif self._activity is not None and not self._is_alone:
+            self._activity.accumulated(0)  # what a step has left behind is no new gradient
+        if self._given == self._plan.epoch_batches:
+            self._schedules.on_whole_epoch()
+
+    def _accumulated(self) -> int:
+        if self._activity is None or self._is_alone:
+            return self._trained + 1
+        return self._activity.accumulated(self._trained)
+
+    def _count(self, batches: int) -> None:
+        if batches:
+            self._run.progress.count(batches)
+        self._uncounted = self._trained = 0
+
+    # --- steps -----------------------------------------------------------------------------------
+
     def before_step(self, optimizer: Any) -> None:
-        """See `StepListener`. Only the first step shows how many batches a step has."""
-        if not self._steps:
-            self._advance_to(self._share_of(self._plan.batches), 1, self._counted + 1)
+        """See `StepListener`."""
+        activity = self._activity
+        assert activity is not None
+        if self._is_in_hand and self._trained and not activity.stepped:
+            self._trained = max(self._accumulated() - 1, 0)  # it may have dropped the others
+        if self._has_begun and not self._schedules.is_counted and not self._loop.has_ended:
+            self._schedules.before_first_step(
+                min(self._position, self._plan.batches - 1),
+                lambda one: activity.drives(optimizer, one.optimizers),
+            )
 
     def after_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
+        if self._activity is not None and optimizer not in self._activity.stepped:
+            self._activity.stepped.append(optimizer)
 
-    def _advance_steps(self) -> None:
-        if self._each_step and self._counted:
-            self._advance_to(self._share_of(self._plan.batches), self._steps, self._counted)
+    def before_call(self) -> None:
+        """Call at the start of `Swarm.step`, before the node writes into the model."""
+        if self._activity is not None:
+            self._activity.on_call()
 
-    def _advance_to(self, position: int, steps: int, batches: int) -> None:
-        """Go to a position in the plan's batches, of which so many make so many steps."""
-        is_exact = position == batches or steps == batches
-        for scheduler in self._each_step:
-            scheduler.advance(position * steps // batches, is_estimate=not is_exact)
+    def on_steps(self, steps: int) -> None:
+        """Count steps of the program's optimizer, which the node has been told of."""
+        trained = min(self._trained + self._is_in_hand, self._uncounted)
+        self._skipped += 0 if self._is_alone else self._uncounted - trained
+        self._count(self._uncounted if self._is_alone else trained)
+        self._steps += steps
+        self._stepless, self._is_in_hand = 0, False
+        if self._has_begun and not self._loop.has_ended:
+            activity = self._activity
+            self._schedules.on_steps(
+                steps, lambda one: activity is None or activity.is_turn_of(one.optimizers)
+            )
+            self._move(is_in_turn=True)
+            self._save()
+        self._loop.after_step()
+        if self._skipped >= self._plan.epoch_batches:
+            self._loop.warn_once(
+                "this member has skipped an epoch's worth of batches without a step; a batch "
+                "counts only if its backward() leads to one, so the run takes longer"
+            )
+        if self._is_exhausted:
+            self._end_if_last()
 
-    def _advance_epochs(self, number: int) -> None:
-        for scheduler in self._each_epoch:
-            scheduler.advance(number)
+    def _move(self, *, is_in_turn: bool = False, is_at_end: bool = False) -> None:
+        if self._schedules:
+            self._schedules.is_counted &= self._is_alone
+            # the plain script takes no step at the rate which follows its last one
+            position = min(self._position, self._plan.batches - (not is_at_end))
+            self._schedules.move(position, is_in_turn=is_in_turn)
+
+    # --- restarts --------------------------------------------------------------------------------
+
+    def _begin(self) -> None:
+        notes, is_resumed = self._learner.notes, self._run.is_resumed
+        saved = {
+            key.removeprefix(OF_EPOCHS): unpack_json(notes[key])
+            for key in list(notes)
+            if key.startswith(OF_EPOCHS) and is_resumed
+        }
+        course = saved.get("course", {})
+        self._schedules.begin(self._position, course.get("schedules", {}) if is_resumed else None)
+        if is_resumed:
+            self._passes.resume(self._run.progress.own.batches, saved.get("passes", []))
+        self._trainable = [self._find_trainable()]
+        first, latest = course.get("trainable", ([], []))
+        if self._learner.contract is not None and self._trainable == [first]:
+            # the script has frozen or unfrozen these in an epoch that it does not see again
+            for parameter, trains in zip(self._learner.contract.parameters(), latest, strict=True):
+                parameter.requires_grad_(trains)
+        self._has_begun = True
+
+    def _find_trainable(self) -> list[bool]:
+        contract = self._learner.contract
+        return [one.requires_grad for one in contract.parameters()] if contract else []
+
+    def _save(self) -> None:
+        course = {"schedules": self._schedules.note(self._position), "trainable": self._trainable}
+        self._learner.notes[f"{OF_EPOCHS}course"] = pack_json(course)
+
+
+def _is_break(frame: FrameType | None) -> bool:
+    """Whether a generator, whose frame this is, is closed by `break` or `return`.
+
+    An exception closes it alike, and only the instruction that drops it tells them apart.
+    """
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        frame = frame.f_back
+    if frame is None:
+        return False
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")

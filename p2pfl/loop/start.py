@@ -27,6 +27,8 @@ from p2pfl.support.units import list_text
 
 log = logging.getLogger(__name__)
 
+OF_EPOCHS = "epochs/"
+"""Begins the names of the notes of `Swarm.epochs`, which hold whichever weights are chosen."""
 _SAMPLE = 256
 _WARM_UP = 0.25
 """Weights that have come less than this share of the checkpoint's way are still the first ones."""
@@ -67,6 +69,10 @@ class LoopStart:
             known, first = unpack_json(saved.learner[LOOP_STARTS])
         digests = [*(other for other in known if other != digest), digest]
         self._learner.notes = {LOOP_STARTS: pack_json([digests[-_STARTS_KEPT:], first])}
+        if saved is not None:
+            self._learner.notes |= {
+                name: note for name, note in saved.learner.items() if name.startswith(OF_EPOCHS)
+            }
         is_first = digest in known and _sample(own).tolist() == first
         is_untrained = looks_untrained(layout, own)
         if saved is not None and self._resume is not False:

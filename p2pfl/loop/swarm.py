@@ -164,9 +164,7 @@ class Swarm:
         self._loop = loop = PlannedLoop(
             gossip, thread, learner, run, self._checked, quiet=self._quiet
         )
-        self._epochs = Epochs(loop, loader, by_step, by_epoch)
-        if learner.contract is not None:
-            learner.contract.steps.listeners.append(self._epochs)
+        self._epochs = Epochs(loop, learner, loader, by_step, by_epoch)
         loop.begin()
         return iter(self._epochs)
 
@@ -189,6 +187,8 @@ class Swarm:
             )
         if not self._is_closed:
             self._harmless_errors = standing_errors()
+            if self._epochs is not None:
+                self._epochs.before_call()
             with self._checked(is_step=True) as loop:
                 loop.step(loss)
             self._after_steps(1)
@@ -345,6 +345,8 @@ class Swarm:
             return  # a forked DataLoader worker has no node
         del self._runtime.joined[self._identity]
         self._harmless_errors = ()
+        if self._epochs is not None:
+            cause = self._epochs.cause_to_close(cause)
         # a program that joins again may well have rebuilt its model for that
         with suppress(TaskError) if cause == "replaced" else nullcontext():
             self._close_loop(cause, sync=sync)
