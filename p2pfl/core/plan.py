@@ -15,15 +15,14 @@ class Plan:
     """So many epochs of so many batches.
 
     Attributes:
-        has_momentum: the optimizer has momentum of its own, or may have. The swarm then adds none,
-            since that would multiply a rate which was tuned on one machine.
+        at_least: the share of its plan that every member is to do.
         position: set by the node. Given the batches of the present cycle so far, it returns how
             many of the plan's batches the swarm's progress stands for. Schedules follow it.
     """
 
     epochs: int
     epoch_batches: int
-    has_momentum: bool
+    at_least: float = 0.0
     position: Callable[[int], int] | None = None
 
     @property

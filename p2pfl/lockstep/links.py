@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from p2pfl.core.codecs import BYTES, Bytes, Encoded, largest_nbytes
@@ -34,7 +33,7 @@ from p2pfl.core.wire.messages import (
 from p2pfl.errors import WireError
 from p2pfl.lockstep.rules.notes import Board
 from p2pfl.node.peers.rpc import Rpc
-from p2pfl.node.work import Spawn
+from p2pfl.node.work import Signal, Spawn
 from p2pfl.ports import Clock
 
 TICK_S = 0.25
@@ -53,24 +52,6 @@ _RATE_SHARE = 0.6
 """Of the requests that a peer allows."""
 _PADDING_BYTES = 1 << 20
 """By so much an update of very small arrays may be larger than its model."""
-
-
-class Signal:
-    """Wakes all who wait, whenever something has changed."""
-
-    def __init__(self) -> None:
-        self._event = asyncio.Event()
-
-    def notify(self) -> None:
-        """Wake them."""
-        self._event.set()
-        self._event = asyncio.Event()
-
-    async def wait(self, timeout_s: float | None) -> None:
-        """Return at the next change, or after so long."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self._event.wait()
 
 
 @dataclass(slots=True)
@@ -167,11 +148,7 @@ class RoundLinks:
 
     def can_call(self, peer: str) -> bool:
         """Whether a peer answers `RoundSync`, and takes connections from here."""
-        peers = self.peers
-        reachability = peers.reachability
-        if peer in reachability.indirect or peer in reachability.cannot_be_called():
-            return False
-        return peers.supports(peer, Capability.LOCKSTEP) and peers.is_member(peer)
+        return self.peers.can_call(peer, Capability.LOCKSTEP)
 
     def _refresh(self) -> None:
         if self.on_news is None:

@@ -26,7 +26,7 @@ from p2pfl.loop.schedulers import Scheduler
 from p2pfl.loop.schedules import Schedules
 from p2pfl.loop.start import OF_EPOCHS
 from p2pfl.ports import pack_json, unpack_json
-from p2pfl.results.rules.progress import DONE
+from p2pfl.updates.rules.progress import DONE
 
 if TYPE_CHECKING:
     from p2pfl.loop.activity import Activity

@@ -36,6 +36,7 @@ class GossipLoop:
         on_steps: is told of the program's steps; see `Runtime`.
 
     Attributes:
+        has_unseen_weights: a program with arrays has yet to be given those of the checkpoint.
         cure: names what gives this program and its peers a common end.
     """
 
@@ -54,7 +55,7 @@ class GossipLoop:
         self._model = model
         self._thread = thread
         self._learner = learner
-        self._on_steps = on_steps
+        self.on_steps = on_steps
         self.choice = choice
         self._weights = learner.weights
         self._state = thread.state
@@ -67,7 +68,7 @@ class GossipLoop:
         self._told_of_age = -1
         self._first_steps = self._told_at_steps = self._state.own_steps
         self._is_closed = False
-        self._has_unseen_weights = False
+        self.has_unseen_weights = False
 
     @property
     def provenance(self) -> Provenance:
@@ -83,7 +84,7 @@ class GossipLoop:
     def begin(self) -> None:
         """See `Loop`."""
         self._learner.load(self._state)
-        self._has_unseen_weights = self._state.age > 0
+        self.has_unseen_weights = self._state.age > 0
 
     def step(self, loss: Any) -> None:
         """See `Loop`."""
@@ -92,7 +93,7 @@ class GossipLoop:
             self.put_back()
             self._advance(1, loss)
         else:
-            self._on_steps(1)
+            self.on_steps(1)
 
     def take_arrays(self, arrays: Any, steps: int, loss: Any) -> bool:
         """Take the place of `step` for a program that passes arrays; see `Swarm.mix`.
@@ -102,15 +103,28 @@ class GossipLoop:
         """
         assert isinstance(self._weights, ArrayWeights)
         self._shown = self._last_shown = self._synced = None
-        is_unseen, self._has_unseen_weights = self._has_unseen_weights, False
+        is_unseen, self.has_unseen_weights = self.has_unseen_weights, False
         if self._is_closed or not self._thread.is_running:
             self._weights.take(arrays)
-            self._on_steps(steps)
+            self.on_steps(steps)
             return False
         if not is_unseen:
             self._weights.take(arrays)
             self._advance(steps, loss)
         return not is_unseen
+
+    def settle(self) -> None:
+        """Make the node's weights and the program's the same, for a run by epochs to start from."""
+        self.put_back()
+        learner, edits = self._learner, self._learner.edits()
+        if not (self._thread.is_running and learner.flush(self._state, SYNC_TIMEOUT_S)):
+            return
+        if not learner.is_loaded(self._state):
+            learner.load(self._state)
+            self._edits = edits
+            self._redo_edits()
+        if edits:  # as updates, equal edits of all members would be added up
+            self._weights.read(self._state.x)
 
     def sync(self) -> Any:
         """See `Loop`."""
@@ -244,7 +258,7 @@ class GossipLoop:
         return self._weights.tree() if isinstance(self._weights, ArrayWeights) else self._model
 
     def _advance(self, steps: int, loss: Any) -> None:
-        self._on_steps(steps)
+        self.on_steps(steps)
         self._learner.advance(self._state, steps, loss)
 
     def _explain(self, result: Checkpoint | None) -> None:

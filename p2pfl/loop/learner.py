@@ -69,9 +69,10 @@ class LoopLearner(Learner):
         self.is_lean = self.layout.size > PART_VALUES and not isinstance(weights, ArrayWeights)
         self.lends_model = not isinstance(weights, ArrayWeights) and weights.is_viewable
         self.has_peers = self.has_met_peers = False
-        self.notes: State = {}
+        self.notes: dict[str, NDArray[Any]] = {}
         self.describe: Callable[[], State] = dict
         self.weights = weights
+        self.cpu_clock = timing.cpu_clock
         self._clock = timing.clock
         self._queued_s = timing.queued_s
         self.cues: Cues | None
@@ -165,13 +166,18 @@ class LoopLearner(Learner):
         self._copy.load(mixed)
         self.weights.hold()
 
-    def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
-        """Count the loop's steps, apply the swarm's momentum, and hand over if that is due."""
+    def count(self, steps: int, loss: Any) -> float:
+        """Note the loop's steps, and return their rate."""
         self._steps += steps
         rate = self._rate()
         self.schedule.on_steps(steps, rate)
         if loss is not None:
             self._loss = loss.detach() if hasattr(loss, "detach") else loss
+        return rate
+
+    def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
+        """Count the loop's steps, apply the swarm's momentum, and hand over if that is due."""
+        rate = self.count(steps, loss)
         if not self._is_asked and not self._requests.empty():
             self._await_request(0)
         if not self._is_asked:
@@ -234,6 +240,30 @@ class LoopLearner(Learner):
         if not self._capture():
             raise LearnerError("the loop's weights are not finite")
 
+    def stop_mixing(self) -> None:
+        """Hand over nothing from now on, since a run by epochs shares the steps."""
+        self._copy.release()
+
+    def end_cycle(self, *, is_thorough: bool = False) -> tuple[int, float]:
+        """Note the private values and moments in such a run; return the new steps and the loss.
+
+        Raises:
+            LearnerError: a private value has become NaN.
+        """
+        steps, self._steps = self._steps, 0
+        if steps:
+            self.schedule.on_update()
+            self.weights.after_training()
+        if not self._capture(is_thorough=is_thorough):
+            raise LearnerError("the weights are not finite")
+        return steps, float(self._loss)
+
+    def undo(self) -> None:
+        """Mend the private values and the moments, after steps that have diverged."""
+        self.weights.restore(self._captured)
+        if self._optimizers:
+            self._optimizers.clear_non_finite()
+
     @property
     def has_steps(self) -> bool:
         """Whether the loop's model has steps that the node lacks."""
@@ -243,9 +273,13 @@ class LoopLearner(Learner):
         """What the program has written into shared parameters, if no step will hand that over."""
         return {} if self._steps else self._copy.edits()
 
-    def is_current(self, mixed: GossipState) -> bool:
+    def is_loaded(self, mixed: GossipState) -> bool:
         """Whether nothing was mixed into the node's weights since the loop last took them."""
-        return self._copy.is_current(mixed) and not self.has_peers
+        return self._copy.is_current(mixed)
+
+    def is_current(self, mixed: GossipState) -> bool:
+        """Whether they are loaded, and nothing can be mixed into them."""
+        return self.is_loaded(mixed) and not self.has_peers
 
     def _await_request(self, timeout_s: float) -> bool:
         if not self._is_asked:
@@ -272,9 +306,7 @@ class LoopLearner(Learner):
                 self.moments.publish()
             if self._capture():
                 return True
-        self.weights.restore(self._captured)
-        if self._optimizers:
-            self._optimizers.clear_non_finite()
+        self.undo()
         return False
 
     def _send(self, moved: Vector | Movement | None) -> None:

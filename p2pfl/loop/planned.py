@@ -1,4 +1,4 @@
-"""The loop's side of a run by epochs: it gossips, and waits only at the start and for the seal."""
+"""The loop's side of a run by epochs: it waits only at the start, in a pause and for the seal."""
 
 from __future__ import annotations
 
@@ -6,29 +6,33 @@ import logging
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import numpy as np
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.results.provenance import MEAN, SEALED, Provenance
+from p2pfl.core.results.provenance import LATEST, SEALED, Provenance
 from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import ConfigError, RunError
+from p2pfl.loop.arrays import ArrayWeights
 from p2pfl.loop.gossip import GossipLoop
 from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.own_steps import OwnSteps
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.ports import Evaluation
-from p2pfl.results.planned_run import PlannedRun
 from p2pfl.results.rules import wording
-from p2pfl.results.rules.progress import DONE
 from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
+from p2pfl.updates.rules.progress import DONE
+from p2pfl.updates.run import PlannedRun
 
 log = logging.getLogger(__name__)
 
 _POLL_S = 1.0
+_PARTING_S = 2.0
 _SILENT_S = 3.0
 """A shorter wait is not worth a line."""
 _NEWS_MIN_S, _NEWS_MAX_S = 3.0, 60.0
@@ -40,7 +44,7 @@ class PlannedLoop:
     """The `Loop` of a program from its call of `Swarm.epochs` on. Ctrl-C ends every wait.
 
     Args:
-        gossip: the loop so far, which goes on doing the work until the last step.
+        gossip: the loop so far, which has settled.
         checked: gives a block in which the model may be written outside a call of `Swarm`.
 
     Attributes:
@@ -74,7 +78,7 @@ class PlannedLoop:
         self._news_due = math.inf
         self._warned: set[str] = set()
         self._is_closed = self._has_met = False
-        gossip.choice = MEAN  # an earlier model, or the result of an earlier run, is of no use now
+        self._own = OwnSteps(thread, learner, run, checked)
 
     @property
     def is_over(self) -> bool:
@@ -85,7 +89,11 @@ class PlannedLoop:
     def provenance(self) -> Provenance:
         """See `Loop`."""
         sealed = self._thread.keeper.sealed
-        return sealed.provenance if sealed and self._model else self._gossip.provenance
+        if sealed and self._model:
+            return sealed.provenance
+        work = self.run.progress.work.values()
+        names = {one.seat.node: one.seat.name for one in work if one.batches}
+        return replace(self._thread.keeper.latest(), contributors=names if len(names) > 1 else {})
 
     @property
     def has_shared_result(self) -> bool:
@@ -113,7 +121,7 @@ class PlannedLoop:
                 "members within that time, or raise wait_minutes"
             )
         self.wait_while_paused()
-        number, state = run.progress.run, self._thread.state
+        number, state = run.number, self._thread.state
         if run.is_resumed:
             self._say(f"run {number} goes on, with {1 - run.value / DONE:.0%} of it left")
         elif number > 1 and state.age:
@@ -126,22 +134,33 @@ class PlannedLoop:
         self._news_due = self._began_at + _NEWS_MIN_S
 
     def wait_while_paused(self) -> None:
-        """Wait while most of the swarm is away.
+        """Wait while most of the swarm is away, or the node fetches the common model.
 
         Raises:
             RunError: the node has failed.
         """
         if not self.has_ended and (self.run.waiting or not self._thread.is_running):
             self._wait(lambda: not self.run.waiting)
+        if not self.has_ended:
+            self._own.follow_replacement()
 
     def step(self, loss: Any) -> None:
         """See `Loop`."""
         if not self.has_ended:
-            self._gossip.step(loss)
+            self._gossip.on_steps(1)
+            self._own.on_steps(1, loss)
 
     def take_arrays(self, arrays: Any, steps: int, loss: Any) -> bool:
         """See `GossipLoop`."""
-        return self.has_ended or self._gossip.take_arrays(arrays, steps, loss)
+        assert isinstance(self._weights, ArrayWeights)
+        if self.has_ended:
+            return True
+        is_unseen, self._gossip.has_unseen_weights = self._gossip.has_unseen_weights, False
+        if not is_unseen:
+            self._weights.take(arrays)
+            self._gossip.on_steps(steps)
+            self._own.on_steps(steps, loss)
+        return not is_unseen
 
     def after_step(self) -> None:
         """Call when a step has been counted."""
@@ -149,8 +168,8 @@ class PlannedLoop:
         if self.has_ended:
             self.warn_once("the run is over: further steps do not enter its result")
             return
-        if not self._learner.has_steps:
-            progress.on_hand_over()
+        if self._thread.is_running:
+            self._own.after_step()
         if progress.others and not self._has_met:
             self._has_met = True
             self._tell_if_late()
@@ -171,14 +190,15 @@ class PlannedLoop:
 
     def sync(self) -> Any:
         """See `Loop`."""
-        return self.show(None) if self.has_ended else self._gossip.sync()
+        return self.show(None if self.has_ended else LATEST)
 
     def show(self, model: str | None) -> Any:
         """See `Loop`."""
-        if self.has_last_batch:
+        if self.has_last_batch and model != LATEST:
             self.end()
         if not self.has_ended:
-            return self._gossip.show(model)
+            shown = self._own.show(model)
+            return self._gossip.held() if shown is None else shown
         if model not in (None, SEALED):
             raise ConfigError(
                 f"the run has ended with one model; `p2pfl export --model {model}` gives another"
@@ -194,19 +214,19 @@ class PlannedLoop:
     def put_back(self) -> None:
         """See `Loop`."""
         if not self.has_ended:
-            self._gossip.put_back()
+            self._own.put_back()
 
     def discard_changes(self) -> None:
         """See `Loop`."""
         if self.has_ended:
             self._load_agreed()
         else:
-            self._gossip.discard_changes()
+            self._own.reload()
 
     def report(self, found: Evaluation) -> None:
         """Record an evaluation; the seal gets it if the program holds the agreed model."""
         if not self._model:
-            self._gossip.report(found)
+            self._own.report(found)
         elif self._is_closed:
             self.warn_once(
                 "this evaluation comes after the seal, so `p2pfl report` lacks it; evaluate "
@@ -224,34 +244,35 @@ class PlannedLoop:
     # --- the end ---------------------------------------------------------------------------------
 
     def end(self) -> None:
-        """Hand the last steps over, and wait until the program's model is the agreed one.
+        """Send the last updates, and wait until the program's model is the agreed one.
 
         Raises:
             RunError: the node has failed.
         """
         if self.has_ended:
             return
-        run, state = self.run, self._thread.state
-        self._gossip.put_back()
-        while not self._learner.flush(state, SYNC_TIMEOUT_S):
-            self._check_node()
-        run.progress.on_hand_over()
-        if self._is_alone:  # the node's sum of all updates has other rounding errors
-            self._weights.read(state.x)
-        self.has_ended = True
+        run, member = self.run, self.run.member
         self._thread.call(run.on_last_step)
+        is_last = False
+        while self._settle() and not (member.has_stopped or run.last_words):
+            self._own.close(is_last=is_last or member.is_alone)
+            is_last = True
+        self.has_ended = True
         self._wait(lambda: run.agreed_model() or run.last_words)
         self._load_agreed()
 
+    def _settle(self, timeout_s: float = math.inf) -> bool:
+        """Wait until the common model has this member's updates; False if it has not in time."""
+        return self._wait(lambda: self.run.member.is_settled, timeout_s)
+
     @property
     def _is_alone(self) -> bool:
-        state = self._thread.state
-        return not (state.mixes or state.lineage or self.run.progress.others)
+        return self.run.member.is_alone
 
     def _load_agreed(self) -> None:
         async def agreed() -> tuple[bytes, Vector]:
-            # a swarm that is too large to seal ends with its mean
-            return self.run.agreed_model() or (b"", self._thread.keeper.present().copy())
+            # a swarm that is too large to seal ends with its common model all the same
+            return self.run.agreed_model() or (b"", (await self.run.member.freeze()).weights)
 
         found = None
         while found is None:
@@ -313,17 +334,19 @@ class PlannedLoop:
             log.warning("%s", text)
 
     def _leave(self, *, sync: bool) -> None:
-        if sync and self._thread.is_running:
-            self._gossip.put_back()
-            if self._learner.flush(self._thread.state, SYNC_TIMEOUT_S):
-                self.run.progress.on_hand_over()
+        member = self.run.member
+        if sync and self._thread.is_running and self.run.has_begun:
+            if not member.gossip.is_catching_up and self._settle(SYNC_TIMEOUT_S):
+                self._own.close(is_last=False)
+                self._wait(lambda: not member.is_under_way, _PARTING_S)
+            if not self._is_alone:
+                self._own.reload()
         if self.run.has_begun:
             log.warning(
                 "leaving the run at %.0f%%, without a sealed model; start this program again to "
                 "go on",
                 100 * self.run.value / DONE,
             )
-        self._gossip.close("error", sync=sync)
 
     # --- waiting and telling ---------------------------------------------------------------------
 

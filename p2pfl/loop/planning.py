@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Sized
-from numbers import Integral
+from numbers import Integral, Real
 from typing import Any
 
 from p2pfl.core.plan import BATCHES_MAX, Plan, obstacle
@@ -11,11 +12,11 @@ from p2pfl.core.results.seal import SITES_MAX
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.thread import NodeThread
-from p2pfl.results.planned_run import PlannedRun
+from p2pfl.updates.run import PlannedRun
 
 
 def begin_run(
-    thread: NodeThread, learner: LoopLearner, count: Any, loader: Any, wait_for: Any
+    thread: NodeThread, learner: LoopLearner, count: Any, loader: Any, wait_for: Any, at_least: Any
 ) -> PlannedRun:
     """Check the arguments of `Swarm.epochs`, and begin the run.
 
@@ -23,7 +24,7 @@ def begin_run(
         ConfigError: an argument cannot be used, or a setting of the node rules such a run out.
         RunError: the node has stopped.
     """
-    node, plan = thread.node, _plan_of(count, loader, learner)
+    node, plan = thread.node, _plan_of(count, loader, at_least)
     if wait_for is not None and not (_is_count(wait_for) and wait_for <= SITES_MAX):
         raise ConfigError(
             f"swarm.epochs: wait_for is {wait_for!r}, expected 1 to {SITES_MAX} members, this one "
@@ -41,7 +42,7 @@ def begin_run(
 
     async def begin() -> PlannedRun:
         learner.plan, learner.samples = plan, rows
-        return node.begin_planned_run(stop)
+        return node.begin_planned_run(stop, threading.Lock())
 
     if (run := thread.call(begin)) is None:
         raise RunError("swarm.epochs: the node has stopped; call p2pfl.join again")
@@ -52,7 +53,9 @@ def _is_count(value: Any) -> bool:
     return not isinstance(value, bool) and isinstance(value, Integral) and int(value) >= 1
 
 
-def _plan_of(count: Any, loader: Any, learner: LoopLearner) -> Plan:
+def _plan_of(count: Any, loader: Any, at_least: Any) -> Plan:
+    if isinstance(at_least, bool) or not (isinstance(at_least, Real) and 0 <= float(at_least) <= 1):
+        raise ConfigError(f"swarm.epochs: at_least is {at_least!r}, expected a share from 0 to 1")
     if not _is_count(count):
         raise ConfigError(f"swarm.epochs: count is {count!r}, expected a number of epochs >= 1")
     try:
@@ -62,15 +65,11 @@ def _plan_of(count: Any, loader: Any, learner: LoopLearner) -> Plan:
             f"swarm.epochs: this {type(loader).__name__} has no length; give range(batches) in its "
             "place, and draw the batches yourself"
         ) from None
-    plan = Plan(int(count), batches, has_momentum=True)
+    plan = Plan(int(count), batches, float(at_least))
     if not 0 < plan.batches <= BATCHES_MAX:
         raise ConfigError(
             f"swarm.epochs: the epochs have {plan.batches:,} batches, expected 1 to {BATCHES_MAX:,}"
         )
-    if learner.contract is not None and (optimizers := learner.contract.optimizers()):
-        from p2pfl.learning.pytorch.optimizer import has_momentum
-
-        plan.has_momentum = any(map(has_momentum, optimizers))
     return plan
 
 

@@ -55,6 +55,10 @@ class Runner(Protocol):
         """
         ...
 
+    def post(self, function: Callable[[], None]) -> None:
+        """Have the node's thread call a function, unless it has stopped; this does not wait."""
+        ...
+
     def stop(self) -> None:
         """Shut the node down, and wait for that."""
         ...
@@ -105,6 +109,11 @@ class ThreadRunner:
     def call(self, function: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
         """See `Runner`."""
         return asyncio.run_coroutine_threadsafe(function(), self._loop).result(timeout_s)
+
+    def post(self, function: Callable[[], None]) -> None:
+        """See `Runner`."""
+        with suppress(RuntimeError):  # the event loop is closed
+            self._loop.call_soon_threadsafe(function)
 
     def stop(self) -> None:
         """See `Runner`."""

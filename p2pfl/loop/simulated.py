@@ -119,6 +119,10 @@ class SimulatedRunner:
 
         return wait(call)
 
+    def post(self, function: Callable[[], None]) -> None:
+        """See `Runner`; the node stands still while its program runs."""
+        function()
+
     def stop(self) -> None:
         """See `Runner`."""
         if self.is_running:

@@ -118,6 +118,7 @@ class Swarm:
         each_step: Any = None,
         each_epoch: Any = None,
         wait_for: int | None = None,
+        at_least: float = 0.0,
     ) -> Iterator[Epoch]:
         """Train for so many epochs of the whole swarm, and end with the same model at all members.
 
@@ -136,6 +137,8 @@ class Swarm:
             each_step, each_epoch: a scheduler, or a list of them, which the swarm steps in place of
                 the program. Build it as for training alone.
             wait_for: how many members, this one included, must be there before training begins.
+            at_least: the share of its plan that every member must do; the schedule slows down to
+                allow that, while the others train on.
 
         Returns:
             The epochs. Each is its number, from 0, and iterating over it gives its batches.
@@ -160,7 +163,9 @@ class Swarm:
             raise ConfigError("swarm.epochs has one result, the sealed model; leave out result=")
         by_step = [Scheduler(one, "each_step") for one in as_list(each_step)]
         by_epoch = [Scheduler(one, "each_epoch") for one in as_list(each_epoch)]
-        run = begin_run(thread, learner, count, loader, 1 if self._runtime.is_alone else wait_for)
+        gossip.settle()
+        members = 1 if self._runtime.is_alone else wait_for
+        run = begin_run(thread, learner, count, loader, members, at_least)
         self._loop = loop = PlannedLoop(
             gossip, thread, learner, run, self._checked, quiet=self._quiet
         )

@@ -130,6 +130,10 @@ class NodeThread:
                 return self._runner.call(function, SYNC_TIMEOUT_S + more_s)
         return None
 
+    def post(self, function: Callable[[], None]) -> None:
+        """See `Runner`."""
+        self._runner.post(function)
+
     async def exchange(self) -> None:
         """Mix with some neighbours, and wait for the exchanges that are in flight."""
         node = self.node

@@ -121,6 +121,10 @@ class WorkingCopy:
         else:
             self._give(mixed, is_alone=is_alone, keeps_own=keeps_own)
 
+    def release(self) -> None:
+        """Give up the copies, since no further hand-over follows."""
+        self._start, self._delta, self._origin = Base(), None, None
+
     def close(self) -> None:
         """Let a lent model go on as it is, since the node has stopped."""
         self._is_closed = True

@@ -41,6 +41,7 @@ class Components(Protocol):
     config: NodeConfig
     layout: Layout
     clock: Clock
+    cpu_clock: Clock
     started_at: float
     transport: Transport
     scratch: Scratch

@@ -82,6 +82,18 @@ def unused_by(learner: Learner, config: NodeConfig) -> Iterator[str]:
         yield from idle_warnings(config, [("train.share_moments", without)])
 
 
+def idle_in_run_by_epochs(config: NodeConfig, *, is_loop: bool) -> Iterator[str]:
+    """Yield a warning for each key that concerns only the mixing of whole models."""
+    why = "in a run by epochs, whose members add updates instead of mixing models"
+    keys = ["train.momentum train.drift_correction train.share_schedule"]
+    keys += [f"gossip.{key}" for key in GossipConfig.model_fields if key != "last_mix_s"]
+    if is_loop:
+        keys.append("train.cycle_target_s train.steps_max")
+    if config.train.weighting in ("linear", "sqrt") and not config.train.is_auto("weighting"):
+        yield f'train.weighting = "{config.train.weighting}" counts as "rows" {why}'
+    yield from idle_warnings(config, ((key, why) for key in keys))
+
+
 def idle_warnings(config: NodeConfig, idle: Iterable[tuple[str, str]]) -> Iterator[str]:
     """Word a warning for each idle key that departs from its default.
 

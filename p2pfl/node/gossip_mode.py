@@ -66,7 +66,7 @@ class GossipMode:
     @property
     def update_rule(self) -> list[str]:
         """See `Mode`."""
-        return self._node.state.rule.names
+        return ["sparse_updates"] if self._node.learner.plan else self._node.state.rule.names
 
     @property
     def _run(self) -> Run | None:
@@ -102,25 +102,17 @@ class GossipMode:
             after_cycle=lambda met: spawn(initiator.after_cycle(met), name="exchanges"),
             before_update=self._before_update,
             is_halted=self._is_halted,
-            steps_left=self._steps_left if node.learner.plan else None,
             before_pause=node.checkpointer.save_if_due,
         )
 
-    def _before_update(self, steps: int) -> None:
-        if self._run is None:
-            return
-        self._run.on_update(steps)
-        if self._run.is_early():
+    def _before_update(self) -> None:
+        if self._run is not None and self._run.is_early():
             self._node.progress.cycles_of_run = 0  # or it might end before the others have trained
 
     def _is_halted(self) -> bool:
         """A loop waits by itself, and its node must be ready for whatever it hands over."""
         run = self._node.current_run
         return run is not None and not self._node.learner.is_loop and run.halts_training()
-
-    def _steps_left(self) -> int:
-        assert self._run is not None
-        return self._run.steps_left()
 
     async def train(self) -> None:
         """Take cycles until a stop condition holds."""

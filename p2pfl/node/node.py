@@ -155,6 +155,7 @@ class Node:
     sealer: features.Sealer | None = None
     lockstep: features.Member | None = None
     puller: Puller
+    _planned: features.PlannedRun | None = None
 
     def __init__(
         self,
@@ -200,7 +201,7 @@ class Node:
         drop_unusable_plan(config, learner, keeps_models=self.keeps_models)
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
-        self.transport, self.learner = transport, learner
+        self.transport, self.learner, self.cpu_clock = transport, learner, cpu_clock
         self._rng = rng
         self._executor = executor
         self._learner_executor = learner_executor or executor
@@ -462,6 +463,7 @@ class Node:
             cycles=lambda: self.progress.cycles,
             peers=lambda: self.peering.remembered_peers(),
             provenance=lambda: self.mode.provenance(),
+            run_by_epochs=lambda: self._planned,
         )
 
     def _choose_mode(self, saved: Checkpoint, queued_s: Clock) -> None:
@@ -489,12 +491,14 @@ class Node:
             resumed=saved.provenance,
         )
         self.trainer = gossip.trainer
-        if not self.learner.has_data:  # it may be the host through which a lockstep's members meet
+        if not self.learner.has_data:  # it may be the host through which the members of a run meet
             gossip.attach("rounds", features.RelayOnDemand(self, self._spawn))
+            gossip.attach("updates", features.HostOnDemand(self, lambda: self.sealer, self._spawn))
         if self.learner.is_loop:  # `_attach` replaces this, unless the node has started by then
             gossip.loops = {**gossip.loops, "sealer": self._run_once_planned}
         elif can_seal and self.learner.plan is not None:
-            self._attach(self._planned_run(self.config.stop))
+            self._attach(planned := self._planned_run(self.config.stop))
+            gossip.trainer.by_epochs = planned.task
         elif can_seal and self.keeper is not None:
             run = features.SealedRun(
                 self,
@@ -506,16 +510,21 @@ class Node:
             )
             self._attach(run)
 
-    def _planned_run(self, stop: StopConfig) -> features.PlannedRun:
+    def _planned_run(
+        self, stop: StopConfig, lock: features.Lock | None = None
+    ) -> features.PlannedRun:
         assert self.keeper is not None
-        return features.PlannedRun(
+        self._planned = features.PlannedRun(
             self,
             stop=stop,
             keeper=self.keeper,
             saved=self._resumed,
             serial=self._serial,
             spawn=self._spawn,
+            rng=self._rng,
+            lock=lock,
         )
+        return self._planned
 
     async def _run_once_planned(self) -> None:
         await self.has_sealer.wait()
@@ -580,9 +589,11 @@ class Node:
         """
         return await self._lifetime.run()
 
-    def begin_planned_run(self, stop: StopConfig) -> features.PlannedRun:
+    def begin_planned_run(
+        self, stop: StopConfig, lock: features.Lock | None = None
+    ) -> features.PlannedRun:
         """Begin a run by epochs while the node runs, since a loop states its plan after joining."""
-        run = self._planned_run(stop)
+        run = self._planned_run(stop, lock)
         self._attach(run)
         self.rpc.announced |= run.capabilities
         self.responder.handlers |= run.handlers

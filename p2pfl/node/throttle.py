@@ -165,6 +165,10 @@ class Throttle:
             return True
         return now < max(self._turns_until, self._backed_off_until)
 
+    def holds_updates_back(self) -> bool:
+        """Whether the rate limit or the data plan has no room for the updates of a run now."""
+        return self._rate_wait_s(self._clock()) > 0 or self.waits_for_plan
+
     def busy_s(self, nbytes: int, callers: int = 0) -> float:
         """Return how long an incoming exchange of `nbytes` has to wait; 0 to accept it.
 

@@ -33,6 +33,8 @@ _PART_S = 0.5
 """Parts grow while they take less."""
 _RETRY_S = 0.2
 _RETRY_MAX_S = 10.0
+_OWN_PAUSE_MAX_S = 4.0
+"""The pauses up to this one add up to about ten seconds."""
 _BUSY_RETRY_S = 0.5
 _HEADER_S = 5.0
 
@@ -44,6 +46,7 @@ class Copies:
     Attributes:
         received_values: grows with every part that arrives.
         may_have: returns whether a member may give or take models at present.
+        is_own_coming: the node is about to `pin` what is probably the model that it lacks.
     """
 
     layout: Layout
@@ -54,6 +57,8 @@ class Copies:
     scratch: Scratch = in_memory
     received_values: int = 0
     may_have: Callable[[str], bool] = field(default_factory=lambda: lambda peer: True)
+    is_own_coming: bool = False
+    _pinned: bytes = b""
     _blobs: Blobs = field(init=False)
     _wanted: Collection[bytes] = ()
     _sources: dict[bytes, Sequence[str]] = field(default_factory=dict)
@@ -74,10 +79,15 @@ class Copies:
         """Hold weights that nobody changes any more; return their digest."""
         return self._blobs.hold(np.ascontiguousarray(weights).view(np.uint8))
 
+    def pin(self, weights: Vector) -> bytes:
+        """As `add`, but they stay until others are pinned."""
+        self._pinned = self.add(weights)
+        return self._pinned
+
     def keep_only(self, wanted: Collection[bytes]) -> None:
         """Drop all other models, and take parts of these."""
         self._wanted = wanted
-        self._blobs.want(dict.fromkeys(wanted, Need(4 * self.layout.size, "")), ())
+        self._blobs.want(dict.fromkeys(wanted, Need(4 * self.layout.size, "")), [self._pinned])
         self._offered = {offer for offer in self._offered if offer[0] in wanted}
 
     def spread(self, digest: bytes, holders: Sequence[str]) -> None:
@@ -107,7 +117,10 @@ class Copies:
                 closed = reachability.cannot_be_called() | reachability.indirect.keys()
                 holders = self._sources[digest]
                 vias = [reachability.indirect[n].via for n in holders if n in reachability.indirect]
-                for peer in dict.fromkeys([*holders, *vias, *reachability.hosts]):
+                is_early = self.is_own_coming and pause_s < _OWN_PAUSE_MAX_S
+                for peer in (
+                    () if is_early else dict.fromkeys([*holders, *vias, *reachability.hosts])
+                ):
                     if peer not in closed and self._copies(peer):
                         await self._fetch_from(peer, digest)
                 await asyncio.sleep(pause_s)

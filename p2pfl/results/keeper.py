@@ -166,9 +166,7 @@ class Keeper:
             result = self.choose(sealed=False)
             if result.name == SHARED and result.provenance.run == self.shared.run_number:
                 return result
-        # members with plans have mixed until they agree, and the estimate would only lag behind
-        takes_mean = mean_has_all and self._learner.plan is None
-        latest = self.latest() if takes_mean else self.latest().of_model(LATEST)
+        latest = self.latest() if mean_has_all else self.latest().of_model(LATEST)
         choice = Listing([]).choose(Unsealed(latest))
         return Result(*choice, partial(self._weights, choice.name))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -103,13 +102,6 @@ class SealedRun:
     def halts_training(self) -> bool:
         """Return whether the node only stays for the last seal, or saves its privacy budget."""
         return self.sealer.departure.halts_training or self.sealer.saves_budget
-
-    def steps_left(self) -> int:
-        """Return no bound, since the run does not end by a count of steps."""
-        return sys.maxsize
-
-    def on_update(self, steps: int) -> None:
-        """Do nothing; the sealer reads the node's own count."""
 
     def has_ended(self) -> bool:
         """Return whether the run has its final seal."""

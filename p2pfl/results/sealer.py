@@ -258,7 +258,11 @@ class Sealer:
         ledger = self.sealing.ledger
         known = dict(ledger.own.result.trainers) if ledger.own.result else {}
         known |= {node: one.name for node, one in ledger.statements.items()}
-        return self.credit.named(self.credit.keys(), known)
+        named = self.credit.named(self.credit.keys(), known)
+        if (planned := self.planned) is None:
+            return named
+        guests = {node: name for node, name in named.items() if node not in planned.sites}
+        return {**guests, **planned.trainers}
 
     async def finish(self) -> None:
         """Ask for the run to end now."""
@@ -438,6 +442,11 @@ class Sealer:
 
     async def _fresh(self) -> Proposal:
         sealing, state = self.sealing, self.state
+        if self.planned is not None:
+            model = self.planned.model
+            return Proposal(
+                self._proposer.fresh_candidate(model, self.trained_by(), state.age), model
+            )
         chosen = self.to_seal(self.credit.of_mean >= self.credit.keys())
         trained_by = self.trained_by()  # a flow during the copy is only in a part of it
         if chosen.name == SHARED:

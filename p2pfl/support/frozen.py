@@ -22,7 +22,7 @@ def frozen(cls: type[T]) -> type[T]:
 
 
 def replaced(record: T, **changes: Any) -> T:
-    """A fast `dataclasses.replace`, for a `frozen` class of several fields."""
+    """A fast `dataclasses.replace`, for a `frozen` class."""
     kind: Any = type(record)
     copy: T = kind(*_values_of(kind)(record))
     for name, value in changes.items():
@@ -32,4 +32,5 @@ def replaced(record: T, **changes: Any) -> T:
 
 @cache
 def _values_of(kind: Any) -> Callable[[Any], tuple[Any, ...]]:
-    return attrgetter(*(one.name for one in fields(kind)))
+    names = [one.name for one in fields(kind)]
+    return attrgetter(*names) if len(names) > 1 else lambda record: (getattr(record, names[0]),)

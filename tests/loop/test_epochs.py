@@ -32,10 +32,9 @@ def test_a_fast_member_takes_the_steps_that_a_slow_one_lacks(signs):
 
 
 def test_the_sealed_model_is_the_mean_of_all_steps(loops):
-    plain = {"train": {"momentum": 0}, "gossip": {"catch_up_ratio": 0, "codec": "float32"}}
-    scripts = trio(options=plain)
+    scripts = trio()
     play(loops, *scripts)
-    assert scripts[0].result[:3] == pytest.approx([len(one.seen) / 3 for one in scripts], abs=0.2)
+    assert scripts[0].result[:3] == pytest.approx([len(one.seen) / 3 for one in scripts], rel=0.02)
 
 
 def test_tiny_fast_members_do_not_use_up_the_run_of_a_large_one(loops):
@@ -91,7 +90,8 @@ def test_a_long_validation_skips_epochs_but_never_the_last(loops):
     a = Script("a", wait_for=2)
     b = Script("b", wait_for=2, after_epoch=lambda swarm, epoch: sleep(10))
     play(loops, a, b)
-    assert have_one_result(a, b)
+    assert have_one_result(a, b, is_partial=True)
+    assert "b took no step from 20% to 100% of the run" in a.end["text"]
     assert b.epochs == [0, 4]
 
 
@@ -177,7 +177,8 @@ def test_a_partial_end_is_completed_when_all_start_again(loops):
     again(loops, first, second)
     assert have_one_result(*first[:2], is_partial=True)
     assert have_one_result(*second)
-    assert (second[0].end["run"], second[0].epochs) == (1, [4])
+    assert (second[0].end["run"], second[0].epochs) == (1, [2, 3, 4])
+    assert len(second[2].seen) > 40
 
 
 @pytest.mark.parametrize("options", [{"next_run": True}, {"resume": False}])

@@ -127,23 +127,6 @@ def test_the_seal_has_the_rows_of_each_loader_and_the_last_scores(loops):
 
 
 @pytest.mark.parametrize(
-    ("own", "settings", "is_added"),
-    [(0.9, {}, False), (0.9, {"momentum": 0.5}, True), (0, {}, True)],
-)
-def test_the_swarm_adds_no_momentum_to_an_optimizers_own(loops, own, settings, is_added):
-    def program():
-        model, optimizer, loader = parts(momentum=own)
-        with join(model, optimizer, train=settings) as swarm:
-            for epoch in swarm.epochs(1, loader):
-                steps(swarm, model, optimizer, epoch)
-            return loops.host("a").node.state.rule.names
-
-    (stages,) = loops.together(a=program)
-    assert ("momentum" in stages) == is_added
-    assert "correction" in stages
-
-
-@pytest.mark.parametrize(
     ("mistake", "sentence"),
     [
         ("plateau", "ReduceLROnPlateau cannot follow the swarm"),
@@ -208,17 +191,3 @@ def test_the_score_of_a_changed_model_stays_out_of_the_seal(loops, caplog):
 
     assert loops.together(a=program) == [[2]]
     assert "this evaluation is not of the run's result" in caplog.text
-
-
-def test_one_optimizer_with_momentum_among_two_keeps_the_swarms_off(loops):
-    def program():
-        model, _, loader = parts()
-        body = torch.optim.SGD(model[:3].parameters(), 0.01)
-        head = torch.optim.SGD(model[3].parameters(), 0.01, 0.9)
-        with join(model, [body, head]) as swarm:
-            swarm.epochs(1, loader)
-            stages = loops.host("a").node.state.rule.names
-            swarm.step()
-        return stages
-
-    assert "momentum" not in loops.together(a=program)[0]

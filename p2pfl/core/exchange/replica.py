@@ -226,6 +226,10 @@ class Replica:
         """Take the age of weights that the caller has changed itself."""
         self.age = age
 
+    def on_written(self) -> None:
+        """Take note that the caller has changed the weights itself."""
+        self._version += 1
+
     def merge(self, moved: Vector, lineage: int) -> Iterator[None]:
         """Add an aggregation rule's delta, (d,) float32, unless the weights have been replaced."""
         if lineage == self.lineage:

@@ -207,6 +207,13 @@ class PeerTable:
         heard = self._heard.get(peer)
         return heard is not None and bool(heard.capabilities & int(capability))
 
+    def can_call(self, peer: str, capability: Capability) -> bool:
+        """Whether a member has a capability, and takes connections from here."""
+        reachability = self.reachability
+        if peer in reachability.indirect or peer in reachability.cannot_be_called():
+            return False
+        return self.supports(peer, capability) and self.is_member(peer)
+
     def knows_claim(self, peer: str) -> bool:
         """Whether a member's count of samples has arrived, if it tells one."""
         heard = self._heard.get(peer)

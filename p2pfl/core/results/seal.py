@@ -65,6 +65,11 @@ EARLIER = "earlier"
 WEIGHTING = "weighting"
 """The fact that gives the `shares.Rule` in force at a site. A private site has no room for it, and
 always counts equally."""
+SHORT = "short"
+"""The fact that says how members have fallen short of their plans in a run by epochs."""
+STEPS, BYTES_SENT, LIMITED_BY = "steps", "bytes_sent", "limited_by"
+"""A site's facts in such a run: its steps, its plan and the progress at its last step, with spaces
+between them; what it has sent; and whether the "line" or the "processor" has limited it."""
 RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SIGNED_AT, SINCE, EARLIER)
 """The facts that describe the run, and not a site's settings. With the nine settings of a private
 site in a study they reach `ENTRIES_MAX`, above which a receipt is refused."""
@@ -275,8 +280,9 @@ class Seal:
     def gap(self) -> str:
         """Say why the model is not that of all the run's sites; empty if it is."""
         members, signers = self.candidate.members, self.signers
+        short = self._stated(SHORT)
         if lacking := [name for node, name in self.sites.items() if node not in signers]:
-            return f"{list_text(sorted(lacking))} did not sign it"
+            return f"{list_text(sorted(lacking))} did not sign it{short and f', and {short}'}"
         if len(signers) < members:
             return f"only {len(signers)} of {members} sites signed it"
         if len(self.trainers) < (members or len(self.sites)):
@@ -284,7 +290,7 @@ class Seal:
             return f"{list_text(sorted(idle))} signed it, but had not trained it"
         if names := self._stated(LACKING):
             return f"{names} did not take part in it"
-        return ""
+        return short
 
     @cached_property
     def shortfall(self) -> str:
@@ -294,6 +300,11 @@ class Seal:
         present = {site.node for site in self.candidate.sites}
         away = sorted(name for node, name in self.sites.items() if node not in present)
         return f"{list_text(away)} signed it earlier, but may have ended with another model"
+
+    @property
+    def short(self) -> str:
+        """See `SHORT`."""
+        return self._stated(SHORT)
 
     def _stated(self, fact: str) -> str:
         """Return the first value of a fact among the receipts for this very candidate."""

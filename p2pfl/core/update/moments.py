@@ -49,6 +49,14 @@ class SecondMoments(Protocol):
         """Move these moments halfway to a peer's; called between steps."""
         ...
 
+    def means(self) -> Vector:
+        """Return the means of each array's rows and columns; called between steps."""
+        ...
+
+    def mix_means(self, theirs: Vector, share: float) -> None:
+        """Move all moments by a share towards the products of a peer's `means`; likewise."""
+        ...
+
 
 def encode(moments: Vector) -> Bytes:
     """Round moments, (n,) float32, to one byte each; 0 stands for unknown."""
@@ -71,6 +79,9 @@ class SharedMoments:
         size: d, values of the model.
         publish: makes the moments readable by the event loop, where that takes a copy. The learner
             calls it with each update.
+
+    Attributes:
+        wants_means: the next `merge` is to prepare `take_means`.
     """
 
     def __init__(
@@ -81,6 +92,9 @@ class SharedMoments:
         self._limit_bytes = min(_INBOX_MODELS * size, _INBOX_BYTES_MAX)
         self._inbox = deque[tuple[int, Bytes]]()
         self._largest = 0
+        self.wants_means = False
+        self._own_means = b""
+        self._means = deque[tuple[bytes, float]]()
         # each counter is written by one thread only
         self._received_bytes = 0
         self._merged_bytes = 0
@@ -98,8 +112,22 @@ class SharedMoments:
             self._received_bytes += codes.size
             self._inbox.append((start, np.minimum(codes, min(self._largest + _CORRUPT_CODES, 255))))
 
+    def take_means(self) -> bytes:
+        """Return what a run by epochs sends in place of the moments, once; else nothing."""
+        means, self._own_means = self._own_means, b""
+        return means
+
+    def receive_means(self, means: bytes, share: float) -> None:
+        """Keep a peer's `take_means` for `merge`, which moves the moments by this share."""
+        self._means.append((means, share))
+
     def merge(self) -> None:
         """Average what has arrived into the optimizer; the learner calls this between steps."""
+        if self.wants_means:
+            self.wants_means, self._own_means = False, encode(self._moments.means()).tobytes()
+        while self._means:
+            means, share = self._means.popleft()
+            self._moments.mix_means(decode(np.frombuffer(means, np.uint8)), share)
         for _ in range(len(self._inbox)):
             start, codes = self._inbox.popleft()
             self._merged_bytes += codes.size

@@ -26,7 +26,6 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.halves import Estimate, Halves, lent
-from p2pfl.core.plan import Plan
 from p2pfl.core.update.base import Base, Delta
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.moments import SharedMoments
@@ -50,9 +49,7 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
     is_shared, limit = config.shares_schedule, config.limits.max_peers
 
     def beta_among(members: int) -> float:
-        # In a run by epochs a rate means what it does under DDP, and a GAN (a game) would circle.
-        has_own = learner.plan is not None and learner.plan.has_momentum
-        is_left_out = (has_own or learner.is_game) and not config.is_momentum_set
+        is_left_out = learner.is_game and not config.is_momentum_set  # a GAN would circle
         return 0.0 if is_left_out else config.momentum_among(members)
 
     return UpdateRule(
@@ -235,7 +232,6 @@ class LearnerTraits(Protocol):
     is_game: bool
     is_plain_sgd: bool
     samples: int
-    plan: Plan | None
     moments: SharedMoments | None
     schedule: SharedSchedule | None
 

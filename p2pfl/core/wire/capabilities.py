@@ -38,7 +38,9 @@ class Capability(IntFlag):
     HANDS_OVER = 1 << 1
     """May hold an exchange for its latest steps; announced if its learner can end a cycle early."""
     PLANS = 1 << 13
-    """Reads the map of the members' progress; announced by a node in a run by epochs."""
+    """Is in a run by epochs that mixes whole models; only release 0.9 announces it."""
+    UPDATES = 1 << 16
+    """Answers `ShareUpdates`; announced in a run by epochs, and by members without data."""
     MASSES = 1 << 2
     """Takes its share of a flow by the ratio of masses; announced as `train.weighting` says."""
     MASS_BY_ROWS = 1 << 7
@@ -58,6 +60,7 @@ _OF_SOME = (
     | Capability.ROBUST
     | Capability.SEALS
     | Capability.PLANS
+    | Capability.UPDATES
     | Capability.LOCKSTEP
 )
 ALL = sum(Capability) - _OF_SOME.value

@@ -18,6 +18,7 @@
     Sync(inventory, pieces)     ──►    Synced(the same)   spreads documents, across layouts
     CopyModel(digest, part)     ──►    Copied(part)       moves a model that is being sealed
     RoundSync(notes, part)      ──►    RoundSynced(same)  carries the rounds of a lockstep
+    ShareUpdates(message)      ──►    SharedUpdates      carries the updates of a run by epochs
 
 A `Packet` wraps one body with the sender's identity, its ack floor and piggybacked gossip. Fields
 are serialised in declaration order, and their annotations validate them (`fields.py`).
@@ -66,6 +67,8 @@ NOTES_MAX = 64
 WANTS_MAX = 32
 BLOB_PART_BYTES_MAX = 1 << 22
 """Of a lockstep: notes that a node holds, blobs that it asks for at once, bytes in one message."""
+UPDATES_BYTES_MAX = 1 << 25
+"""Of one message of a run by epochs."""
 BITMAP = packed(UNITS_MAX // 8)
 
 Count: TypeAlias = Annotated[int, count]
@@ -418,6 +421,25 @@ class RoundSynced:
 
 
 @frozen
+class ShareUpdates:
+    """Request to swap the news of a run by epochs; the payload is a packed `link.Message`.
+
+    Attributes:
+        most_bytes: about so many may the reply carry.
+    """
+
+    most_bytes: Annotated[int, count_to(22)]
+    payload: Encoded
+
+
+@frozen
+class SharedUpdates:
+    """Reply to `ShareUpdates`, with a message of the same kind."""
+
+    payload: Encoded
+
+
+@frozen
 class Flow:
     """Reply: the responder added `payload` to its weights, and the initiator must subtract it.
 
@@ -509,7 +531,15 @@ class Model:
 
 
 Request: TypeAlias = (
-    Exchange | QueryOutcome | Probe | Pull | Sync | SwapMoments | CopyModel | RoundSync
+    Exchange
+    | QueryOutcome
+    | Probe
+    | Pull
+    | Sync
+    | SwapMoments
+    | CopyModel
+    | RoundSync
+    | ShareUpdates
 )
 Reply: TypeAlias = (
     Flow
@@ -525,6 +555,7 @@ Reply: TypeAlias = (
     | Moments
     | Copied
     | RoundSynced
+    | SharedUpdates
 )
 Body: TypeAlias = Request | Reply
 

@@ -35,6 +35,7 @@ from p2pfl.core.wire.messages import (
     COPY_VALUES_MAX,
     SLICE_MAX,
     STATUS_BYTES_MAX,
+    UPDATES_BYTES_MAX,
     Body,
     CatchUp,
     Copied,
@@ -56,6 +57,8 @@ from p2pfl.core.wire.messages import (
     RoundSync,
     RoundSynced,
     Rumour,
+    SharedUpdates,
+    ShareUpdates,
     SignedDigest,
     SignedNote,
     SwapMoments,
@@ -93,6 +96,8 @@ _BODIES = {name: (kind, checks_of(kind)) for name, kind in _KINDS.items()}
 
 def _getter(names: Iterable[str]) -> Callable[[Any], tuple[Any, ...]]:
     """Return a function that reads these attributes as a tuple."""
+    if not (names := list(names)):
+        return lambda message: ()
     first, *more = names
     if more:
         return attrgetter(first, *more)
@@ -129,6 +134,8 @@ _WithPayload: TypeAlias = (
     | Copied
     | RoundSync
     | RoundSynced
+    | ShareUpdates
+    | SharedUpdates
 )
 _WITH_PAYLOAD = frozenset(get_args(_WithPayload))
 
@@ -319,11 +326,11 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
             expected = f"1 to {COPY_VALUES_MAX} float32"
             raise WireError(f"payload is {brief_repr(shape)}, expected {expected}")
         return Encoded("float32", size, np.empty(0, np.uint8))
-    if kind in ("roundsync", "roundsynced"):
+    if kind in ("roundsync", "roundsynced", "shareupdates", "sharedupdates"):
         size = count("size", shape[1])
-        if shape[0] != BYTES or not 0 < size <= BLOB_PART_BYTES_MAX:
-            expected = f"1 to {BLOB_PART_BYTES_MAX} {BYTES}"
-            raise WireError(f"payload is {brief_repr(shape)}, expected {expected}")
+        most = BLOB_PART_BYTES_MAX if kind.startswith("round") else UPDATES_BYTES_MAX
+        if shape[0] != BYTES or not 0 < size <= most:
+            raise WireError(f"payload is {brief_repr(shape)}, expected 1 to {most} {BYTES}")
         return Encoded(BYTES, size, np.empty(0, np.uint8))
     is_relative = (kind, shape[0]) in (("exchange", NEAR), ("flow", TERNARY))
     codec = shape[0] if is_relative else codec_name("codec", shape[0])

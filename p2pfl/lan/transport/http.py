@@ -36,7 +36,7 @@ from p2pfl.config import LimitsConfig
 from p2pfl.core.codecs import TERNARY, Bytes
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.wire import wire
-from p2pfl.core.wire.messages import Ack, Flow, Packet, Probe, Pull, unreachable_reply
+from p2pfl.core.wire.messages import Ack, Flow, Packet, Probe, Pull, ShareUpdates, unreachable_reply
 from p2pfl.errors import (
     ConfigError,
     PeerError,
@@ -437,7 +437,10 @@ class _Handlers:
                     request.content, request.transport, head, buffer, traffic, deadline
                 )
                 packet = head.with_payload(buffer)
-                if head.payload_bytes <= SMALL_BYTES or self._service.needs_whole_payload:
+                is_one_piece = head.payload_bytes <= SMALL_BYTES or isinstance(
+                    packet.body, ShareUpdates
+                )
+                if is_one_piece or self._service.needs_whole_payload:
                     await incoming.all()
                 if (waiting := held(self._service, packet)) is not None:
                     deadline.extend(0)

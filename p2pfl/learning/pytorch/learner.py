@@ -44,7 +44,7 @@ from p2pfl.learning.pytorch.evaluation import Evaluator
 from p2pfl.learning.pytorch.loss import Forward, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
-from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, has_momentum, training_bytes
+from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, training_bytes
 from p2pfl.learning.pytorch.second_moments import shared_moments
 from p2pfl.learning.pytorch.tensors import abbreviated
 from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
@@ -135,8 +135,6 @@ class TorchLearner(Learner):
             self._device.allocating(*_MOMENTS),
         ):
             self._optimizer = Optimizer(task, module, self._device.scaler, self._plan)
-        if self._plan is not None:
-            self._plan.has_momentum = has_momentum(self._optimizer.inner)
         self.optimizer_name = type(self._optimizer.inner).__name__.replace("PlainSGD", "SGD")
         self.training_bytes = training_bytes(self._optimizer.inner)
         self.moments = shared_moments(lambda: [self._optimizer.inner], self._weights)
@@ -418,7 +416,7 @@ def _plan_of(task: Task, train: Data) -> Plan | None:
         return None
     loader = Loader(train, tuple, "train_data()") if isinstance(train, tuple) else train
     if batches := loader.batches(task.batch_size):
-        return Plan(task.epochs, batches, has_momentum=True)
+        return Plan(task.epochs, batches)
     log.warning("the task's epochs = %d do not end this run: its data have no length", task.epochs)
     return None
 

@@ -161,13 +161,6 @@ def learning_rate(optimizer: Any) -> float:
     return max(1.0 if rate is None else float(rate) for rate in rates)
 
 
-def has_momentum(optimizer: Any) -> bool:
-    """False only for an optimizer that is known to have none, such as plain SGD."""
-    return not isinstance(optimizer, PlainSGD) and any(
-        "betas" in group or group.get("momentum", True) for group in optimizer.param_groups
-    )
-
-
 def unwrapped(optimizer: Any) -> Any:
     """The optimizer inside a wrapper of Accelerate or Lightning."""
     return getattr(optimizer, "optimizer", optimizer)

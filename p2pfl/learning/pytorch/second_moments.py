@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from functools import cache
-from itertools import accumulate
+from functools import cache, cached_property
+from itertools import accumulate, chain, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -88,6 +88,38 @@ class AdamMoments:
             mean = mean.maximum(least).to(second.dtype)
             is_whole = mean.is_cpu and mean.sum().isfinite()  # far faster than the masks
             second.copy_(mean if is_whole else mean.where(mean.isfinite(), second))
+
+    def means(self) -> Vector:
+        """Return the bias-corrected means of rows and columns, as Adafactor keeps them."""
+        out = np.full(self._places[-1][-1].stop, np.nan, np.float32)
+        for second, bias_correction, places in self._matrices():
+            for axis, place in zip((1, 0), places, strict=True):
+                mean = second.mean(axis, dtype=torch.float32).cpu().numpy()
+                out[place] = mean / bias_correction
+        return out
+
+    def mix_means(self, theirs: Vector, share: float) -> None:
+        """Leave out the arrays of which the peer knows nothing."""
+        for second, bias_correction, (rows, columns) in self._matrices():
+            if theirs.size == self._places[-1][-1].stop and np.isfinite(theirs[rows]).all():
+                factors = theirs[rows] * (bias_correction / theirs[rows].mean()), theirs[columns]
+                own = (torch.from_numpy(np.nan_to_num(one)).to(second) for one in factors)
+                second.addr_(*own, beta=1 - share, alpha=share)
+
+    @cached_property
+    def _places(self) -> list[tuple[slice, slice]]:
+        """Of each parameter's rows and columns among the `means`."""
+        rows = [len(one) if one.ndim and one.numel() else 1 for one in self._parameters]
+        sizes = ((n, one.numel() // n) for n, one in zip(rows, self._parameters, strict=True))
+        spans = [slice(*ends) for ends in pairwise(accumulate(chain(*sizes), initial=0))]
+        return list(zip(spans[::2], spans[1::2], strict=True))
+
+    def _matrices(self) -> Iterator[tuple[Tensor, float, tuple[slice, slice]]]:
+        for piece in self._pieces(slice(0, self._ends[-1])):
+            if piece.second.numel():
+                rows, columns = self._places[bisect_right(self._ends, piece.at.start)]
+                matrix = piece.second.view(rows.stop - rows.start, -1)
+                yield matrix, piece.bias_correction, (rows, columns)
 
     def _pieces(self, at: slice, *, only_cpu: bool = False) -> Iterator[_Piece]:
         owners = {

@@ -266,6 +266,20 @@ class ModuleWeights:
             views.append(as_array(tensor.sqrt() if entry.name.endswith(SQRT) else tensor).ravel())
         return views
 
+    @contextmanager
+    def viewing(self) -> Iterator[list[Vector]]:
+        """Give the shared parameters as flat views to write into; only if `is_flat`."""
+        with unmerged(self._adapters):
+            yield [one.detach().numpy().reshape(-1) for one in self.parameters()]
+
+    @property
+    def is_flat(self) -> bool:
+        """Whether the shared parameters are viewable, and lie in the layout's order."""
+        return all(
+            one.is_cpu and one.dtype == torch.float32 and one.is_contiguous()
+            for one in self.parameters()
+        )
+
     def parameters(self) -> list[Tensor]:
         """The shared parameters, in the layout's order."""
         return [self[name] for name in self._trained]

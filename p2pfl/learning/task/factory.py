@@ -138,17 +138,17 @@ class Prepared(LoadedTask):
                 from p2pfl.learning.sklearn_learner import SklearnLearner
 
                 learner = SklearnLearner(self, train, seed, model)
-                learner.plan = self._plan(train, has_momentum=True)
+                learner.plan = self._plan(train)
             else:
                 learner = NumpyLearner(self, train, seed, mechanism)
-                learner.plan = self._plan(train, has_momentum=False)
+                learner.plan = self._plan(train)
         if task.path is None:
             return learner
         return cast(Learner, UserLearner(learner, task.path, self.swarm_seed, seed))
 
-    def _plan(self, train: Data, *, has_momentum: bool) -> Plan | None:
+    def _plan(self, train: Data) -> Plan | None:
         batches = math.ceil(count(train) / self.task.batch_size)
-        return Plan(self.task.epochs, batches, has_momentum) if self.task.epochs else None
+        return Plan(self.task.epochs, batches) if self.task.epochs else None
 
     def _check_private(self, model: Any) -> None:
         task = self.task
@@ -182,7 +182,7 @@ class Prepared(LoadedTask):
         learner = cast(Learner, UserLearner(inner, task.path, self.swarm_seed, seed))
         learner.layout = Layout(inner.layout.entries, {**self.facts, **inner.layout.facts})
         learner.samples = count(train)
-        learner.plan = self._plan(train, has_momentum=not learner.is_plain_sgd)
+        learner.plan = self._plan(train)
         return learner
 
 

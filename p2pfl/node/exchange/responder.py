@@ -182,6 +182,8 @@ class Responder:
                 self.uploads.on_other_layout(packet)
                 return replace(other, description=self.incompatible.description)
             return other
+        if outdated := self.incompatible.refuse_outdated(packet):
+            return outdated
         earlier = self.state.refuse(sender, packet.incarnation, packet.floor)
         if earlier is not None:
             return earlier

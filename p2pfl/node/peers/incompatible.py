@@ -17,6 +17,7 @@ from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.parameters import Layout
 from p2pfl.core.wire import VERSION
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.core.wire.messages import Packet, Reason, Refused, mismatch
 from p2pfl.node.recorder import Recorder
@@ -77,6 +78,8 @@ class Incompatible:
         copy: the warning about another process with this node's id; empty if there is none.
         undescribed: addresses of peers with another model, which are yet to be asked for it.
         expects_other_layouts: the nodes are agreeing on a model, so another one is no mistake.
+        is_in_run_by_epochs: this node is a member or a host of one.
+        outdated: names by id, of the peers that are in such a run of release 0.9.
     """
 
     me: str
@@ -94,6 +97,8 @@ class Incompatible:
     copy: str = ""
     undescribed: dict[str, None] = field(default_factory=dict)
     expects_other_layouts: bool = False
+    is_in_run_by_epochs: bool = False
+    outdated: dict[str, str] = field(default_factory=dict)
 
     @cached_property
     def description(self) -> bytes:
@@ -145,6 +150,19 @@ class Incompatible:
         self.alone.reported.add(other.reason)
         log.warning("%s does not mix with us: %s; %s", named(name, address), text, fix)
         self.recorder.notice("incompatible", text, address)
+
+    def refuse_outdated(self, packet: Packet) -> Refused | None:
+        """Refuse a member of a run by epochs of 0.9, which would end ours with its own model."""
+        if not (self.is_in_run_by_epochs and packet.capabilities & Capability.PLANS.value):
+            self.outdated.pop(packet.sender, None)
+            return None
+        if packet.sender not in self.outdated:
+            put_bounded(self.outdated, packet.sender, printable(packet.name), self.limit)
+            log.warning(
+                "%s runs p2pfl 0.9, and so cannot take part in this run by epochs; upgrade it",
+                named(packet.name, packet.address),
+            )
+        return Refused(Reason.VERSION, "its run by epochs needs p2pfl 0.10 or later")
 
     def unmark(self, addresses: Iterable[str]) -> None:
         """Remove these addresses from the list."""

@@ -28,6 +28,7 @@ from p2pfl.core.parameters.parts import size_of
 from p2pfl.core.update.rest import Rest
 from p2pfl.core.wire.capabilities import ALL, Capability
 from p2pfl.core.wire.messages import (
+    UPDATES_BYTES_MAX,
     Ack,
     Body,
     Busy,
@@ -49,6 +50,8 @@ from p2pfl.core.wire.messages import (
     Refused,
     RoundSync,
     RoundSynced,
+    SharedUpdates,
+    ShareUpdates,
     SwapMoments,
     Sync,
     Synced,
@@ -92,6 +95,7 @@ _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
     SwapMoments: (Moments, Busy, Refused),
     CopyModel: (Copied, Busy, Refused),
     RoundSync: (RoundSynced, Busy, Refused),
+    ShareUpdates: (SharedUpdates, Busy, Refused),
 }
 """Valid reply types per request type, in any mode; any other reply is the peer's fault."""
 
@@ -404,7 +408,8 @@ class Rpc:
 
         def allocate(nbytes: int) -> Bytes:
             """Allocate the reply's buffer, unless it is larger than our model in any codec."""
-            largest = largest_nbytes(self.layout.size)
+            is_message = isinstance(packet.body, ShareUpdates)
+            largest = UPDATES_BYTES_MAX if is_message else largest_nbytes(self.layout.size)
             if nbytes > largest:
                 raise WireError(f"answer has {nbytes} bytes of weights, expected at most {largest}")
             return (room or self.state.snapshots.buffers.take)(nbytes)
@@ -482,6 +487,8 @@ class Rpc:
             # the peer refused the recipient before it checked the swarm
             self.incompatible.mark(address, difference, reply.swarm)
             return RpcResult(reply, Outcome.REFUSED, seconds)
+        if self.incompatible.refuse_outdated(reply):
+            return RpcResult(reply, Outcome.REFUSED, seconds)
         if refusal is Reason.UNREACHABLE:
             # the relay reports that the target did not reply
             return RpcResult(reply, Outcome.UNREACHABLE, seconds)
@@ -511,7 +518,7 @@ class Rpc:
         """Return the fault if the reply has the wrong type or payload size."""
         if not isinstance(reply, _VALID_REPLIES[type(request)]):
             return Reason.MALFORMED
-        if (payload := payload_of(reply)) is None:
+        if (payload := payload_of(reply)) is None or isinstance(reply, SharedUpdates):
             return None
         if isinstance(request, SwapMoments) and isinstance(reply, Moments):
             is_same = reply.start == request.start and payload.size == request.payload.size

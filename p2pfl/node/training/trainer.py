@@ -37,7 +37,7 @@ from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.stage import SwarmView
 from p2pfl.errors import LearnerError
 from p2pfl.node.exchange.calls import Calls
-from p2pfl.node.hooks import Keeping
+from p2pfl.node.hooks import Keeping, TaskByEpochs
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.between_cycles import BetweenCycles
@@ -65,8 +65,8 @@ class Trainer:
         neighbours: returns the peers with which the node exchanges.
         after_cycle: starts exchanges; it gets the peers that are mixing with the node already.
         queued_s: returns how long the calling thread has waited for a processor so far.
-        before_update: called with the steps of each update, before that is added.
-        steps_left: returns the most steps that the next cycle of a task with a plan may take.
+        before_update: called before each update is added.
+        by_epochs: takes a task's updates in place of the node's model, if it has a plan.
         is_halted: returns whether the node is to mix without training, as at the end of a run.
         before_pause: awaited before training pauses, to write a checkpoint.
         progress: where cycles and evaluations are recorded.
@@ -90,11 +90,11 @@ class Trainer:
     calls: Calls
     after_cycle: Callable[[frozenset[str]], None]
     queued_s: Clock
-    before_update: Callable[[int], None]
+    before_update: Callable[[], None]
     is_halted: Callable[[], bool]
     before_pause: Callable[[], Awaitable[None]]
     progress: Progress
-    steps_left: Callable[[], int] | None = None
+    by_epochs: TaskByEpochs | None = None
     keeper: Keeping | None = None
     spending: Spending | None = None
     scratch: Scratch = in_memory
@@ -167,11 +167,12 @@ class Trainer:
     async def _cycle(self) -> None:
         """Take a cycle's steps and start its exchanges, unless a step fails."""
         steps = self.pace.begin_cycle(self.clock(), was_called=bool(self._callers))
-        if self.steps_left is not None:
-            steps = min(steps, self.steps_left())
         self.calls.begin_cycle()
         try:
-            await self._train(1 if self.spending else steps)
+            if self.by_epochs is None:
+                await self._train(1 if self.spending else steps)
+            else:
+                await self._train_by_epochs(self.by_epochs, steps)
         except LearnerError as error:
             self._callers = self.calls.end_cycle()
             await self._rollback.recover(error)
@@ -196,7 +197,24 @@ class Trainer:
         self.pace.end_cycle(update.steps, seconds, queued_s)
         if self._aggregator is not None:
             await self._aggregator.aggregate()
-        state.on_cycle(now - self.progress.last_cycle_at, update.learning_rate, now)
+        self._record(update, seconds, now)
+
+    async def _train_by_epochs(self, task: TaskByEpochs, steps: int) -> None:
+        """The same, for weights that the run keeps; the others' updates reach them in between."""
+        weights, began = task.before_steps(), self.clock()
+        if self.learner.cues is not None:
+            self.learner.cues.follow = lambda at: np.zeros_like(weights[at])
+        steps = min(steps, task.steps_left())
+        update, queued_s = await self.executor(self._step, self.learner, weights, steps, None)
+        now = self.clock()
+        self.state.rule.on_update(update.steps, update.learning_rate)
+        with self.pace.work:
+            task.after_steps(update)
+        self.pace.end_cycle(update.steps, now - began, queued_s)
+        self._record(update, now - began, now)
+
+    def _record(self, update: Update, seconds: float, now: float) -> None:
+        self.state.on_cycle(now - self.progress.last_cycle_at, update.learning_rate, now)
         self.progress.cycles_of_run += 1
         loss = math.nan if self.spending else update.loss
         self.rest.on_cycle(loss, self.progress.accuracy, now)
@@ -237,7 +255,7 @@ class Trainer:
         rule.on_update(update.steps, update.learning_rate, update.pushed)
         swarm = SwarmView(self.peers.trainers(), self.masses.are_in_force)
         delta = rule.scale(update.movement or update.delta, swarm)
-        self.before_update(update.steps)
+        self.before_update()
         if self.keeper is not None:
             await self.keeper.before_update()
         learning_rate = rule.factors.rate * update.learning_rate

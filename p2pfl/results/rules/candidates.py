@@ -9,6 +9,7 @@ from p2pfl.core.generations import age_of, steps_of
 from p2pfl.core.results.seal import (
     FORMER,
     LACKING,
+    SHORT,
     SINCE,
     SITES_MAX,
     TRAINED,
@@ -44,6 +45,7 @@ class Candidates:
         today: float,
         drops_missing: bool,
         best: Seal | None,
+        short: str = "",
     ) -> Candidate:
         """Return the candidate for weights that were just frozen, with their trainers by id."""
         ledger, attendance = self._ledger, self._attendance
@@ -69,7 +71,7 @@ class Candidates:
             and _company(best.candidate) == _company(candidate)
         ):
             candidate = replace(candidate, era=best.candidate.era)
-        return self._with_trainers(candidate, trainers, best)
+        return self._with_trainers(candidate, trainers, best, short)
 
     def final(
         self, base: Seal, signers: tuple[Site, ...], ending: str, *, today: float, is_sure: bool
@@ -91,7 +93,7 @@ class Candidates:
             ending=ending,
             at=today,
         )
-        candidate = self._with_trainers(candidate, base.trainers, base)
+        candidate = self._with_trainers(candidate, base.trainers, base, base.short)
         if not self._is_only_end(base, signers, is_sure=is_sure):
             self._facts += (Fact(UNCONFIRMED, "yes"),)
         return candidate
@@ -122,7 +124,7 @@ class Candidates:
         return *_lacking(lacking), *dates
 
     def _with_trainers(
-        self, candidate: Candidate, trainers: Mapping[str, str], before: Seal | None
+        self, candidate: Candidate, trainers: Mapping[str, str], before: Seal | None, short: str
     ) -> Candidate:
         """Name the trainers that are no sites of the run too, and note which is which."""
         gone = {node: name for node, name in trainers.items() if node not in candidate.named}
@@ -133,6 +135,8 @@ class Candidates:
         unable = {one.node for one in unsigned if one.why is Why.UNABLE}
         excused = gone.keys() | (unable & self._attendance.roster.missing.keys())
         self._facts = (candidate.marks(TRAINED, trainers),)
+        if short:
+            self._facts += (Fact(SHORT, short[:200]),)
         if excused:
             self._facts += (candidate.marks(FORMER, excused),)
         sites = {name for node, name in candidate.named.items() if node not in gone}

@@ -75,6 +75,7 @@ class Proposer:
             today=situation.today,
             drops_missing=sealing.phase is Phase.ENDING and sealing.misses_only_visitors(),
             best=sealing.seals.best,
+            short=situation.planned.shortfall if situation.planned else "",
         )
 
     def next_draft(self, draft: Candidate, model: bytes) -> Candidate:
@@ -96,7 +97,8 @@ class Proposer:
         """Return what this site's receipt for a candidate says of this run and of earlier ones."""
         sealing, today = self._sealing, self._sealing.situation.today
         of_run = self._candidates.facts_for(candidate, sealing.seals.current, today)
-        return *of_run, *ancestry_facts(candidate, sealing.ledger.own.result)
+        of_plan = planned.facts if (planned := sealing.situation.planned) else ()
+        return *of_run, *of_plan, *ancestry_facts(candidate, sealing.ledger.own.result)
 
     def _own_open_proposal(self) -> Proposal | None:
         """This node's proposal, as long as it can still be sealed."""

@@ -18,7 +18,7 @@ from typing import Any
 
 from p2pfl.core.generations import generation_of
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.results.seal import SITES_MAX, Candidate, Seal, Site
+from p2pfl.core.results.seal import SITES_MAX, Candidate, Fact, Seal, Site
 from p2pfl.results.rules.attendance import RunAttendance
 from p2pfl.results.rules.ends import Ends
 from p2pfl.results.rules.known_seals import KnownSeals
@@ -43,13 +43,21 @@ class Planned:
 
     Attributes:
         sites: names by id of all that have a plan.
-        present: the ids of those that are here.
+        unfinished: those of them that are here, and whose last updates this node lacks.
         restarted: those whose statements are from an earlier start, and so ask for nothing.
+        trainers: names by id of those whose steps are in the common model.
+        model: the digest of that model, once nobody is `unfinished`.
+        shortfall: see `seal.SHORT`.
+        facts: for this node's receipt.
     """
 
     sites: Mapping[str, str]
-    present: frozenset[str]
+    unfinished: Mapping[str, str]
     restarted: frozenset[str]
+    trainers: Mapping[str, str]
+    model: bytes
+    shortfall: str
+    facts: tuple[Fact, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,12 +326,8 @@ class Sealing:
         return self._unanswered() if is_late else {}
 
     def unfinished(self) -> dict[str, str]:
-        """Names by id, of the sites with a plan whose last steps have not been mixed in yet."""
-        if (planned := self.situation.planned) is None:
-            return {}
-        finished = {node for node, one in self._of_run().items() if one.is_finished}
-        late = planned.present - finished - self.attendance.silent
-        return {node: planned.sites[node] for node in sorted(late)}
+        """See `Planned`."""
+        return dict(planned.unfinished) if (planned := self.situation.planned) else {}
 
     def _unanswered(self) -> dict[str, str]:
         """Names by id, of those on whom the next seal waits."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfl.core.results.seal import Seal
-from p2pfl.support.units import list_text
+from p2pfl.support.units import list_text, size_text
 
 SPENT = (
     "these data have spent their privacy budget; a next run needs a larger epsilon, or only new "
@@ -15,6 +15,12 @@ def model_of(seal: Seal) -> str:
     """Name a sealed model by its id and by those who trained it."""
     names = list_text(sorted(set(seal.trainers.values())))
     return f"model {seal.model_id} of {names}" if names else f"the untrained model {seal.model_id}"
+
+
+def limit_text(limited_by: str, bytes_sent: int) -> str:
+    """Say of a member of a run by epochs what it has sent, and what has limited it."""
+    why = "the line limited its updates" if limited_by == "line" else "the processor set its pace"
+    return f"sent {size_text(bytes_sent)}, and {why}"
 
 
 def ending(final: Seal) -> str:

@@ -1,0 +1,77 @@
+"""A program's model, as a run by epochs reads and changes it between two steps.
+
+Parameters of float32 in the CPU's memory are changed in place. Any other model goes through a copy
+in float32, and what its type rounds away is kept. Otherwise a small update would be lost in it, and
+the member would then send that update's negative.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+
+from p2pfl.core.parameters import Vector
+from p2pfl.loop.arrays import ArrayWeights
+from p2pfl.loop.learner import LoopLearner
+from p2pfl.updates.rules.author import Pieces
+
+_NOTHING = np.empty(0, np.float32)
+
+
+class LentWeights:
+    """The `sharing.Weights` of a loop.
+
+    Args:
+        common: the model that the program holds, but for its rounding.
+    """
+
+    def __init__(self, learner: LoopLearner, common: Vector) -> None:
+        self._learner = learner
+        self._weights = learner.weights
+        self._rounded_away: Vector | None = None
+        if not self.is_direct:
+            self._keep_rest(common, self._weights.read())
+
+    @property
+    def is_direct(self) -> bool:
+        """See `Weights`."""
+        return not isinstance(self._weights, ArrayWeights) and self._weights.is_flat
+
+    @contextmanager
+    def lend(self, *, with_statistics: bool) -> Iterator[tuple[Pieces, Vector]]:
+        """See `Weights`."""
+        weights = self._weights
+        is_in_place = self.is_direct and not with_statistics and self._rounded_away is None
+        if is_in_place and not isinstance(weights, ArrayWeights):
+            with weights.viewing() as views:
+                yield Pieces(views), _NOTHING
+            return
+        z, trained = self.read(), weights.layout.trained_size
+        yield Pieces([z[:trained]]), z[trained:]
+        self.load(z)
+
+    def read(self) -> Vector:
+        """See `Weights`."""
+        z = self._weights.read()
+        if self._rounded_away is not None:
+            z += self._rounded_away
+        return z
+
+    def load(self, weights: Vector) -> None:
+        """See `Weights`."""
+        if self._weights.is_exact:
+            self._weights.write(weights)
+            self._rounded_away = None
+        else:
+            self._keep_rest(weights, self._weights.load(weights))
+
+    def _keep_rest(self, meant: Vector, held: Vector) -> None:
+        rest = np.subtract(meant, held, out=held)
+        self._rounded_away = rest if not self._weights.is_exact and rest.any() else None
+
+    def merge_moments(self) -> None:
+        """See `Weights`."""
+        if self._learner.moments is not None:
+            self._learner.moments.merge()

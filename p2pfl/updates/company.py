@@ -1,0 +1,194 @@
+"""Who of a run's members is here, and for whom the others have to wait."""
+
+from __future__ import annotations
+
+import logging
+import math
+
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.node.components import Components
+from p2pfl.results.rules.sealing import Sealing
+from p2pfl.results.rules.statement import STATEMENT
+from p2pfl.support.text import printable
+from p2pfl.support.units import count_text, duration_text, list_text
+from p2pfl.updates.member import Member
+from p2pfl.updates.rules.progress import DONE, Work
+from p2pfl.updates.rules.seats import Seat
+from p2pfl.updates.rules.shortfall import shortfall
+from p2pfl.updates.start import next_run_option
+
+log = logging.getLogger(__name__)
+
+_IN_SIGHT = 0.3
+"""From this progress on, a member that would fall short if it went on like that is named."""
+
+
+class Company:
+    """Call `observe` regularly.
+
+    Args:
+        completes: the node was started to complete a run that has ended.
+
+    Attributes:
+        members: names by id of all that have a plan in this run, this node included.
+        present: the ids of those that are here.
+        has_begun: the members have met, and have the same model.
+        waiting: says why no step may be taken now; else empty.
+        given_up: says why the run must end, since a wait has reached its limit; else empty.
+    """
+
+    def __init__(
+        self, node: Components, member: Member, sealing: Sealing, *, completes: bool
+    ) -> None:
+        self.members = {node.id: member.seat.name}
+        self.present = frozenset(self.members)
+        self.has_begun = False
+        self.waiting = "starting"
+        self.given_up = ""
+        self._node = node
+        self._member = member
+        self._sealing = sealing
+        self._completes = completes
+        self._is_resumed = member.progress.own.batches > 0
+        self._awaited: object = None
+        self._awaited_since = math.inf
+        self._told: set[str] = set()
+
+    def observe(self) -> None:
+        """Follow the roster and the membership."""
+        member, progress = self._member, self._member.progress
+        seats = [one.seat for one in progress.work.values()]
+        self.members = {seat.node: seat.name for seat in seats}
+        here = [seat for seat in seats if self._is_present(seat)]
+        self.present = frozenset(seat.node for seat in here)
+        member.present = frozenset(seat.key for seat in here)
+        if not self._is_resumed:
+            self._replace_namesake(seats)
+        if not self.has_begun:
+            joined = [one for one in progress.others.values() if self._has_joined(one)]
+            self.has_begun = len(joined) + 1 >= self._sealing.members
+        self._follow_waits()
+        self._tell_of_old_hosts()
+
+    def unplanned(self) -> set[str]:
+        """Return the ids of the trainers that have no seat in this run, nor in another."""
+        node, ledger = self._node, self._sealing.ledger
+        return {
+            peer
+            for peer in node.peers.trainers().keys() - self.members.keys()
+            if not node.peers.supports(peer, Capability.UPDATES)
+            if ledger.is_member(peer) and not ledger.is_of_other_run(peer)
+        }
+
+    def restarted(self) -> frozenset[str]:
+        """Return the ids of the members that were started again since their statement here."""
+        node = self._node
+        return frozenset(
+            author
+            for author, document in node.documents.store.named(STATEMENT).items()
+            if author != node.id and document.incarnation < node.peers.incarnation_of(author)
+        )
+
+    def _is_present(self, seat: Seat) -> bool:
+        node, ledger, gossip = self._node, self._sealing.ledger, self._member.gossip
+        if seat.node == node.id:
+            return True
+        link = gossip.links.get(seat.node)
+        if link is not None and link.said.run not in (0, gossip.run):
+            return False
+        is_current = node.peers.incarnation_of(seat.node) <= seat.incarnation
+        return is_current and ledger.is_member(seat.node) and not ledger.is_of_other_run(seat.node)
+
+    def _has_joined(self, work: Work) -> bool:
+        return work.batches > 0 or (work.has_joined and work.seat.node in self.present)
+
+    def _replace_namesake(self, seats: list[Seat]) -> None:
+        """A site that has lost its state directory comes back under its name."""
+        peers, own = self._node.peers, self._member.seat
+        for seat in seats:
+            is_stranger = not (seat.node in self.present or peers.was_heard(seat.node))
+            if is_stranger and seat.name == own.name and seat.node in peers.acquaintances():
+                self._member.gossip.roster.merge([seat._replace(successor=own.key)])
+                self._member.wake()
+
+    # --- waiting ---------------------------------------------------------------------------------
+
+    def _follow_waits(self) -> None:
+        """Each wait is for some members to take a step, and so ends `wait_s` after their last."""
+        now, wait_s = self._node.clock(), self._sealing.terms.wait_s
+        awaited, self.waiting = self._wait(f"{wait_s / 60:g} min at most")
+        if not awaited or self._awaited != (found := [(one.seat, one.batches) for one in awaited]):
+            self._awaited, self._awaited_since = awaited and found, now
+        elif now - self._awaited_since >= wait_s:
+            is_away = all(one.seat.node not in self.present for one in awaited)
+            what = "stayed away" if is_away else "took no step"
+            self.given_up = f"{_names(awaited)} {what} for {duration_text(wait_s)}"
+
+    def _wait(self, at_most: str) -> tuple[list[Work], str]:
+        """Return the members that are waited for, and why no step may be taken meanwhile."""
+        progress, gossip = self._member.progress, self._member.gossip
+        away = [one for one in progress.others.values() if one.seat.node not in self.present]
+        if gossip.is_catching_up:
+            share = f", {gossip.download.share:.0%} so far" if gossip.download else ""
+            return [], f"fetching the model of {self._node.peers.peer(gossip.source).name}{share}"
+        if not self.has_begun:
+            return [], self._gathering()
+        self._completes &= bool(away)
+        if self._completes:
+            return away, (
+                f"waiting for {_names(away)} to complete run {gossip.run}, {at_most}; "
+                f"{next_run_option(self._node)} begins a new run instead"
+            )
+        if progress.value() == DONE:
+            return [], ""
+        # or a small site could go through its plan a hundred times
+        why = f"{at_most}, since most of the data are there"
+        if not progress.has_half(self._member.present):
+            return away, f"paused until {_names(away)} is back, {why}"
+        if stalled := [progress.others[key] for key in sorted(progress.stalled())]:
+            return stalled, f"paused until {_names(stalled)} trains again, {why}"
+        slowest = progress.held_back_by
+        return [one for one in progress.others.values() if one.seat == slowest], ""
+
+    def _gathering(self) -> str:
+        if (short := self._sealing.members - len(self.present)) <= 0:
+            others = self._member.progress.others.values()
+            late = [one for one in others if not self._has_joined(one)]
+            return f"waiting for {_names(late)} to fetch the first model"
+        here = list_text(sorted(self.members[one] for one in self.present))
+        text = f"waiting for {count_text(short, 'more member')}; here: {here}"
+        if outdated := self._node.incompatible.outdated.values():
+            text += f". {list_text(sorted(outdated))} cannot take part with p2pfl 0.9"
+        return text
+
+    # --- warnings --------------------------------------------------------------------------------
+
+    def warn_of_shortfalls(self) -> None:
+        """Name the members that fall short so far, while the run can still make up for it."""
+        progress = self._member.progress
+        if not _IN_SIGHT <= (value := progress.value()) / DONE < 1 or self.waiting:
+            return
+        for key, work in progress.work.items():
+            is_asked = any(one.seat.at_least for one in progress.work.values())
+            if key not in self._told and not is_asked and (text := shortfall(work, value)):
+                self._told.add(key)
+                cure = "swarm.epochs(at_least=0.5)" if self._node.learner.is_loop else ""
+                log.warning(
+                    "%s, so the model may forget what only it knows, and the run end partial%s",
+                    printable(text),
+                    cure and f"; with {cure}, the schedule waits for such a member",
+                )
+
+    def _tell_of_old_hosts(self) -> None:
+        peers = self._node.peers
+        for host in {one.via for one in peers.reachability.indirect.values()} - self._told:
+            if not (peers.supports(host, Capability.UPDATES) or peers.has_data(host)):
+                self._told.add(host)
+                log.warning(
+                    "the updates of a run by epochs do not pass the host %s: upgrade p2pfl there",
+                    printable(peers.peer(host).name),
+                )
+
+
+def _names(members: list[Work]) -> str:
+    return list_text(sorted(one.seat.name for one in members))

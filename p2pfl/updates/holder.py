@@ -1,0 +1,189 @@
+"""Holds the common model in a node: adds the updates that arrive, and gives and takes snapshots.
+
+It is the only writer of the model's weights. While they are being copied, updates wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import weakref
+from collections.abc import Callable
+
+import numpy as np
+
+from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.core.wire.messages import ShareUpdates
+from p2pfl.errors import WireError
+from p2pfl.node.components import Components
+from p2pfl.node.exchange.responder import Handlers
+from p2pfl.node.work import Signal, Spawn, drive
+from p2pfl.updates.links import RETRY_S, Links
+from p2pfl.updates.rules.gossip import Gossip
+from p2pfl.updates.rules.link import Message
+from p2pfl.updates.rules.replica import Replica
+from p2pfl.updates.rules.seats import Roster
+from p2pfl.updates.rules.snapshot import Download, Snapshot
+from p2pfl.updates.rules.update import Change
+
+log = logging.getLogger(__name__)
+
+_BUSY_S = 0.005
+_VALUES_PER_TURN = 1 << 18
+
+
+class Holder:
+    """What a member and a host have in common.
+
+    Attributes:
+        gossip: the decisions.
+        on_change: is called when the model, the roster or a download has changed.
+    """
+
+    def __init__(self, node: Components, replica: Replica, roster: Roster, spawn: Spawn) -> None:
+        self.gossip = Gossip(
+            node.id,
+            node.incarnation,
+            replica,
+            roster,
+            self._room,
+            needs_company=not node.learner.has_data,
+        )
+        self.links = Links(node, self.gossip, spawn, self._after_message, self._before_message)
+        self.handlers: Handlers = {ShareUpdates: self.links}
+        self.on_change: Callable[[], None] = lambda: None
+        self._node = node
+        self._woken = Signal()
+        self._has_work = False
+        self._readers = 0
+        self._frozen: Callable[[], Snapshot | None] = lambda: None
+        self._compared: Download | None = None
+        self._spawn = spawn
+        self._is_wrapping = False
+
+    def _room(self) -> Vector:
+        return self._node.scratch(4 * self._node.layout.size).view(np.float32)
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        gossip, clock, tick_due, seen = self.gossip, self._node.clock, -math.inf, None
+        while True:
+            self._has_work = False
+            if clock() >= tick_due:
+                tick_due = clock() + RETRY_S / 5
+                self.links.tick()
+                gossip.is_throttled = self._node.throttle.holds_updates_back()
+                gossip.choose_source(clock())
+            is_written = self._write()
+            self._move_snapshots()
+            pause_s = self._follow()
+            self.links.announce()
+            if is_written or seen != (seen := (gossip.roster.seats, gossip.is_catching_up)):
+                self.on_change()
+            if is_written and self._can_write:
+                await asyncio.sleep(0)
+            elif not self._has_work:
+                await self._woken.wait(_BUSY_S if self._can_write else pause_s)
+
+    def wake(self) -> None:
+        """Have `run` look at everything now."""
+        self._has_work = True
+        self._woken.notify()
+
+    def _before_message(self, sender: str, message: Message) -> None:
+        """A member has nothing to prepare."""
+
+    def _after_message(self, message: Message) -> None:
+        self.wake()
+
+    def _follow(self) -> float:
+        """Do a member's or a host's own part; return how long that may rest."""
+        return RETRY_S
+
+    # --- writing ---------------------------------------------------------------------------------
+
+    @property
+    def _can_write(self) -> bool:
+        download = self.gossip.download
+        return not self._readers and bool(
+            self.gossip.replica.waiting or (download and download.is_whole)
+        )
+
+    def _write(self) -> bool:
+        """Change the weights, for one turn of the event loop; False if nothing was done."""
+        if not self._can_write:
+            return False
+        gossip, values = self.gossip, 0
+        if gossip.download is not None and gossip.download.is_whole:
+            self._take_download(gossip.download)
+        while gossip.replica.waiting and values < _VALUES_PER_TURN:
+            change = gossip.replica.add_next()
+            values += change.move.at.size
+            self._on_added(change)
+        return True
+
+    def _take_download(self, download: Download) -> None:
+        own, theirs = self.gossip.replica.weights, download.snapshot.weights
+        distance = math.sqrt(sum(squared(own[at] - theirs[at]) for at in chunks(own.size)))
+        self._compared = None
+        try:
+            self.gossip.finish_download(self._node.clock())
+        except WireError as error:
+            self._node.recorder.counters.count_peer_fault(download.source, str(error))
+            return
+        log.info("took the common model of %s", self._node.peers.peer(download.source).name)
+        self._on_replaced(distance)
+
+    def _on_added(self, change: Change) -> None:
+        """A host has no further use for it."""
+
+    def _on_replaced(self, distance: float) -> None:
+        """Nor for this."""
+
+    # --- snapshots -------------------------------------------------------------------------------
+
+    async def freeze(self) -> Snapshot:
+        """Return the common model as it is now; a large one then lives in a file."""
+        while self._write():
+            self.on_change()
+        replica = self.gossip.replica
+        if (frozen := self._frozen()) is not None and frozen.history == replica.history:
+            return frozen
+        work = replica.freezing(self._room())
+        self._readers += 1
+        try:
+            next(work)
+            while True:
+                next(work)
+                await asyncio.sleep(0)
+        except StopIteration as done:
+            snapshot: Snapshot = done.value
+        finally:
+            self._readers -= 1
+            self.wake()
+        self._frozen = weakref.ref(snapshot)
+        return snapshot
+
+    def _move_snapshots(self) -> None:
+        gossip = self.gossip
+        if gossip.download is not self._compared:
+            self._compared = gossip.download
+            if gossip.download is not None:
+                self._spawn(self._compare(gossip.download), name="compare a snapshot")
+        if gossip.needs_gift() and not self._is_wrapping:
+            self._is_wrapping = True
+            self._spawn(self._make_gift(), name="freeze a snapshot")
+
+    async def _compare(self, download: Download) -> None:
+        await drive(download.comparing(self.gossip.replica.weights))
+        self.wake()
+
+    async def _make_gift(self) -> None:
+        try:
+            snapshot = await self.freeze()
+            await drive(snapshot.hashing())
+        finally:
+            self._is_wrapping = False
+        self.gossip.gift = snapshot
+        self.wake()

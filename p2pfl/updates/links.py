@@ -1,0 +1,212 @@
+"""Carries the messages of `rules/gossip.py`: one conversation with each neighbour that takes calls.
+
+A node calls when it has news, and its request carries them. A neighbour that cannot call back, such
+as a host, is asked often, and its replies carry its news.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from p2pfl.core.codecs import BYTES, Encoded
+from p2pfl.core.limits import RateLimiter
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import (
+    BLOB_PART_BYTES_MAX,
+    Busy,
+    Reason,
+    Refused,
+    SharedUpdates,
+    ShareUpdates,
+)
+from p2pfl.errors import WireError
+from p2pfl.node.components import Components
+from p2pfl.node.work import Signal, Spawn
+from p2pfl.updates.rules.gossip import Gossip
+from p2pfl.updates.rules.link import IDLE_S, Message, unpack_message
+from p2pfl.updates.rules.records import pack
+
+RETRY_S = 0.25
+_POLL_MIN_S = 0.02
+_RATE_SHARE = 0.8
+"""Of the requests that a peer allows."""
+_FIRST_BYTES, _LEAST_BYTES = 1 << 18, 1 << 14
+_CALL_S = 0.25
+"""Messages grow while they take less."""
+_TIMEOUT_MIN_S, _TIMEOUT_MAX_S = 1.0, 300.0
+_TIMEOUT_CALLS = 8
+_TIMEOUT_BYTES_PER_S = 1 << 18
+
+
+@dataclass(slots=True)
+class _Calls:
+    """Those to one neighbour.
+
+    Attributes:
+        are_through: the latest was answered.
+        patience_s: how long the next may take, besides the time for its bytes.
+        least_s: that any has taken.
+    """
+
+    due: Signal = field(default_factory=Signal)
+    are_through: bool = False
+    most_bytes: int = _FIRST_BYTES
+    patience_s: float = 4 * _TIMEOUT_MIN_S
+    least_s: float = math.inf
+
+
+class Links:
+    """Both ends of `ShareUpdates`; call `tick` regularly, and `announce` after every change.
+
+    Args:
+        before_message, after_message: are called around each message that arrives.
+    """
+
+    def __init__(
+        self,
+        node: Components,
+        gossip: Gossip,
+        spawn: Spawn,
+        after_message: Callable[[Message], None],
+        before_message: Callable[[str, Message], None],
+    ) -> None:
+        self._node = node
+        self._gossip = gossip
+        self._spawn = spawn
+        self._before_message = before_message
+        self._after_message = after_message
+        self._calls: dict[str, _Calls] = {}
+        self._news_at = node.clock()
+        limits = node.config.limits
+        self._rate = RateLimiter(_RATE_SHARE * limits.requests_per_peer_per_s, limits.max_peers)
+
+    @property
+    def round_trip_s(self) -> float:
+        """That of the farthest neighbour."""
+        return max((one.least_s for one in self._calls.values() if one.are_through), default=0.0)
+
+    def tick(self) -> None:
+        """Follow the membership."""
+        node, links = self._node, self._gossip.links
+        for peer in [peer for peer in links if not node.peers.is_member(peer)]:
+            del links[peer]
+        for peer in node.initiator.neighbours():
+            if peer not in self._calls and self._may_call(peer):
+                self._calls[peer] = _Calls()
+                self._spawn(self._converse(peer), name=f"updates {peer[:8]}")
+
+    def announce(self) -> None:
+        """Wake the conversations that have something to say."""
+        now = self._node.clock()
+        for peer, calls in self._calls.items():
+            if peer in self._gossip.links and self._gossip.has_news_for(peer, now):
+                calls.due.notify()
+
+    # --- requests --------------------------------------------------------------------------------
+
+    def _may_call(self, peer: str) -> bool:
+        node = self._node
+        if not (self._gossip.run and node.peers.can_call(peer, Capability.UPDATES)):
+            return False
+        return peer in node.initiator.neighbours() and not node.rpc.has_other_settings(peer)
+
+    async def _converse(self, peer: str) -> None:
+        calls = self._calls[peer]
+        try:
+            while self._may_call(peer):
+                if not self._rate.allows(peer, self._node.clock()):
+                    await asyncio.sleep(_POLL_MIN_S)
+                elif await self._call(peer, calls):
+                    await self._pause(peer, calls)
+                else:
+                    await asyncio.sleep(RETRY_S)
+        finally:
+            del self._calls[peer]
+
+    async def _pause(self, peer: str, calls: _Calls) -> None:
+        """Wait until there is something to say, or it is time to ask."""
+        gossip, clock = self._gossip, self._node.clock
+        called_at = clock()
+        while peer in gossip.links and not gossip.has_news_for(peer, clock()):
+            pause_s = IDLE_S
+            if not gossip.links[peer].said.calls:
+                pause_s = min(max((called_at - self._news_at) / 4, _POLL_MIN_S), IDLE_S)
+            if (left_s := called_at + pause_s - clock()) >= _POLL_MIN_S / 2:
+                await calls.due.wait(left_s)
+            elif self._node.throttle.may_contact(f"updates {peer}"):
+                return
+            else:
+                called_at = clock()
+
+    async def _call(self, peer: str, calls: _Calls) -> bool:
+        """Make one request; False if the next one should wait."""
+        node, gossip = self._node, self._gossip
+        most_bytes = calls.most_bytes if node.throttle.can_afford(0) else 0
+        message = gossip.message_for(peer, node.clock(), most_bytes, calls=calls.are_through)
+        request, link = ShareUpdates(most_bytes, _encoded(message)), gossip.links[peer]
+        rows, nbytes = link.rows, request.payload.size + most_bytes * (not link.said.calls)
+        transfer_s = nbytes / _TIMEOUT_BYTES_PER_S + node.throttle.transfer_s(nbytes)
+        result = await node.rpc.call(peer, request, calls.patience_s + transfer_s)
+        reply = result.body
+        if result.failure is not None or not isinstance(reply, SharedUpdates):
+            link.has_failed, link.told, calls.are_through = True, None, False
+            calls.most_bytes = max(calls.most_bytes // 4, _LEAST_BYTES)
+            if result.failure is not None:
+                calls.patience_s = min(max(calls.patience_s, 2 * result.seconds), _TIMEOUT_MAX_S)
+            self._after_message(link.said)
+            return False
+        calls.are_through, calls.least_s = True, min(calls.least_s, result.seconds)
+        calls.patience_s = max(_TIMEOUT_CALLS * result.seconds, _TIMEOUT_MIN_S)
+        is_full = 2 * max(request.payload.size, reply.payload.size) > calls.most_bytes
+        if is_full and result.seconds < _CALL_S + calls.least_s:
+            calls.most_bytes = min(2 * calls.most_bytes, BLOB_PART_BYTES_MAX)
+        # a peer that does not keep what it is given is not called again at once
+        return not self._take(peer, reply.payload) and not (message.updates and link.rows == rows)
+
+    # --- replies ---------------------------------------------------------------------------------
+
+    def refusal(self, sender: str, request: ShareUpdates) -> Busy | None:
+        """Check a request before its payload is read."""
+        node, nbytes = self._node, request.payload.size
+        has_room = node.state.reply_cache.has_room(nbytes) and node.throttle.can_afford(nbytes)
+        return None if has_room and not node.rpc.has_other_settings(sender) else Busy(RETRY_S)
+
+    def on_request(
+        self, sender: str, request: ShareUpdates
+    ) -> tuple[SharedUpdates | Refused, None]:
+        """Take the caller's message, and reply with one."""
+        if fault := self._take(sender, request.payload, is_answered=True):
+            return Refused(Reason.MALFORMED, fault[:200]), None
+        calls = sender in self._calls and self._calls[sender].are_through
+        most_bytes = 0 if calls or not self._node.throttle.can_afford(0) else request.most_bytes
+        reply = self._gossip.message_for(sender, self._node.clock(), most_bytes, calls=calls)
+        self.announce()
+        return SharedUpdates(_encoded(reply)), None
+
+    def _take(self, sender: str, payload: Encoded, *, is_answered: bool = False) -> str:
+        """Take a message; say what is wrong with it, if anything is."""
+        node = self._node
+        try:
+            message = unpack_message(payload.data.data)
+            self._before_message(sender, message)
+            self._gossip.on_message(sender, message, node.clock())
+        except WireError as error:
+            node.trust.record_fault(sender, Reason.MALFORMED)
+            node.recorder.counters.count_peer_fault(sender, str(error)[:120])
+            return str(error)
+        if message.updates or message.seats or message.wanted:
+            self._news_at = node.clock()
+        self._after_message(message)
+        if not is_answered:
+            self.announce()
+        return ""
+
+
+def _encoded(message: Message) -> Encoded:
+    data = np.frombuffer(pack(message), np.uint8)
+    return Encoded(BYTES, data.size, data)

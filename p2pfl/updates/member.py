@@ -1,0 +1,226 @@
+"""A member's `Holder`: it also names and publishes the member's own updates, one at a time."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from p2pfl.core.parameters import Vector, squared
+from p2pfl.core.wire.messages import AGE_MAX
+from p2pfl.node.components import Components
+from p2pfl.node.work import Spawn
+from p2pfl.updates.holder import Holder
+from p2pfl.updates.inbox import Inbox, Lock
+from p2pfl.updates.links import RETRY_S
+from p2pfl.updates.rules.common import Move
+from p2pfl.updates.rules.link import Message
+from p2pfl.updates.rules.pace import UpdatePace
+from p2pfl.updates.rules.progress import SwarmProgress, Work, work_of
+from p2pfl.updates.rules.replica import Replica
+from p2pfl.updates.rules.seats import Roster, Seat
+from p2pfl.updates.rules.update import Change, Content, Entry, Update, decode, pack_update
+
+_REQUEST_SHARE = 0.6
+"""Of the requests that a peer allows; the rest is for other messages."""
+_WATCH_S = 0.05
+_HELD_BACK_MAX_S = 2.0
+"""A neighbour whose data plan is used up must not keep all others from sharing."""
+_FAR = 0.5
+"""A model at this share of another's norm is unrelated to it."""
+
+
+class Draft(NamedTuple):
+    """What the thread that trains hands over.
+
+    Attributes:
+        generation: of the `Inbox`, when it was made.
+        counted: `Trained.batches` at that time.
+        work: the member's, with `batches` those that this draft adds.
+        change: its entry is yet to be filled in.
+        weights: all of them, in place of an update, from a member alone.
+    """
+
+    generation: int
+    counted: int
+    work: Work
+    is_last: bool
+    content: Content = Content()
+    change: tuple[Move, Vector] | None = None
+    weights: Vector | None = None
+
+
+class Member(Holder):
+    """The thread that trains may read the attributes, and has the node's thread call `submit`.
+
+    Attributes:
+        inbox: passes the others' updates on to the weights that train.
+        is_under_way: set with each draft, and cleared when the next may be made.
+        is_alone: the run has no other member.
+        present: the keys of the members that are here; the run sets them.
+        has_stopped: its last update is published.
+        received: how many updates of others it has added.
+        cpu_s: for how long the node's thread has computed.
+    """
+
+    def __init__(
+        self,
+        node: Components,
+        seat: Seat,
+        replica: Replica,
+        roster: Roster,
+        lock: Lock,
+        spawn: Spawn,
+    ) -> None:
+        super().__init__(node, replica, roster, spawn)
+        least_s = 1 / (_REQUEST_SHARE * node.config.limits.requests_per_peer_per_s)
+        self.seat = seat
+        self.inbox = Inbox(node.layout.size, lock)
+        self.pace = UpdatePace(node.layout.trained_size, least_s)
+        self.progress = SwarmProgress(seat.key, self._work())
+        self.is_under_way = self.has_stopped = self._has_submitted = False
+        self.present = frozenset([seat.key])
+        self.is_alone = len(roster.members) == 1
+        self.received = 0
+        self.cpu_s = node.cpu_clock()
+        self._draft: Draft | None = None
+        self._own: Change | None = None
+        self._entry = Entry(*self.gossip.stream, 0)
+        self._published = 0
+        self._sent_at = math.inf
+        self._followed: object = None
+
+    def _work(self) -> dict[str, Work]:
+        seats = self.gossip.roster.seats | {self.seat.key: self.seat}
+        return work_of(seats, self.gossip.replica.entries.values())
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the common model has all drafts so far, and is not about to be replaced."""
+        return self._draft is None and not self.gossip.is_catching_up
+
+    def begin_anew(self, replica: Replica) -> None:
+        """Go on with the same weights in another run."""
+        self.gossip.replica, self.gossip.roster = replica, Roster([self.seat])
+        self.gossip.download = self.gossip.gift = None
+        self.gossip.start += 1
+        self.inbox.generation += 1
+        self._draft = self._own = None
+        self._follow()
+
+    # --- own updates -----------------------------------------------------------------------------
+
+    def count_steps(self, steps: int) -> None:
+        """Add steps of the optimizer to the node's counts."""
+        state = self._node.state
+        state.count_steps(steps, state.cycle_s)
+        state.adopt_age(min(state.age + steps, AGE_MAX))
+
+    def submit(self, draft: Draft) -> None:
+        """Take the next own update; one from a model that has been replaced since is dropped."""
+        if draft.generation == self.inbox.generation:
+            self._draft = draft
+            if draft.change is not None:
+                self._own = Change(self._next_entry(draft), *draft.change, b"")
+                self._publish(self._own, draft.content)
+                self._sent_at = self._node.clock()
+                self.links.announce()
+        self._has_submitted = True
+        self.wake()
+
+    def _next_entry(self, draft: Draft) -> Entry:
+        gossip, seat, work = self.gossip, self.seat, draft.work
+        last = self._entry if self._entry.stream == gossip.stream else Entry(*gossip.stream, 0)
+        self.has_stopped |= draft.is_last
+        self._entry = Entry(
+            *gossip.stream,
+            last.number + 1,
+            seat.epochs,
+            seat.epoch_batches,
+            last.batches + work.batches,
+            work.reached,
+            work.idle_from,
+            work.idle_until,
+            self.has_stopped,
+        )
+        return self._entry
+
+    def _publish(self, change: Change, content: Content) -> None:
+        self.gossip.publish(change, pack_update(change.entry, content), self._node.clock())
+
+    def _greet(self) -> None:
+        """Open a stream with an empty update, by which all see that this member has their model."""
+        work = self._work()[self.seat.key]._replace(batches=0)
+        entry = self._next_entry(Draft(self.inbox.generation, 0, work, is_last=False))
+        self._publish(decode(Update(entry, Content()), 0), Content())
+
+    # --- the holder's hooks ----------------------------------------------------------------------
+
+    @property
+    def _can_write(self) -> bool:
+        is_copy_due = self._draft is not None and self._draft.weights is not None
+        return super()._can_write or (is_copy_due and not self._readers)
+
+    def _write(self) -> bool:
+        if not (self._can_write and self.inbox.lock.acquire(blocking=False)):
+            return False
+        try:
+            if (draft := self._draft) is not None and draft.weights is not None:
+                self._draft = None
+                if len(self.gossip.roster.members) == 1:  # else it is movement for the next update
+                    self.gossip.replica.overwrite(draft.weights, self._next_entry(draft))
+                    self._published = draft.counted
+            super()._write()
+        finally:
+            self.inbox.lock.release()
+        self._follow_work()
+        return True
+
+    def _on_added(self, change: Change) -> None:
+        if change is self._own and self._draft is not None:
+            self._published, self._draft, self._own = self._draft.counted, None, None
+        elif change.move.at.size or change.statistics.size or change.moments:
+            self.inbox.put(change)
+            self.received += 1
+
+    def _on_replaced(self, distance: float) -> None:
+        self.inbox.on_replaced()
+        self._draft = self._own = None
+        if distance > _FAR * math.sqrt(squared(self.gossip.replica.weights)):
+            self._node.state.lineage += 1  # a program is told if it had loaded those weights
+
+    def _after_message(self, message: Message) -> None:
+        replica = self.gossip.replica
+        if message.rank is not None and message.origin == replica.origin:
+            replica.age = max(replica.age, message.rank.age)
+        self.wake()
+
+    def _follow(self) -> float:
+        gossip, node = self.gossip, self._node
+        self.is_alone = len(gossip.roster.members) == 1
+        is_open = gossip.stream in gossip.replica.log.counts
+        if not (is_open or self.is_alone or gossip.is_catching_up):
+            self._greet()
+            self.wake()
+        if self._followed is not gossip.roster.seats:
+            self._follow_work()
+        node.state.adopt_age(max(node.state.age, gossip.replica.age))
+        gossip.replica.age = node.state.age
+        self._follow_delivery(node.clock())
+        self.cpu_s = node.cpu_clock()
+        return _WATCH_S if self.is_under_way else RETRY_S
+
+    def _follow_work(self) -> None:
+        self._followed = self.gossip.roster.seats
+        self.progress.follow(self._work(), self._published)
+
+    def _follow_delivery(self, now: float) -> None:
+        gossip = self.gossip
+        if not self._has_submitted or self._draft is not None:
+            return
+        if (seconds := now - self._sent_at) >= 0:
+            is_held_back = gossip.is_throttled or gossip.is_held_back(now)
+            if not gossip.is_delivered(now) or (is_held_back and seconds < _HELD_BACK_MAX_S):
+                return
+            self.pace.on_delivered(seconds, self.links.round_trip_s)
+        self._sent_at, self._has_submitted, self.is_under_way = math.inf, False, False
+        self.on_change()

@@ -1,0 +1,373 @@
+"""How updates reach all members: what one node says to a neighbour, and does with its words.
+
+    seats      go to every neighbour whose roster differs
+    updates    go to those with the same origin: from their author, or from anybody who has them
+               if the neighbour does not hear the author
+    snapshot   is fetched by a node that no log can bring up to date, or that has another origin;
+               if that holds for both of two nodes, by the one with the lower rank
+
+So one mechanism serves the start, late members, sleepers, splits, topologies and hosts. Any message
+may be lost, repeated or overtaken.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from p2pfl.core.parameters import Vector
+from p2pfl.errors import WireError
+from p2pfl.results.rules.trainers import key_of
+from p2pfl.updates.rules.common import fits
+from p2pfl.updates.rules.link import NO_ROW, Link, Message, Row, pack_rows, unpack_rows
+from p2pfl.updates.rules.log import UpdateLog
+from p2pfl.updates.rules.progress import STARTS_PER_INCARNATION
+from p2pfl.updates.rules.replica import Replica
+from p2pfl.updates.rules.seats import Roster
+from p2pfl.updates.rules.snapshot import Download, Snapshot, Span
+from p2pfl.updates.rules.update import BYTES_MAX, Change, Stream, decode, unpack_update
+
+_BACKLOG = 2
+"""A node that passes a stream on holds its author back once a neighbour lacks more updates."""
+_SOURCE_SILENT_S = 30.0
+_DOWNLOAD_LOG_MODELS = 4
+"""A download begins anew once the updates that follow it take so many times its bytes."""
+
+
+class Gossip:
+    """One node's side of all its conversations.
+
+    Args:
+        room: returns (d,) float32 for a snapshot that arrives.
+        needs_company: the node is a host. It serves a member only once it has heard from a further
+            one, since what it holds may be left over from members that have all been restarted.
+
+    Attributes:
+        run: the number of the run; 0 while the node takes no part.
+        start: of its own stream.
+        links: by the id of the neighbour.
+        source: the neighbour whose snapshot it is fetching; else empty.
+        gift: the snapshot that it gives; set it when `needs_gift`.
+        is_throttled: its own limits ask all neighbours to hold their updates back.
+    """
+
+    def __init__(
+        self,
+        me: str,
+        incarnation: int,
+        replica: Replica,
+        roster: Roster,
+        room: Callable[[], Vector],
+        *,
+        needs_company: bool = False,
+    ) -> None:
+        self.replica = replica
+        self.roster = roster
+        self.needs_company = needs_company
+        self.run = 0
+        self.start = incarnation * STARTS_PER_INCARNATION
+        self.links: dict[str, Link] = {}
+        self.download: Download | None = None
+        self.gift: Snapshot | None = None
+        self.is_throttled = False
+        self._me = me
+        self._incarnation = incarnation
+        self._room = room
+        self._messages = 0
+        self.source = ""
+
+    @property
+    def stream(self) -> Stream:
+        """That of this node's own updates."""
+        return key_of(self._me), self.start
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the node is about to give its model up, so that it is of no use to train it."""
+        return bool(self.source)
+
+    @property
+    def _log(self) -> UpdateLog:
+        return self.download.log if self.download else self.replica.log
+
+    @property
+    def _origin(self) -> bytes:
+        return self.download.snapshot.history.origin if self.download else self.replica.origin
+
+    def _is_in_run(self, link: Link) -> bool:
+        return link.is_served and link.said.run == self.run > 0
+
+    def _is_kin(self, link: Link) -> bool:
+        return self._is_in_run(link) and link.said.origin == self._origin != b""
+
+    # --- what to say -----------------------------------------------------------------------------
+
+    def link_to(self, peer: str, now: float) -> Link:
+        """Return the link to a neighbour, which may be new."""
+        if peer not in self.links:
+            self.links[peer] = Link(now, is_served=not self.needs_company)
+        return self.links[peer]
+
+    def has_news_for(self, peer: str, now: float) -> bool:
+        """Whether a message to a neighbour is due at once."""
+        link = self.links[peer]
+        if link.owed_since is not None or link.told != self._headline(peer, link, now):
+            return True
+        wanted = link.said.wanted
+        if not self._is_in_run(link) or wanted is None or self.gift is None:
+            return False
+        return wanted.name != self.gift.name or wanted.pieces > 0
+
+    def message_for(self, peer: str, now: float, most_bytes: int, *, calls: bool) -> Message:
+        """Return the next message to a neighbour, which carries about so many bytes at most."""
+        link = self.link_to(peer, now)
+        self._messages += 1
+        head = Message(self._incarnation, self._messages, self.start, calls)
+        link.told_rank = self.replica.rank if self.replica.origin and not self.download else None
+        self.choose_source(now)
+        link.told = headline = self._headline(peer, link, now)
+        if headline is None:
+            return head
+        _, origin, is_backed_up, roster, wanted, their_roster = headline
+        message = head._replace(
+            run=self.run,
+            origin=origin,
+            rank=link.told_rank,
+            rows=pack_rows(self._rows(now)),
+            is_backed_up=is_backed_up,
+            roster=roster,
+            wanted=wanted,
+            seats=() if their_roster == roster else tuple(self.roster.seats.values()),
+        )
+        return self._loaded(message, peer, most_bytes) if most_bytes else message
+
+    def _headline(
+        self, peer: str, link: Link, now: float
+    ) -> tuple[int, bytes, bool, bytes, Span | None, bytes] | None:
+        if not (self.run and link.is_served):
+            return None
+        wanted = None
+        if peer == self.source:
+            wanted = self.download.wanted if self.download else Span()
+        is_backed_up = self.is_throttled or self._is_backed_up((key_of(peer), link.said.start), now)
+        return self.run, self._origin, is_backed_up, self.roster.digest, wanted, link.said.roster
+
+    def _is_backed_up(self, stream: Stream, now: float) -> bool:
+        held = self._log.counts.get(stream, 0)
+        return any(
+            held - link.rows.get(stream, NO_ROW).held > _BACKLOG
+            for peer, link in self.links.items()
+            if link.is_awaited(now) and self._gives(stream, peer, link)
+        )
+
+    def _rows(self, now: float) -> dict[Stream, Row]:
+        log, direct = self._log, self._direct(now)
+        return {
+            stream: Row(count, log.floors[stream], stream in direct)
+            for stream, count in log.counts.items()
+        }
+
+    def _direct(self, now: float) -> set[Stream]:
+        """The streams that come from their authors."""
+        found = {self.stream}
+        for peer, link in self.links.items():
+            stream = key_of(peer), link.said.start
+            is_in_log = link.rows.get(stream, NO_ROW).floor <= self._log.counts.get(stream, 0)
+            if is_in_log and self._is_kin(link) and link.is_live(now):
+                found.add(stream)
+        return found
+
+    def _gives(self, stream: Stream, peer: str, link: Link) -> bool:
+        if stream == (key_of(peer), link.said.start):
+            return False
+        return stream == self.stream or not link.rows.get(stream, NO_ROW).is_direct
+
+    def _owed(self, peer: str, link: Link) -> dict[Stream, int]:
+        """What a neighbour holds of the streams that this node can extend for it."""
+        log = self._log
+        held = ((stream, link.rows.get(stream, NO_ROW).held) for stream in log.counts)
+        return {
+            stream: count
+            for stream, count in (held if self._is_kin(link) else ())
+            if log.can_extend(stream, count) and self._gives(stream, peer, link)
+        }
+
+    def _loaded(self, message: Message, peer: str, most_bytes: int) -> Message:
+        link = self.links[peer]
+        updates = self._log.after(self._owed(peer, link), most_bytes)
+        message = message._replace(updates=tuple(updates))
+        wanted, gift = link.said.wanted, self.gift
+        if wanted is None or gift is None or not self._is_in_run(link):
+            return message
+        if wanted.name != gift.name:
+            return message._replace(offer=gift.offer)
+        most_bytes = min(most_bytes - sum(map(len, updates)), BYTES_MAX // 2)
+        return message._replace(given=wanted, pieces=gift.read(wanted, most_bytes))
+
+    # --- what it hears ---------------------------------------------------------------------------
+
+    def on_message(self, peer: str, message: Message, now: float) -> None:
+        """Take a neighbour's message.
+
+        Raises:
+            WireError: a part is malformed; that part has changed nothing.
+        """
+        rows = unpack_rows(message.rows)
+        self.forget_if_restarted(peer, message)
+        link = self.link_to(peer, now)
+        if message[:2] > link.said[:2]:
+            link.said, link.rows = message._replace(updates=(), offer=None, pieces=b""), rows
+        if link.owed_since is not None:
+            link.wait_s = now - link.owed_since
+        link.heard_at, link.has_failed = now, False
+        if self.needs_company:
+            self._serve_those_with_company()
+        try:
+            if link.is_served and message.run == self.run > 0:
+                self._take(peer, message, now)
+        finally:
+            link.owed_since = now if self._owed(peer, link) else None
+            self.choose_source(now)
+
+    def forget_if_restarted(self, peer: str, message: Message) -> None:
+        """Drop the link to a neighbour whose message is from a later start."""
+        link = self.links.get(peer)
+        if link is not None and link.said.number and message.incarnation > link.said.incarnation:
+            del self.links[peer]
+
+    def _serve_those_with_company(self) -> None:
+        of_run = [link for link in self.links.values() if link.said.run == self.run > 0]
+        for link in self.links.values():
+            has_company = any(one is not link and one.heard_at >= link.since for one in of_run)
+            link.is_served = link.said.run == self.run > 0 and (link.is_served or has_company)
+
+    def _take(self, peer: str, message: Message, now: float) -> None:
+        self.roster.merge(message.seats)
+        download = self.download
+        if message.offer is not None and peer == self.source:
+            if download is None or message.offer.history != download.snapshot.history:
+                self._collect_for(Download(peer, message.offer, self._room()), now)
+        elif download and message.given and message.given.name == download.name:
+            download.take(message.given.first, message.pieces)
+        for data in message.updates if message.origin == self._origin else ():
+            if self.download is None:
+                entry = self.replica.receive(data)
+            elif self.download.log.is_next((update := unpack_update(data)).entry):
+                entry = decode(update, self.replica.weights.size).entry
+                self.download.log.add(entry, data)
+            else:
+                entry = None
+            if entry is not None:
+                self._note_owed(entry.stream, now)
+
+    def publish(self, change: Change, data: bytes, now: float) -> None:
+        """Take the next update of this node's own stream."""
+        self.replica.keep(change, data)
+        self._note_owed(change.entry.stream, now)
+
+    def _note_owed(self, stream: Stream, now: float) -> None:
+        for peer, link in self.links.items():
+            if link.owed_since is None and self._is_kin(link) and self._gives(stream, peer, link):
+                can_extend = self._log.can_extend(stream, link.rows.get(stream, NO_ROW).held)
+                link.owed_since = now if can_extend else None
+
+    def is_delivered(self, now: float) -> bool:
+        """Whether no neighbour is about to get this node's latest update."""
+        held = self._log.counts.get(self.stream, 0)
+        return not any(
+            link.is_awaited(now) and link.rows.get(self.stream, NO_ROW).held < held
+            for link in self.links.values()
+        )
+
+    def is_held_back(self, now: float) -> bool:
+        """Whether a neighbour asks this node to wait with its next update."""
+        return any(link.said.is_backed_up for link in self._live_kin(now))
+
+    def is_level(self, now: float) -> bool:
+        """Whether the weights have all updates that any neighbour has spoken of."""
+        counts = self._log.counts
+        return not (self.source or self.replica.waiting) and all(
+            row.held <= counts.get(stream, 0)
+            for link in self._live_kin(now)
+            for stream, row in link.rows.items()
+        )
+
+    def _live_kin(self, now: float) -> Iterator[Link]:
+        return (one for one in self.links.values() if self._is_kin(one) and one.is_live(now))
+
+    # --- snapshots -------------------------------------------------------------------------------
+
+    def needs_gift(self) -> bool:
+        """Whether a new snapshot is to be frozen; one that nobody wants any more is dropped."""
+        gift, log = self.gift, self.replica.log
+        wanted = [one.said.wanted for one in self.links.values() if self._is_in_run(one)]
+        names = {one.name for one in wanted if one is not None}
+        if gift is not None and gift.name not in names:
+            # a taker that begins now needs all updates since
+            counts = gift.history.counts
+            is_recent = all(floor <= counts.get(stream, 0) for stream, floor in log.floors.items())
+            if not (names and is_recent and gift.history.origin == self.replica.origin):
+                self.gift = None
+        return bool(names and self.replica.origin) and not (self.gift or self.source)
+
+    def choose_source(self, now: float) -> None:
+        """Decide whose snapshot to fetch, if anybody's; call it also when time has passed."""
+        if self.download is not None:
+            link = self.links.get(self.source)
+            most_bytes = _DOWNLOAD_LOG_MODELS * self.replica.weights.nbytes + BYTES_MAX
+            is_offering = link is not None and self._is_kin(link) and link.said.rank is not None
+            is_offering &= link is not None and now - link.heard_at < _SOURCE_SILENT_S
+            if self.download.is_whole or (is_offering and self.download.log.nbytes < most_bytes):
+                return
+            self._collect_for(None, now)
+        ahead = {
+            peer: (peer == self.source, link.said.rank)
+            for peer, link in self.links.items()
+            if self._is_in_run(link) and link.is_live(now) and self._is_ahead(peer, link, now)
+        }
+        self.source = max(ahead, key=ahead.__getitem__, default="")
+
+    def _is_ahead(self, peer: str, link: Link, now: float) -> bool:
+        """Whether only a neighbour's snapshot can bring this node together with it."""
+        log, said = self.replica.log, link.said
+        if said.rank is None or not self.replica.origin:
+            return said.rank is not None
+        if said.origin == self.replica.origin:
+            gaps = [one for one, row in link.rows.items() if row.floor > log.counts.get(one, 0)]
+            if not gaps or all(self._is_coming(stream, now) for stream in gaps):
+                return False
+            if all(floor <= link.rows.get(one, NO_ROW).held for one, floor in log.floors.items()):
+                return True  # it lacks nothing that this node's log cannot give
+        # Each compares the same two ranks, although both have grown since they were stated.
+        return link.told_rank is not None and (link.told_rank, self._me) < (said.rank, peer)
+
+    def _is_coming(self, stream: Stream, now: float) -> bool:
+        held = self._log.counts.get(stream, 0)
+        rows = (link.rows.get(stream, NO_ROW) for link in self._live_kin(now))
+        is_of_peer = stream != self.stream and stream in self._direct(now)
+        return is_of_peer or any(row.floor <= held < row.held for row in rows)
+
+    def _collect_for(self, download: Download | None, now: float) -> None:
+        self.download = download
+        for peer, link in self.links.items():
+            link.told_rank = None
+            link.owed_since = now if self._owed(peer, link) else None
+
+    def finish_download(self, now: float) -> None:
+        """Go on from the snapshot that has become whole.
+
+        Raises:
+            WireError: its parts do not fit together; the replica is as it was.
+        """
+        download, replica = self.download, self.replica
+        assert download is not None
+        self.source, self.gift = "", None
+        try:
+            if not fits(download.snapshot.weights, download.snapshot.carry):
+                raise WireError("the carry of a snapshot does not fit its weights")
+            before = replica.origin, replica.log.counts.get(self.stream, 0)
+            replica.take(download.snapshot, download.log)
+            # others may hold the updates that were given up, so their numbers are not used again
+            if before != (replica.origin, replica.log.counts.get(self.stream, 0)):
+                self.start += 1
+        finally:
+            self._collect_for(None, now)

@@ -1,0 +1,135 @@
+"""The one message of a run by epochs, and what a node remembers of a neighbour's latest.
+
+Requests and replies are alike: each states what its sender holds, and carries what the receiver
+lacked at its last word. So it is enough that one of two nodes can call the other.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Annotated, NamedTuple
+
+from p2pfl.core.wire.fields import flag, many, optional, packed, parsed, raw
+from p2pfl.core.wire.messages import Count
+from p2pfl.errors import WireError
+from p2pfl.updates.rules.records import LIST_MAX, unpacker
+from p2pfl.updates.rules.replica import Rank
+from p2pfl.updates.rules.seats import Seats
+from p2pfl.updates.rules.snapshot import DIGEST_BYTES, Offer, Span
+from p2pfl.updates.rules.update import BYTES_MAX, Stream
+
+IDLE_S = 1.0
+"""Neighbours speak at least so often."""
+_SILENT_S = 3 * IDLE_S
+_PATIENCE, _PATIENCE_MIN_S = 4, 0.1
+_ROW = struct.Struct("<4sQII?")
+
+
+class Row(NamedTuple):
+    """What a node holds of one stream; see `UpdateLog`.
+
+    Attributes:
+        is_direct: it gets the stream from its author, so nobody else is to pass it on.
+    """
+
+    held: int = 0
+    floor: int = 0
+    is_direct: bool = False
+
+
+class Message(NamedTuple):
+    """What a node tells a neighbour.
+
+    Attributes:
+        number: grows with each of the sender's messages, so that an overtaken one is known.
+        start: of the sender's own stream.
+        calls: its calls to the receiver get through, so the receiver need not ask for news.
+        run: 0 while it takes no part; all that follows is then empty.
+        origin: of the model for which it collects updates.
+        rank: of that model; None while it is not whole.
+        rows: see `pack_rows`.
+        is_backed_up: it asks the receiver to hold its next update back.
+        roster: the digest of its seats, which it sends only while the receiver's is another.
+        wanted: the snapshot that it asks the receiver for.
+        given, pieces: of the snapshot that the receiver has asked for.
+    """
+
+    incarnation: Count
+    number: Count
+    start: Count
+    calls: Annotated[bool, flag]
+    run: Count = 0
+    origin: Annotated[bytes, raw(0, DIGEST_BYTES)] = b""
+    rank: Annotated[Rank | None, optional(parsed(Rank))] = None
+    rows: Annotated[bytes, packed(LIST_MAX * _ROW.size)] = b""
+    is_backed_up: Annotated[bool, flag] = False
+    roster: Annotated[bytes, packed(DIGEST_BYTES)] = b""
+    wanted: Annotated[Span | None, optional(parsed(Span))] = None
+    seats: Seats = ()
+    updates: Annotated[tuple[bytes, ...], many(packed(BYTES_MAX), LIST_MAX)] = ()
+    offer: Annotated[Offer | None, optional(parsed(Offer))] = None
+    given: Annotated[Span | None, optional(parsed(Span))] = None
+    pieces: Annotated[bytes, packed(BYTES_MAX)] = b""
+
+
+unpack_message = unpacker(Message)
+_UNHEARD = Message(0, 0, 0, calls=False)
+NO_ROW = Row()
+
+
+def pack_rows(rows: Mapping[Stream, Row]) -> bytes:
+    """Serialise a node's rows."""
+    return b"".join(_ROW.pack(bytes.fromhex(key), at, *row) for (key, at), row in rows.items())
+
+
+def unpack_rows(data: bytes) -> dict[Stream, Row]:
+    """Read what `pack_rows` has made.
+
+    Raises:
+        WireError: the last row is cut short.
+    """
+    if len(data) % _ROW.size:
+        raise WireError(f"rows have {len(data)} bytes, expected a multiple of {_ROW.size}")
+    return {(key.hex(), start): Row(*row) for key, start, *row in _ROW.iter_unpack(data)}
+
+
+@dataclass(slots=True)
+class Link:
+    """A neighbour, since its latest start.
+
+    Attributes:
+        said, rows: its latest message, without what that carried.
+        told_rank, told: what it was last told of this node's rank, and of all that cannot wait.
+        owed_since: since when it lacks updates that this node is to give it, and is silent.
+        wait_s: how long it was silent the last time.
+        has_failed: a call to it has failed since it was last heard.
+        is_served: see `Gossip.needs_company`.
+    """
+
+    since: float
+    is_served: bool
+    said: Message = _UNHEARD
+    rows: dict[Stream, Row] = field(default_factory=dict)
+    told_rank: Rank | None = None
+    told: object = None
+    heard_at: float = -math.inf
+    owed_since: float | None = None
+    wait_s: float = 0.0
+    has_failed: bool = False
+
+    def is_live(self, now: float) -> bool:
+        """Whether what it has said can be relied on."""
+        return not self.has_failed and now - self.heard_at <= _SILENT_S + _PATIENCE * self.wait_s
+
+    def is_awaited(self, now: float) -> bool:
+        """Whether it lacks updates, and is about to get them.
+
+        The failure detector takes seconds to notice a sleeper, and nothing would be shared for all
+        that time. So a neighbour is not waited for once it takes far longer than it did before.
+        """
+        if self.owed_since is None or self.has_failed:
+            return False
+        return now - self.owed_since <= max(_PATIENCE * self.wait_s, _PATIENCE_MIN_S)

@@ -1,0 +1,127 @@
+"""One node's copy of the common model, and which updates are in it.
+
+Every update is added exactly once, so replicas with the same origin and counts have the same bits.
+Updates are checked and logged as they arrive, and wait until the weights are free to be written.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator, Iterable
+from contextlib import suppress
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.generations import generation_of
+from p2pfl.core.parameters import Vector, chunks, read_only
+from p2pfl.core.wire.messages import Age, Count, Real
+from p2pfl.errors import WireError
+from p2pfl.support.pages import page_out
+from p2pfl.updates.rules.common import CommonModel, Move
+from p2pfl.updates.rules.log import UpdateLog
+from p2pfl.updates.rules.records import pack
+from p2pfl.updates.rules.snapshot import History, Snapshot, digest_of
+from p2pfl.updates.rules.update import Change, Entry, decode, unpack_update
+
+_LOG_SHARE = 0.5
+"""Of the model's bytes. A member that lacks more is hardly slower to fetch the model."""
+
+
+class Rank(NamedTuple):
+    """Of two models that updates cannot reconcile, the one with the lower rank is given up."""
+
+    generation: Count
+    attempt: Count
+    work: Real
+    age: Age
+
+
+class Replica:
+    """The common model at one node.
+
+    Args:
+        weights: (d,) float32, changed in place from now on.
+
+    Attributes:
+        origin, attempt, age: as in `History`.
+        entries: by stream, of the newest update that was added.
+        log: also has those that are `waiting`.
+    """
+
+    def __init__(self, history: History, weights: Vector, carry: Vector | None = None) -> None:
+        self.weights = weights
+        self.waiting = deque[Change]()
+        self._begin(history, carry)
+
+    def _begin(self, history: History, carry: Vector | None) -> None:
+        self.origin, self.attempt, self.age = history.origin, history.attempt, history.age
+        self.entries = {entry.stream: entry for entry in history.entries}
+        self.log = UpdateLog(history.counts, _LOG_SHARE * self.weights.nbytes)
+        self.waiting.clear()
+        self._model = CommonModel(self.weights, carry)
+
+    @property
+    def history(self) -> History:
+        """That of the weights."""
+        return History(self.origin, self.attempt, self.age, tuple(self.entries.values()))
+
+    @property
+    def rank(self) -> Rank:
+        """Its work is counted as the progress counts it, by the sizes of the members."""
+        work = sum(one.batches * max(one.epoch_batches, 1) for one in self.entries.values())
+        return Rank(generation_of(self.age), self.attempt, float(work), self.age)
+
+    def receive(self, data: bytes) -> Entry | None:
+        """Take a packed update if it is the next of its stream, and return its entry then.
+
+        Raises:
+            WireError: it is malformed; nothing has changed.
+        """
+        update = unpack_update(data)
+        if not self.log.is_next(update.entry):
+            return None
+        self.keep(decode(update, self.weights.size), data)
+        return update.entry
+
+    def keep(self, change: Change, data: bytes) -> None:
+        """Take the next update of its stream, both decoded and packed."""
+        self.log.add(change.entry, data)
+        self.waiting.append(change)
+
+    def add_next(self) -> Change:
+        """Add the oldest waiting update to the weights."""
+        change, size = self.waiting.popleft(), self.weights.size
+        self._model.add(change.move)
+        if change.statistics.size:
+            self._model.add(Move(np.arange(size - change.statistics.size, size), change.statistics))
+        self.entries[change.entry.stream] = change.entry
+        return change
+
+    def overwrite(self, weights: Vector, entry: Entry) -> None:
+        """Take the weights of a member that trains alone, as a new origin."""
+        self.weights[:] = weights
+        origin = digest_of(self.origin + pack(entry))
+        entries = self.entries | {entry.stream: entry}
+        self._begin(History(origin, self.attempt, self.age, tuple(entries.values())), None)
+
+    def freezing(self, room: Vector) -> Generator[None, None, Snapshot]:
+        """Copy the model into (d,) float32, chunk by chunk; nothing may be added meanwhile."""
+        history, carries = self.history, []
+        for at in chunks(room.size):
+            room[at] = self.weights[at]
+            carries.append(self._model.carry_of(at))
+            page_out(room)
+            yield
+        return Snapshot(history, read_only(room), np.concatenate(carries))
+
+    def take(self, snapshot: Snapshot, later: Iterable[bytes]) -> None:
+        """Go on from a snapshot, and from those of these and of the own updates that follow it."""
+        own = list(self.log) if snapshot.history.origin == self.origin else []
+        for at in chunks(self.weights.size):
+            self.weights[at] = snapshot.weights[at]
+            page_out(snapshot.weights)
+        self._begin(snapshot.history, snapshot.carry)
+        for data in (*later, *own):
+            with suppress(WireError):  # each was checked when it came
+                self.receive(data)

@@ -1,0 +1,70 @@
+"""When a run has not learnt from everybody, and where it is taken up again.
+
+A member falls short if it has done under a tenth of its plan, or if it has taken no step for over a
+quarter of the run, up to a point in the last quarter. What it taught the model earlier has faded by
+then. In a run that was stopped early, these are shares of the part that has passed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping
+
+from p2pfl.updates.rules.progress import DONE, LONG, Work
+from p2pfl.updates.rules.update import Entry
+
+_LITTLE = 10
+
+
+def absence(work: Work, progress: int) -> tuple[int, int] | None:
+    """Return a member's long absence that reaches into the last quarter of this progress."""
+    for since, until in (work.reached, progress), (work.idle_from, work.idle_until):
+        is_long = LONG * (until - since) > progress and (until - since) * work.plan > 2 * DONE
+        if is_long and LONG * (progress - until) < progress:
+            return since, until
+    return None
+
+
+def is_little(work: Work, progress: int) -> bool:
+    """Whether a member has done too little of its plan for this progress."""
+    return _LITTLE * work.batches * DONE < work.plan * progress
+
+
+def shortfall(work: Work, progress: int) -> str:
+    """Say how a member falls short at this progress; empty if it does not."""
+    name = work.seat.name
+    if is_little(work, progress):
+        return f"{name} took only {work.batches:,} of its {work.plan:,} steps"
+    if (away := absence(work, progress)) is not None:
+        return f"{name} took no step from {away[0] / DONE:.0%} to {away[1] / DONE:.0%} of the run"
+    return ""
+
+
+def taken_up(
+    work: Mapping[str, Work], entries: Iterable[Entry], signers: Container[str]
+) -> tuple[Entry, ...]:
+    """Return the entries with which a partial run goes back to where it lost a member.
+
+    The model keeps its later steps, but they no longer count, so all go through the rest of the
+    schedule together.
+    """
+    point = progress = max(one.reached for one in work.values())
+    for one in work.values():
+        if is_little(one, progress):
+            point = min(point, one.batches * DONE // one.plan)
+        elif (away := absence(one, progress)) is not None:
+            point = min(point, away[0])
+        elif one.seat.node not in signers:
+            point = min(point, one.reached)
+    starts = {entry.author: entry.start for entry in sorted(entries)}
+    return tuple(
+        Entry(
+            key,
+            starts.get(key, 0),
+            1,
+            one.seat.epochs,
+            one.seat.epoch_batches,
+            min(one.batches, one.plan * point // DONE),
+            point,
+        )
+        for key, one in work.items()
+    )

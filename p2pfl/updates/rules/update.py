@@ -1,0 +1,181 @@
+"""An update: a sparse change of the common model, with its name and the work that it stands for.
+
+The change consists of whole multiples of one step. They and the gaps between their places are
+Huffman-coded, which takes about a byte for each value. All of an update is checked before any of it
+is used.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Annotated, NamedTuple, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.parameters import Vector
+from p2pfl.core.wire.fields import count_to, flag, matches, packed, parsed
+from p2pfl.core.wire.messages import UPDATES_BYTES_MAX, Count, Real
+from p2pfl.errors import WireError
+from p2pfl.updates.rules.common import UNIT, WEIGHT_MAX, Move, on_grid
+from p2pfl.updates.rules.records import pack, unpacker
+
+VALUES_MAX = 1 << 21
+"""Of one update."""
+BYTES_MAX = UPDATES_BYTES_MAX // 2
+_ESCAPE = 255
+
+Stream: TypeAlias = tuple[str, int]
+"""The updates of one author since one of its starts."""
+Integers: TypeAlias = NDArray[np.int64]
+_Data: TypeAlias = Annotated[bytes, packed(BYTES_MAX)]
+_Point: TypeAlias = Annotated[int, count_to(62)]
+
+
+class Entry(NamedTuple):
+    """The name of an update, and what its stream has done up to and with it.
+
+    Attributes:
+        author: see `trainers.key_of`.
+        start: tells the author's streams apart, and grows with each.
+        number: from 1, within the stream.
+        epochs, epoch_batches: the author's plan at the time; 0 in a run that 0.9 has begun.
+        reached: the progress at which the author last trained.
+        idle_from, idle_until: its latest long absence; see `shortfall.py`.
+        is_last: the author has stopped training.
+    """
+
+    author: Annotated[str, matches("[0-9a-f]{8}")]
+    start: Count
+    number: Annotated[int, count_to(31)]
+    epochs: Annotated[int, count_to(40)] = 0
+    epoch_batches: Annotated[int, count_to(40)] = 0
+    batches: Annotated[int, count_to(50)] = 0
+    reached: _Point = 0
+    idle_from: _Point = 0
+    idle_until: _Point = 0
+    is_last: Annotated[bool, flag] = False
+
+    @property
+    def stream(self) -> Stream:
+        """That of the update."""
+        return self.author, self.start
+
+
+class Content(NamedTuple):
+    """What an update carries.
+
+    Attributes:
+        size: the number of values.
+        step: of which they are multiples; the author's weight is in it.
+        statistics: float32 that are added to the last values of the model.
+        moments: see `SharedMoments.take_means`.
+    """
+
+    size: Count = 0
+    step: Real = 0.0
+    gaps: _Data = b""
+    multiples: _Data = b""
+    statistics: _Data = b""
+    moments: _Data = b""
+
+
+class Update(NamedTuple):
+    """What travels."""
+
+    entry: Annotated[Entry, parsed(Entry)]
+    content: Annotated[Content, parsed(Content)]
+
+
+class Change(NamedTuple):
+    """An update as it is added."""
+
+    entry: Entry
+    move: Move
+    statistics: Vector
+    moments: bytes
+
+
+unpack_update = unpacker(Update)
+
+
+def values_of(multiples: Integers, step: float) -> Vector:
+    """Return what an update adds; every machine rounds this product alike."""
+    return (multiples * step).astype(np.float32)
+
+
+def encode(at: Integers, multiples: Integers, step: float) -> Content:
+    """Return the content that adds `multiples` x `step`, none of them 0, at rising places."""
+    signed = 2 * np.abs(multiples) - 2 + (multiples < 0)
+    return Content(at.size, step, _pack(np.diff(at, prepend=-1) - 1), _pack(signed))
+
+
+def pack_update(entry: Entry, content: Content) -> bytes:
+    """Serialise an update."""
+    return pack(Update(entry, content))
+
+
+def decode(update: Update, size: int) -> Change:
+    """Check an update for a model of so many values.
+
+    Raises:
+        WireError: it is malformed, or too large; the text names its author.
+    """
+    try:
+        move, statistics = _move(update.content, size), _statistics(update.content, size)
+    except WireError as error:
+        raise WireError(f"update {update.entry.number} of {update.entry.author}: {error}") from None
+    return Change(update.entry, move, statistics, update.content.moments)
+
+
+def _move(content: Content, size: int) -> Move:
+    if content.size > (most := min(size, VALUES_MAX)):
+        raise WireError(f"it has {content.size} values, expected at most {most}")
+    if not content.size:
+        return Move(np.empty(0, np.int64), np.empty(0, np.float32))
+    at = np.cumsum(_unpack(content.gaps, content.size) + 1) - 1
+    if at[-1] >= size:
+        raise WireError(f"it changes value {at[-1]}, but the model has {size}")
+    signed = _unpack(content.multiples, content.size)
+    largest = (int(signed.max()) // 2 + 1) * content.step
+    if content.step % UNIT or largest > 4 * WEIGHT_MAX:
+        raise WireError(f"it adds up to {largest:g}, expected small multiples of {UNIT:g}")
+    return Move(at, values_of(((signed >> 1) + 1) * (1 - 2 * (signed & 1)), content.step))
+
+
+def _statistics(content: Content, size: int) -> Vector:
+    if len(content.statistics) % 4 or len(content.statistics) > 4 * size:
+        raise WireError(f"its statistics have {len(content.statistics)} bytes")
+    values = np.frombuffer(content.statistics, "<f4")
+    if values.size and not (np.abs(values).max() <= 4 * WEIGHT_MAX):
+        raise WireError("its statistics are not finite, or too large")
+    return on_grid(values)
+
+
+def _pack(numbers: Integers) -> bytes:
+    """Compress numbers below 2^32: a byte for each, and then the few that need more."""
+    wide = numbers[numbers >= _ESCAPE].astype("<u4").view(np.uint8).reshape(-1, 4)
+    huffman = zlib.compressobj(1, strategy=zlib.Z_HUFFMAN_ONLY)
+    narrow = huffman.compress(np.minimum(numbers, _ESCAPE).astype(np.uint8).tobytes())
+    return narrow + huffman.flush() + (zlib.compress(wide.T.tobytes(), 1) if wide.size else b"")
+
+
+def _unpack(data: bytes, count: int) -> Integers:
+    narrow, rest = _inflate(data, count)
+    numbers = narrow.astype(np.int64)
+    if (escaped := np.flatnonzero(narrow == _ESCAPE)).size:
+        planes, _ = _inflate(rest, 4 * escaped.size)
+        numbers[escaped] = planes.reshape(4, -1).T.copy().view("<u4")[:, 0]
+    return numbers
+
+
+def _inflate(data: bytes, nbytes: int) -> tuple[NDArray[np.uint8], bytes]:
+    """Return exactly so many bytes, and what follows their stream."""
+    stream = zlib.decompressobj()
+    try:
+        found = stream.decompress(data, nbytes + 1)
+    except zlib.error as error:
+        raise WireError(f"its values cannot be decompressed: {error}") from None
+    if len(found) != nbytes or not stream.eof:
+        raise WireError(f"its values do not have the {nbytes} bytes that it states")
+    return np.frombuffer(found, np.uint8), stream.unused_data

@@ -1,0 +1,349 @@
+"""A run by epochs: it begins when its members have met, and ends when their plans are fulfilled.
+
+    gather   members wait until `stop.members` of them are here, and have the same model
+    train    each at its own pace; they pause only while over half of the weight is away or stalls
+    close    the progress is complete, or a member has asked for the end; each sends two larger
+             updates, and says that those were its last
+    seal     as in any run (`results/rules/sealing.py`), but only this once, and of a model that
+             all have already
+
+A loop's thread may read the attributes, and calls the coroutines through its node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from p2pfl.config import StopConfig
+from p2pfl.core.exchange.swarm_mean import SwarmMean
+from p2pfl.core.parameters import Vector
+from p2pfl.core.results.seal import model_digest
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import Packet, SharedUpdates, ShareUpdates
+from p2pfl.node.components import Components
+from p2pfl.node.config_checks import idle_in_run_by_epochs
+from p2pfl.node.training.stop import Finished
+from p2pfl.node.work import Serial, Spawn
+from p2pfl.ports import Checkpoint
+from p2pfl.results.keeper import Keeper
+from p2pfl.results.rules.phases import Phase
+from p2pfl.results.rules.sealing import Planned
+from p2pfl.results.sealed_run import SealedRun
+from p2pfl.updates.company import Company
+from p2pfl.updates.guests import Guests
+from p2pfl.updates.inbox import Lock, NoLock
+from p2pfl.updates.last_model import LastModel
+from p2pfl.updates.member import Member
+from p2pfl.updates.rules.progress import DONE
+from p2pfl.updates.rules.saved import Saved, as_text, from_text
+from p2pfl.updates.rules.seats import Roster
+from p2pfl.updates.start import first_replica, own_seat, starting_run
+from p2pfl.updates.status import RunStatus
+from p2pfl.updates.task import TaskWeights
+
+log = logging.getLogger(__name__)
+
+EPOCHS_DONE = "all epochs are done"
+_TICK_S = 0.25
+_PAUSE_S = 0.005
+
+
+class PlannedRun(SealedRun):
+    """The `hooks.Run` of a node whose learner has a plan.
+
+    Args:
+        stop: takes the place of the node's own table.
+        lock: guards the common model, if a loop's thread does the sharing.
+
+    Attributes:
+        member: holds the common model.
+        task: keeps the weights that a task trains; None for a loop.
+        progress: that of the swarm.
+        is_resumed: the node has been in this run before.
+        waiting: says why no step may be taken yet; empty if the node trains, or the run is over.
+        last_words: how the run has ended, once a loop's node may leave.
+    """
+
+    def __init__(
+        self,
+        node: Components,
+        *,
+        stop: StopConfig,
+        keeper: Keeper,
+        saved: Checkpoint,
+        serial: Serial,
+        spawn: Spawn,
+        rng: np.random.Generator,
+        lock: Lock | None = None,
+    ) -> None:
+        assert node.learner.plan is not None
+        self.plan = plan = node.learner.plan
+        seat = own_seat(node)
+        earlier = from_text(saved.provenance.progress, saved.provenance.trained_by)
+        result = keeper.sealed.provenance if keeper.sealed else None
+        run = starting_run(node, seat, stop, earlier, result)
+        stop = stop.model_copy(update={"members": stop.members or 1, "run_number": run})
+        super().__init__(
+            node,
+            keeper=keeper,
+            saved=saved,
+            serial=serial,
+            finished=lambda: "",
+            spawn=spawn,
+            config=node.config.model_copy(update={"stop": stop}),
+        )
+        self._sealing = sealing = self.sealer.sealing
+        run, seal = sealing.ledger.own.run, sealing.ledger.own.result
+        earlier = earlier if earlier.run == run else Saved()
+        ended = seal if seal and seal.is_partial and seal.candidate.run == run else None
+        _stop_mixing(node)
+        replica, roster = (
+            first_replica(node, node.state.x, earlier, ended),
+            Roster([seat, *earlier.seats]),
+        )
+        self.member = member = Member(node, seat, replica, roster, lock or NoLock(), spawn)
+        member.gossip.run, member.on_change = run, self._on_change
+        self.progress = member.progress
+        self.is_resumed = self.progress.own.batches > 0 or replica.attempt > 0
+        completes = self.progress.value() == DONE or replica.attempt > earlier.history.attempt
+        self.company = Company(node, member, sealing, completes=completes)
+        self.guests = Guests(node, member, spawn)
+        self.status = RunStatus(node, member, self.company, self.sealer)
+        self.rng = rng.spawn(1)[0]
+        self.task = None if lock else TaskWeights(node, member, self.guests, self.rng)
+        self.capabilities |= Capability.UPDATES.value
+        self.handlers |= member.handlers
+        self.waiting = "starting"
+        self.last_words = ""
+        self._last = LastModel(member, self.sealer.copies)
+        self._ending = ""
+        self._waiters = 0
+        self._known: frozenset[str] = frozenset()
+        self._woken = asyncio.Event()
+        self._ticked = asyncio.Event()
+        self._stopped = asyncio.Event()
+        plan.position = self._position
+        node.rpc.riders.append(self)
+
+    # --- for the learner -------------------------------------------------------------------------
+
+    @property
+    def number(self) -> int:
+        """That of the run."""
+        return self.member.gossip.run or self._sealing.ledger.own.run
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the members have met."""
+        return self.company.has_begun
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run takes no further steps."""
+        return bool(self._ending) or (not self.waiting and self.progress.value() == DONE)
+
+    @property
+    def value(self) -> int:
+        """The progress; the news of the end may come before the last updates."""
+        return DONE if self._ending == EPOCHS_DONE else self.progress.value()
+
+    def halts_training(self) -> bool:
+        """See `Run`."""
+        return bool(self.waiting) or self.is_over
+
+    def _position(self, further: int) -> int:
+        return self.progress.value(further) * self.plan.batches // DONE
+
+    async def on_last_step(self) -> None:
+        """Take note that a loop has taken its last step; that ends the run for all."""
+        is_done = self.value == DONE
+        self._end(EPOCHS_DONE if is_done else f"{self._node.config.name} has stopped early")
+        self._woken.set()
+
+    def agreed_model(self) -> tuple[bytes, Vector] | None:
+        """Return the digest and the weights that the run ends with, once they are here."""
+        sealing = self._sealing
+        seal = sealing.final or (sealing.last_seal() if sealing.phase is Phase.ENDING else None)
+        weights = None if seal is None else self.sealer.copies.get(seal.candidate.model)
+        return None if seal is None or weights is None else (seal.candidate.model, weights)
+
+    async def wait(self, condition: Callable[[], object], timeout_s: float | None) -> bool:
+        """Wait until a condition on the run holds; False if it does not in time."""
+        self._woken.set()
+        self._waiters += 1
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    while not condition():
+                        await self._ticked.wait()
+        finally:
+            self._waiters -= 1
+        return bool(condition())
+
+    # --- for the node ----------------------------------------------------------------------------
+
+    def keeps_apart(self, peer: str) -> bool:
+        """See `Run`; only guests mix, and the hosts through which they come."""
+        is_member = peer in self.company.members
+        return is_member or not self.guests.are_mixing or super().keeps_apart(peer)
+
+    def extensions_for(self, peer: str) -> dict[str, bytes]:
+        """See `Rider`."""
+        return {}
+
+    def on_packet(self, packet: Packet) -> None:
+        """All members stand idle at the start and at the end, so no news waits for a tick then."""
+        if not isinstance(packet.body, ShareUpdates | SharedUpdates) and self.halts_training():
+            self._woken.set()
+            self.member.links.tick()
+
+    async def checkpoint(self, saved: Checkpoint) -> Checkpoint:
+        """See `CommonModel`."""
+        snapshot, gossip = await self.member.freeze(), self.member.gossip
+        is_last = snapshot is self._last.snapshot and self._last.digest
+        model = is_last or model_digest(self._node.layout.digest, snapshot.weights)
+        seats, carry = tuple(gossip.roster.seats.values()), snapshot.carry.astype("<f4").tobytes()
+        text = as_text(Saved(self.number, seats, snapshot.history, model, carry))
+        provenance = replace(saved.provenance, progress=text, has_mean=False)
+        saved = replace(saved, mean=None, momentum=None, previous=None, correction=None)
+        return replace(saved, weights=snapshot.weights, provenance=provenance)
+
+    def describe(self) -> dict[str, Any]:
+        """See `Run`."""
+        return self.status.describe(super().describe(), self.value, self.waiting)
+
+    # --- the course of the run -------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Work until the node may leave; a loop's node stays until its program closes it."""
+        self.sealer.resume()
+        self._sealing.state(ending="", wants=0)  # the progress says whether it is still at its end
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(self.member.run(), name="common model")]
+            if self.task is not None:
+                tasks.append(group.create_task(self._close_task(self.task), name="last updates"))
+            while not (reason := await self._tick()):
+                await asyncio.sleep(_PAUSE_S)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_TICK_S):
+                        await self._woken.wait()
+            self.last_words = ". ".join(filter(None, [reason, self.status.summary()]))
+            for task in tasks:
+                task.cancel()
+        if not self._node.learner.is_loop:
+            raise Finished(self.last_words)
+
+    def _on_change(self) -> None:
+        is_news = self.member.gossip.is_catching_up or self.progress.others.keys() - self._known
+        if is_news or self._waiters or self.halts_training():
+            self._woken.set()
+
+    async def _tick(self) -> str:
+        """Do what is due; return why the node may leave, or nothing."""
+        node, sealer, ledger = self._node, self.sealer, self._sealing.ledger
+        self._woken.clear()
+        stated = ledger.own
+        self._follow_run()
+        self.company.observe()
+        self._known = frozenset(self.progress.others)
+        await self._follow_last_updates()
+        await sealer.tick()
+        self._follow_members()
+        self._follow_end()
+        self.status.observe(is_training=not (self.waiting or self._ending))
+        if ledger.own != stated:
+            self._woken.set()
+        if self.halts_training():
+            node.documents.spread_now()
+        self._ticked.set()
+        self._ticked.clear()
+        is_heard = ledger.own == stated and node.documents.is_spread
+        received = sealer.copies.received_values
+        return sealer.departure.reason(received, node.clock(), is_heard=is_heard)
+
+    def _follow_run(self) -> None:
+        """Forget all but the weights, if the node has gone on to the run of the others."""
+        gossip, run = self.member.gossip, self._sealing.ledger.own.run
+        if gossip.run not in (0, run):
+            gossip.run = run
+            self.member.begin_anew(first_replica(self._node, gossip.replica.weights, Saved(), None))
+
+    async def _follow_last_updates(self) -> None:
+        node, company, work = self._node, self.company, self.progress.work.values()
+        training = {one.seat.node for one in work if not one.has_stopped}
+        late = (training & company.present) - self._sealing.attendance.silent
+        is_complete = not late and self.member.gossip.is_level(node.clock())
+        await self._last.follow(is_complete=is_complete)
+        if not (late or is_complete):
+            late = {node.id}
+        self.sealer.planned = Planned(
+            sites=company.members,
+            unfinished={one: company.members[one] for one in sorted(late)},
+            restarted=company.restarted(),
+            trainers={one.seat.node: one.seat.name for one in work if one.batches},
+            model=self._last.digest,
+            shortfall=self.status.shortfall(),
+            facts=self.status.facts() if self._ending else (),
+        )
+
+    def _follow_members(self) -> None:
+        company = self.company
+        if company.given_up:
+            self._end(company.given_up)
+        self.waiting = "" if self._ending else company.waiting
+        self.guests.observe(set() if self._ending else company.unplanned())
+        if not self._ending:
+            company.warn_of_shortfalls()
+
+    def _follow_end(self) -> None:
+        sealing = self._sealing
+        if sealing.final is not None:
+            self._end(sealing.final.candidate.ending)
+            self.member.gossip.run = 0  # whoever comes now begins another
+            if sealing.phase is Phase.ENDED:  # a quicker member may begin its next run already
+                sealing.ledger.last_run = sealing.ledger.own.run
+        elif sealing.phase is Phase.ENDING:
+            self._end(sealing.ending)
+        elif self.is_over:
+            self._end(EPOCHS_DONE)
+        if sealing.phase is Phase.TOO_MANY and self._last.digest:
+            self.sealer.departure.on_stop(self._ending, self._node.clock())
+
+    def _end(self, reason: str) -> None:
+        """Every member repeats the request, since a loop cannot go on if the first one is lost."""
+        self._ending = self._ending or reason
+        self.waiting = ""
+        self._sealing.finish(self._ending)
+        self._stopped.set()
+
+    async def _close_task(self, task: TaskWeights) -> None:
+        await self._stopped.wait()
+        await self.sealer.serial(lambda: None)  # its last cycle
+        is_last = False
+        while not self.member.has_stopped:
+            await self.wait(lambda: self.member.is_settled, None)
+            if not self.member.has_stopped:
+                task.sharing.share(is_closing=True, is_last=is_last or self.member.is_alone)
+                is_last = True
+                await asyncio.sleep(0)
+
+
+def _stop_mixing(node: Components) -> None:
+    """Keep exchanges from the weights that become the common model, and drop what they need."""
+    state = node.state
+    if state.mixes or list(state.open_exchanges):  # those under way end on the old array
+        state.take_over(state.x.copy(), state.age)
+    state.mean, state.cues = SwarmMean(), None
+    state.rule.reset(state.mixes)
+    state.rule.base.weights = np.empty(0, np.float32)
+    node.calls.end_cycle()
+    node.incompatible.is_in_run_by_epochs = True
+    for warning in idle_in_run_by_epochs(node.config, is_loop=node.learner.is_loop):
+        log.warning("%s", warning)

@@ -1,0 +1,258 @@
+"""What the thread that trains does between two steps: it adds the others' updates, and makes one.
+
+It waits for no peer. A member alone makes no updates, so its weights stay those of the plain
+script; it only gives the node a copy now and then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Protocol
+
+import numpy as np
+
+from p2pfl.core.exchange.shares import POWERS
+from p2pfl.core.parameters import Vector, is_finite
+from p2pfl.core.update.moments import SharedMoments
+from p2pfl.errors import LearnerError
+from p2pfl.node.components import Components
+from p2pfl.ports import Clock
+from p2pfl.updates.guests import Guests
+from p2pfl.updates.member import Draft, Member
+from p2pfl.updates.rules.author import Author, Pieces, statistics_of, weight_of
+from p2pfl.updates.rules.progress import Work, shares_of
+from p2pfl.updates.rules.update import Change
+
+_MEASURES_EVERY = 50
+"""Adam's second moments and running statistics travel every so many batches, and sooner at first:
+whenever the member's batches have grown by a quarter."""
+
+
+class Weights(Protocol):
+    """The weights z that a learner trains."""
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether `lend` costs no pass over them."""
+        ...
+
+    def lend(self, *, with_statistics: bool) -> AbstractContextManager[tuple[Pieces, Vector]]:
+        """Give the trained values and, if asked, the running statistics; changes to both stay."""
+        ...
+
+    def read(self) -> Vector:
+        """Return a copy, (d,) float32."""
+        ...
+
+    def load(self, weights: Vector) -> None:
+        """Set all from (d,) float32."""
+        ...
+
+    def merge_moments(self) -> None:
+        """Have `SharedMoments.merge` called, now or with the next steps."""
+        ...
+
+
+class Sharing:
+    """Call `share` after a step if `is_due`; all methods run in the thread that trains.
+
+    Args:
+        cpu_clock: for how long that thread has computed.
+        post: has the node's thread call a function.
+    """
+
+    def __init__(
+        self,
+        node: Components,
+        member: Member,
+        guests: Guests,
+        weights: Weights,
+        *,
+        rng: np.random.Generator,
+        cpu_clock: Clock,
+        post: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._node = node
+        self._member = member
+        self._guests = guests
+        self._weights = weights
+        self._cpu_clock = cpu_clock
+        self._post = post
+        self._author = Author(rng)
+        self._moments = node.learner.moments if node.config.shares_moments else None
+        self._is_adam = node.learner.moments is not None
+        self._generation = member.inbox.generation
+        self._is_torn = False
+        self._stepped_at = node.clock()
+        self._step_s = self._cost_s = 0.0
+        self._measures_due = 0
+        self._node_before = member.cpu_s, member.received
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether z must be set to the common model before further steps are of any use."""
+        return self._is_torn or self._generation != self._member.inbox.generation
+
+    def is_due(self) -> bool:
+        """Take note of a step, and return whether `share` has anything to do."""
+        member, now = self._member, self._node.clock()
+        self._step_s, self._stepped_at = now - self._stepped_at, now
+        has_time = now >= member.pace.due
+        if self.is_outdated or (has_time and not member.is_under_way):
+            return True
+        return not member.inbox.is_empty and (has_time or self._weights.is_direct)
+
+    def share(
+        self, *, may_send: bool = True, is_closing: bool = False, is_last: bool = False
+    ) -> None:
+        """Add what has arrived, and hand a draft over if one is due.
+
+        Args:
+            is_closing: make one now, and a larger one; the member must be settled.
+
+        Raises:
+            LearnerError: z is not finite; `reload` must follow.
+            TaskError: it is too large.
+        """
+        member, began = self._member, self._cpu_clock()
+        if self.is_outdated:
+            self.reload()
+        is_sending = is_closing or (
+            may_send and self._node.clock() >= member.pace.due and not member.is_under_way
+        )
+        draft = None
+        if not (member.is_alone and member.inbox.is_empty):
+            is_updating = is_sending and not member.is_alone
+            draft = self._swap(is_updating, is_closing=is_closing, is_last=is_last)
+        if is_sending and draft is None and member.is_alone:
+            draft = self._copy(is_last=is_last)
+        if is_sending and self._guests.wants_weights:
+            self._guests.wants_weights = False
+            self._post(partial(self._guests.meet, self._weights.read()))
+        self._cost_s += self._cpu_clock() - began
+        if draft is not None:
+            self._pace(draft)
+            member.is_under_way = True
+            self._post(partial(member.submit, draft))
+
+    def reload(self) -> None:
+        """Set z to the common model; the steps that no update has are lost."""
+        member = self._member
+        member.inbox.lock.acquire()
+        try:
+            member.inbox.take()
+            self._weights.load(member.gossip.replica.weights)
+            self._generation, self._is_torn = member.inbox.generation, False
+        finally:
+            member.inbox.lock.release()
+        self._author.forget()
+        member.progress.drop()
+
+    def _draft(self, *, is_last: bool) -> Draft:
+        progress = self._member.progress
+        work = progress.own._replace(batches=progress.unsent)
+        return Draft(self._generation, progress.trained.batches, work, is_last)
+
+    def _copy(self, *, is_last: bool) -> Draft:
+        if not is_finite(weights := self._weights.read()):
+            raise LearnerError("the weights are not finite")
+        return self._draft(is_last=is_last)._replace(weights=weights)
+
+    def _swap(self, is_updating: bool, *, is_closing: bool, is_last: bool) -> Draft | None:
+        member, inbox, draft = self._member, self._member.inbox, None
+        work = member.progress.work
+        shares = shares_of(work, POWERS.get(self._node.masses.rule, 1.0))
+        batches = work[member.seat.key].batches
+        is_measuring = is_updating and (is_last or batches >= self._measures_due)
+        inbox.lock.acquire()
+        try:
+            if self.is_outdated:
+                return None
+            self._is_torn = True  # in case Ctrl-C comes before the end
+            changes, dense = inbox.take()
+            has_statistics = dense is not None or any(one.statistics.size for one in changes)
+            is_needed = (is_measuring or has_statistics) and self._statistics_size > 0
+            with self._weights.lend(with_statistics=is_needed) as (z, statistics):
+                _add(changes, dense, z, statistics)
+                if is_updating:
+                    measured = statistics if is_measuring else statistics[:0]
+                    draft = self._update(z, measured, work, shares, is_closing, is_last)
+            self._is_torn = False
+        finally:
+            inbox.lock.release()
+        if is_measuring:
+            self._measures_due = batches + min(_MEASURES_EVERY, batches // 4 + 1)
+        if self._moments is None or is_closing:
+            return draft
+        self._swap_moments(self._moments, changes, shares, is_asked=is_measuring)
+        if draft is None:
+            return None
+        return draft._replace(content=draft.content._replace(moments=self._moments.take_means()))
+
+    @property
+    def _statistics_size(self) -> int:
+        return self._node.layout.size - self._node.layout.trained_size
+
+    def _update(
+        self,
+        z: Pieces,
+        statistics: Vector,
+        work: dict[str, Work],
+        shares: dict[str, float],
+        is_closing: bool,
+        is_last: bool,
+    ) -> Draft:
+        member, me = self._member, self._member.seat.key
+        common, pace = member.gossip.replica.weights, member.pace
+        batches = {key: one.batches for key, one in work.items()}
+        weight = weight_of(me, shares, batches, is_adam=self._is_adam)
+        count = pace.closing_count if is_closing else pace.count
+        content, move = self._author.take(z, common, count, weight)
+        # the statistics of an absent member would be those of an earlier model
+        present = sum(shares[key] for key in shares if key == me or key in member.present)
+        of_common = common[common.size - statistics.size :]
+        moved = statistics_of(statistics, of_common, shares[me] / present)
+        content = content._replace(statistics=moved.astype("<f4").tobytes())
+        return self._draft(is_last=is_last)._replace(content=content, change=(move, moved))
+
+    def _swap_moments(
+        self,
+        moments: SharedMoments,
+        changes: list[Change],
+        shares: dict[str, float],
+        *,
+        is_asked: bool,
+    ) -> None:
+        own = shares[self._member.seat.key]
+        news = [one for one in changes if one.moments and one.entry.author in shares]
+        if news or is_asked:
+            for one in news:
+                theirs = shares[one.entry.author]
+                moments.receive_means(one.moments, theirs / (theirs + own))
+            moments.wants_means |= is_asked
+            self._weights.merge_moments()
+
+    def _pace(self, draft: Draft) -> None:
+        member, now = self._member, self._node.clock()
+        (cpu_s, received), self._node_before = self._node_before, (member.cpu_s, member.received)
+        cost_s, self._cost_s = self._cost_s, 0.0
+        if draft.weights is not None:
+            member.pace.on_copy(now, cost_s)
+            return
+        # Faster members send several updates for each of this one's. If those lengthened its
+        # period, there would be room for ever more of them.
+        peers = max(len(member.present) - 1, 1)
+        rounds = (1 + max((member.received - received) / peers, 1)) / 2
+        member.pace.on_update(now, (cost_s + member.cpu_s - cpu_s) / rounds, self._step_s)
+
+
+def _add(changes: list[Change], dense: Vector | None, z: Pieces, statistics: Vector) -> None:
+    for change in changes:
+        z.add(change.move)
+        if change.statistics.size == statistics.size:
+            statistics += change.statistics
+    if dense is not None:
+        z.add_dense(dense)
+        statistics += dense[dense.size - statistics.size :]

@@ -1,0 +1,129 @@
+"""What a run by epochs tells users: how far it is, who has done what, and what has limited it."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from p2pfl.core.results.seal import BYTES_SENT, LIMITED_BY, STEPS, Fact
+from p2pfl.node.components import Components
+from p2pfl.results.rules.phases import TRAINS
+from p2pfl.results.rules.wording import limit_text
+from p2pfl.results.run_status import other_run_text, rough_time
+from p2pfl.results.sealer import Sealer
+from p2pfl.support.units import count_text, list_text
+from p2pfl.updates.company import Company
+from p2pfl.updates.member import Member
+from p2pfl.updates.rules.progress import DONE, TimeLeft, Work
+from p2pfl.updates.rules.shortfall import shortfall
+
+_ASLEEP_S = 5.0
+"""A node that looks at its run less often has slept."""
+_NAMED_MAX = 8
+_EARLY = 0.05
+"""A member's last step is worth a remark if it came so much of the run before the end."""
+
+
+class RunStatus:
+    """Call `observe` several times a second."""
+
+    def __init__(self, node: Components, member: Member, company: Company, sealer: Sealer) -> None:
+        self._node = node
+        self._member = member
+        self._company = company
+        self._sealer = sealer
+        self._observed_at = node.clock()
+        self._time_left = TimeLeft(node.clock())
+        self._present = company.present
+
+    def observe(self, *, is_training: bool) -> None:
+        """Follow the pace; it is measured anew whenever it may have changed."""
+        now, present = self._node.clock(), self._company.present
+        if not is_training or present != self._present or now - self._observed_at > _ASLEEP_S:
+            self._time_left = TimeLeft(now)
+        self._time_left.record(now, self._member.progress.work_left)
+        self._observed_at, self._present = now, present
+
+    @property
+    def _limit(self) -> str:
+        return "line" if self._member.pace.is_cut_by_line else "processor"
+
+    def _by_name(self) -> list[Work]:
+        return sorted(self._member.progress.work.values(), key=lambda one: one.seat.name)
+
+    def shortfall(self) -> str:
+        """Say who falls short if the run ends now; see `rules/shortfall.py`."""
+        value = self._member.progress.value()
+        return list_text([text for one in self._by_name() if (text := shortfall(one, value))], 3)
+
+    def facts(self) -> tuple[Fact, ...]:
+        """Return what this member's receipt says of its part."""
+        own, traffic = self._member.progress.own, self._node.transport.traffic
+        return (
+            Fact(STEPS, f"{own.batches} {own.plan} {own.reached / DONE:.3f}"),
+            Fact(BYTES_SENT, str(traffic.bytes_out)),
+            Fact(LIMITED_BY, self._limit),
+        )
+
+    def summary(self) -> str:
+        """Say for the last line what each member has done, and what that has cost."""
+        members = self._by_name()
+        if len(members) == 1:
+            return ""
+        last = max(one.reached for one in members)
+        done = [_steps_text(one, last) for one in members[:_NAMED_MAX]]
+        done += [f"{len(members) - _NAMED_MAX} more"] * (len(members) > _NAMED_MAX)
+        cost = limit_text(self._limit, self._node.transport.traffic.bytes_out)
+        return f"Steps: {'; '.join(done)}. This member {cost}"
+
+    def describe(self, found: dict[str, Any], value: int, waiting: str) -> dict[str, Any]:
+        """Complete the entry `progress` of the status."""
+        sealing, company, epochs = self._sealer.sealing, self._company, self._member.seat.epochs
+        epoch = min(value * epochs // DONE + 1, epochs)
+        found |= {
+            "share": value / DONE,
+            "epoch": epoch,
+            "epochs": epochs,
+            "outlook": "",
+            "members": max(sealing.members, len(company.members)),
+            "steps": [
+                {
+                    "name": one.seat.name,
+                    "steps": one.batches,
+                    "plan": one.plan,
+                    "last_at": one.reached / DONE,
+                }
+                for one in self._by_name()
+            ],
+            "bytes_sent": self._node.transport.traffic.bytes_out,
+            "limited_by": self._limit,
+        }
+        if sealing.phase not in TRAINS:
+            return found
+        if waiting:
+            other = "" if company.has_begun else other_run_text(self._sealer)
+            return found | {"state": "waiting", "text": waiting + other}
+        sites = count_text(len(company.present), "site")
+        text = f"training at {sites} for {count_text(epochs, 'epoch')}"
+        text += other_run_text(self._sealer)
+        return found | {"state": "training", "text": text, "outlook": self._outlook(epoch, epochs)}
+
+    def _outlook(self, epoch: int, epochs: int) -> str:
+        progress, now = self._member.progress, self._node.clock()
+        outlook = f"epoch {epoch} of {epochs}"
+        is_awake = now - self._observed_at <= _ASLEEP_S
+        if is_awake and (seconds := self._time_left.seconds(now, progress.work_left)):
+            time = f"{math.ceil(seconds)} s" if seconds < 90 else rough_time(seconds)
+            outlook += f", about {time} left"
+        if (slowest := progress.held_back_by) is not None:
+            outlook += f"; the schedule waits for {slowest.name}"
+        if self._member.pace.is_cut_by_line:
+            outlook += "; the line limits the updates"
+        return outlook
+
+
+def _steps_text(work: Work, progress: int) -> str:
+    text = f"{work.seat.name} {work.batches:,} of {work.plan:,}"
+    if progress - work.reached > _EARLY * DONE:
+        text += f", the last at {work.reached / DONE:.0%} of the run"
+    return text
