@@ -19,6 +19,8 @@ class Case(NamedTuple):
         line_steps: a model in float32 needs as long on a line as so many steps; 0 for no limit.
         sleeps: a rank, from and until, as shares of the fastest device's run alone.
         is_real: processes on loopback, in real time.
+        mbit: the rate in Mbit/s of the one line that real processes share; 0 for no limit.
+        has_trainer: real processes train with Hugging Face's `Trainer`.
     """
 
     recipe: str
@@ -33,6 +35,8 @@ class Case(NamedTuple):
     line_steps: float = 0
     sleeps: tuple[tuple[int, float, float], ...] = ()
     is_real: bool = False
+    mbit: float = 0
+    has_trainer: bool = False
 
     @property
     def devices(self) -> int:
@@ -57,7 +61,9 @@ _resnet = partial(Case, "resnet", rate=0.1, batch_size=32, epoch_steps=200)
 _transformer = partial(Case, "transformer", rate=0.01, batch_size=8, epoch_steps=200, skew=1)
 _perceptron = partial(Case, "perceptron", rate=0.005, batch_size=32, epoch_steps=333)
 _minilm = partial(Case, "minilm", rate=1e-4, batch_size=8, epoch_steps=20, slowness=(1, 1), skew=1)
+_real = partial(Case, slowness=(1, 3), skew=0.8, is_real=True)
 _UNEQUAL = 1, 1.5, 2, 4
+_SIXTEEN = (1, 1, 1, 1.5, 2, 2, 4, 8) * 2
 _EACH_ONCE = (0, 0.3, 0.7), (1, 0.6, 1.1), (2, 1.0, 1.5), (3, 0.2, 0.6)
 
 USUAL = {
@@ -68,14 +74,20 @@ USUAL = {
     "waker": (_transformer(sleeps=((3, 0.2, 1.15),)), "awake"),
     "thin-line": (_resnet(line_steps=40), "fedavg"),
     # real batches are four times as large, so that steps outweigh exchanges as with larger models
-    "real-resnet": (_resnet(batch_size=128, skew=0.8, slowness=(1, 3), is_real=True), "ddp"),
-    "real-minilm": (_minilm(is_real=True), "lockstep"),
+    "real-resnet": (_real("resnet", rate=0.1, batch_size=128, epoch_steps=200), "ddp"),
+    "wide": (_real("wide", rate=0.002, batch_size=128, epoch_steps=200, mbit=100), "ddp-free"),
+    "real-minilm": (_minilm(is_real=True, mbit=100), "lockstep"),
 }
 """Each case with the runner that it is measured against."""
 CASES = USUAL | {
     "sleepy": (_resnet(skew=0.8, slowness=_UNEQUAL, sleeps=_EACH_ONCE), "awake"),
     "perceptron": (_perceptron(skew=0.8, slowness=_UNEQUAL), "ddp"),
     "disjoint": (_perceptron(skew=1), "ddp"),
+    "sixteen": (_perceptron(epoch_steps=100, skew=0.8, slowness=_SIXTEEN), "ddp"),
     "minilm": (_minilm(step_s=0.3), "lockstep"),
     "real-transformer": (_transformer(batch_size=32, slowness=(1, 3), is_real=True), "ddp"),
+    "real-lora": (
+        _real("lora", rate=0.004, batch_size=8, epoch_steps=40, mbit=100, has_trainer=True),
+        "lockstep",
+    ),
 }

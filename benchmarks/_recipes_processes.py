@@ -1,20 +1,23 @@
-"""The scripts of recipes.py as real processes on loopback, each on a core of its own; Linux only.
+"""The scripts of recipes.py as real processes on one line, each on a core of its own; Linux only.
 
 The time runs from a common start, once the nodes or the process group are up, until the last
-process has its final model. For a swarm, that includes sealing and leaving.
+process has its final model. For a swarm, that includes sealing and leaving. The bytes are all that
+the line has carried, also before that start. The peak is that of the larger process.
 """
 
 from __future__ import annotations
 
 import os
+import resource
 import socket
+import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
-from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
+import _line
 import _recipes_swarm
 import torch
 import torch.distributed as dist
@@ -23,9 +26,13 @@ from _recipes_references import FEDAVG_STEPS
 from _recipes_script import Script
 from _results import Figures
 from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+from torch.nn.parallel import DistributedDataParallel
 
 import p2pfl
 from p2pfl.errors import ConfigError
+
+_POWERSGD_RANK = 4
 
 
 class _Run(NamedTuple):
@@ -46,23 +53,23 @@ class _Device(Script):
         self._spare.step(*next(iter(self._spare.loader)))  # torch's first step is slow
         super().__init__(run.case, run.seed, rank, size)
         self._run, self._rank = run, rank
-        self.swarm: p2pfl.Swarm | None = None
         self.began = 0.0
 
     def step(self, x: Tensor, y: Tensor, row_weights: Tensor | float = 1.0) -> Tensor:
+        self.delay(x, y)
+        return super().step(x, y, row_weights)
+
+    def delay(self, x: Tensor, y: Tensor) -> None:
         for _ in range(round(self.case.slowness[self._rank]) - 1):
             self._spare.step(x, y)
-        return super().step(x, y, row_weights)
 
     def start_clock(self) -> None:
         dist.barrier()
         self.began = time.perf_counter()
 
-    def join(self, *parts: Any, **options: Any) -> p2pfl.Swarm:
+    def node_options(self) -> dict[str, Any]:
         run, port = self._run, self._run.ports[self._rank]
-        self.swarm = p2pfl.join(
-            "recipes",
-            *parts,
+        return dict(
             name=f"n{self._rank + 1}",
             bind="127.0.0.1",
             port=port,
@@ -70,11 +77,13 @@ class _Device(Script):
             mdns=False,
             state_dir=f"{run.folder}/{self._rank}",
             quiet=True,
-            **options,
             **run.options,
         )
+
+    def join(self, *parts: Any, **options: Any) -> p2pfl.Swarm:
+        swarm = p2pfl.join("recipes", *parts, **options, **self.node_options())
         self.start_clock()
-        return self.swarm
+        return swarm
 
 
 def _average(values: list[Tensor]) -> None:
@@ -90,11 +99,23 @@ def _alone(device: _Device) -> None:
 
 
 def _ddp(device: _Device) -> None:
-    model = device.model
-    device.model = torch.nn.parallel.DistributedDataParallel(model, forward_sync_buffers=False)
+    _train_wrapped(device, DistributedDataParallel(device.model, forward_sync_buffers=False))
+
+
+def _powersgd(device: _Device) -> None:
+    # one bucket, since gloo needs the hook's all-reduces in the same order on all devices
+    wrapped = DistributedDataParallel(device.model, forward_sync_buffers=False, bucket_cap_mb=1000)
+    state = PowerSGDState(None, _POWERSGD_RANK, start_powerSGD_iter=2)  # the earliest
+    wrapped.register_comm_hook(state, powerSGD_hook)
+    _train_wrapped(device, wrapped)
+
+
+def _train_wrapped(device: _Device, wrapped: DistributedDataParallel) -> None:
+    device.model = wrapped
     _alone(device)
-    device.model = model
-    _average(device.values())  # for BatchNorm's statistics, since SyncBatchNorm needs a GPU
+    device.model = wrapped.module
+    if statistics := [one for one in device.model.buffers() if one.is_floating_point()]:
+        _average(statistics)  # of BatchNorm, since SyncBatchNorm needs a GPU
 
 
 def _fedavg(device: _Device) -> None:
@@ -105,30 +126,32 @@ def _fedavg(device: _Device) -> None:
             _average(device.values())
 
 
-_REFERENCES = {"alone": _alone, "ddp": _ddp, "ddp-by-speed": _ddp, "fedavg": _fedavg}
-
-
-def _written_bytes() -> int:
-    """By the kernel's count. A reference writes to nothing but gloo's sockets."""
-    counts = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
-    return int(counts["wchar"])
+_REFERENCES = {
+    "alone": _alone,
+    "ddp": _ddp,
+    "ddp-by-speed": _ddp,
+    "powersgd": _powersgd,
+    "fedavg": _fedavg,
+}
 
 
 def _process(rank: int, run: _Run, outcomes: Any) -> None:
     os.sched_setaffinity(0, [sorted(os.sched_getaffinity(0))[rank]])
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     group = f"file://{run.folder}/group"
     dist.init_process_group("gloo", group, rank=rank, world_size=len(run.ports))
     device = _Device(run, rank)
-    written = _written_bytes()
-    if run.runner in _REFERENCES:
+    if run.case.has_trainer:
+        from _recipes_trainer import train
+
+        train(device, run.runner, device.node_options(), device.start_clock, device.delay)
+    elif run.runner in _REFERENCES:
         _REFERENCES[run.runner](device)
     else:
         _recipes_swarm.RUNNERS[run.runner](device, device.join)
     seconds = time.perf_counter() - device.began
+    peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss  # before the scoring
     dist.barrier()
-    sent = device.swarm.status()["bytes_out"] if device.swarm else _written_bytes() - written
-    outcomes.put((_recipes_swarm.fingerprint(device), device.score(), seconds, sent))
+    outcomes.put((_recipes_swarm.fingerprint(device), device.score(), seconds, peak_bytes))
     dist.destroy_process_group()
 
 
@@ -138,15 +161,29 @@ def _free_ports(count: int) -> list[int]:
         return [server.getsockname()[1] for server in servers]
 
 
+def prepare(cases: Iterable[Case]) -> None:
+    """Download what the cases need, and then leave the machine's network for good."""
+    for case in cases:
+        Script(case, 0, 0)
+    os.environ["HF_HUB_OFFLINE"] = "1"
+    if hub := sys.modules.get("huggingface_hub.constants"):  # it has read the environment already
+        hub.HF_HUB_OFFLINE = True
+    _line.enter_own_network()
+
+
 def measure(case: Case, runner: str, seed: int, options: Mapping[str, Any]) -> Figures:
+    """Call `prepare` first."""
     count = 1 if runner == "alone" else case.devices
     if (cores := len(os.sched_getaffinity(0))) < count:
         raise ConfigError(f"real processes need {count} cores, and this one may use {cores}")
     Script(case, seed, 0)  # loads the data and torch's modules once, for all processes
     outcomes = torch.multiprocessing.get_context("fork").SimpleQueue()
+    _line.limit(case.mbit)
+    before = _line.carried_bytes()
     with TemporaryDirectory() as folder:
         run = _Run(case, runner, seed, options, folder, _free_ports(count))
         torch.multiprocessing.start_processes(_process, (run, outcomes), count, start_method="fork")
-    held, scores, seconds, sent = zip(*(outcomes.get() for _ in range(count)), strict=True)
+    held, scores, seconds, peaks = zip(*(outcomes.get() for _ in range(count)), strict=True)
     score = _recipes_swarm.mean_score(list(held), dict(zip(held, scores, strict=True)))
-    return score | {"seconds": max(seconds), "MB": sum(sent) / 1e6}
+    carried = _line.carried_bytes() - before
+    return score | {"seconds": max(seconds), "MB": carried / 1e6, "peak MB": max(peaks) / 1e6}

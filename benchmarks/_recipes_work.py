@@ -90,6 +90,12 @@ def perceptron() -> nn.Module:
     return nn.Sequential(*hidden, nn.Linear(48, 10))
 
 
+def wide() -> nn.Module:
+    """A million weights, and so a step that is much shorter than their way over a Wi-Fi."""
+    hidden = nn.Linear(196, 1024), nn.ReLU(), nn.Linear(1024, 768), nn.ReLU()
+    return nn.Sequential(*hidden, nn.Linear(768, 10))
+
+
 class Transformer(nn.Module):
     """Predicts the next letter, with tied embeddings."""
 
@@ -128,6 +134,15 @@ class MiniLM(nn.Module):
         return self.classifier(x, attention_mask=x != self.classifier.config.pad_token_id).logits
 
 
+def lora() -> nn.Module:
+    """MiniLM, of which only the head and adapters of rank 8 are trained."""
+    from peft import LoraConfig, get_peft_model
+
+    model = MiniLM()
+    model.classifier = get_peft_model(model.classifier, LoraConfig(task_type="SEQ_CLS", r=8))
+    return model
+
+
 def warm_cosine(optimizer: Optimizer, steps: int) -> LRScheduler:
     def factor(step: int) -> float:
         return min((step + 1) / (0.05 * steps), (1 + math.cos(math.pi * step / steps)) / 2)
@@ -157,6 +172,7 @@ RECIPES = {
         fashion, resnet, partial(SGD, momentum=0.9, weight_decay=5e-4), CosineAnnealingLR
     ),
     "perceptron": Recipe(fashion, perceptron, _adamw, warm_cosine),
+    "wide": Recipe(fashion, wide, _adamw, warm_cosine),
     "transformer": Recipe(
         fortunes,
         Transformer,
@@ -166,4 +182,5 @@ RECIPES = {
         score="loss",
     ),
     "minilm": Recipe(docstrings, MiniLM, partial(_adamw, weight_decay=0), linear, clips=True),
+    "lora": Recipe(docstrings, lora, partial(_adamw, weight_decay=0), linear, clips=True),
 }

@@ -25,24 +25,18 @@ from __future__ import annotations
 import argparse
 import logging
 import math
-import multiprocessing
-import shutil
-import signal
-import subprocess
-import sys
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from pkgutil import resolve_name
 from statistics import fmean
-from tempfile import TemporaryDirectory
 from typing import Any
 from unittest.mock import patch
 
 from _board_cases import CASES, RARE, USUAL, CannotRunError
 from _board_rules import RULES, Switch
+from _commit import ROOT, Checkout, checked_out
 from _report import finish, progress, table
 from _results import Figures, Results, difference, digest, resumable
 
@@ -51,8 +45,6 @@ from p2pfl.config.configuring import parse_override
 from p2pfl.errors import ConfigError
 from p2pfl.learning.simulated.threads import one_thread
 
-ROOT = Path(__file__).resolve().parents[1]
-PACKAGE = "p2pfl", "scenarios", "topologies"
 SEEDS, TUNING_SEEDS = range(40, 45), range(10, 12)
 
 
@@ -74,8 +66,8 @@ def measure(folder: Path, case: str, seed: int, switch: Switch) -> Figures:
 class Tree:
     """A copy of the package, and the process that runs today's cases on it."""
 
-    def __init__(self, folder: Path, worker: ProcessPoolExecutor, results: Results) -> None:
-        self._folder, self._worker, self._results = folder, worker, results
+    def __init__(self, checkout: Checkout, results: Results) -> None:
+        self._checkout, self._results, folder = checkout, results, checkout.folder
         cases = [*ROOT.glob("benchmarks/_*.py"), ROOT / "benchmarks/race.toml"]
         self._code = digest([*folder.rglob("*.py"), *folder.rglob("*.toml"), *cases])
 
@@ -83,29 +75,9 @@ class Tree:
         names = {name: getattr(one, "__name__", one) for name, one in switch.names.items()}
         run = {"case": case, "seed": seed, "keys": switch.keys, "names": names, "code": self._code}
         if (found := self._results.find(run)) is None:
-            # the worker is spawned by the first job, and inherits the path of that moment
-            with patch.object(sys, "path", [str(self._folder), *sys.path]):
-                job = self._worker.submit(measure, self._folder, case, seed, switch)
-            self._results.add(run, found := job.result())
+            found = self._checkout.call(measure, self._checkout.folder, case, seed, switch)
+            self._results.add(run, found)
         return found
-
-
-@contextmanager
-def checked_out(commit: str | None, results: Results) -> Iterator[Tree]:
-    """Yield the tree of a commit, or the working tree for None."""
-    spawn = multiprocessing.get_context("spawn")
-    end_at_ctrl_c = signal.signal, (signal.SIGINT, signal.SIG_DFL)
-    with TemporaryDirectory() as folder, ProcessPoolExecutor(1, spawn, *end_at_ctrl_c) as worker:
-        if commit is None:
-            for part in PACKAGE:
-                shutil.copytree(ROOT / part, Path(folder, part))
-        else:
-            archive = Path(folder, "commit.zip")
-            command = ["git", "archive", "-0", "-o", archive, "--end-of-options", commit, *PACKAGE]
-            if subprocess.run(command, cwd=ROOT, capture_output=True).returncode:
-                raise ConfigError(f"git finds no commit '{commit}' of p2pfl in {ROOT}")
-            shutil.unpack_archive(archive, folder)
-        yield Tree(Path(folder), worker, results)
 
 
 def rows_of(case: str, ours: list[Figures], theirs: list[Figures]) -> Iterator[dict[str, Any]]:
@@ -207,9 +179,9 @@ def main() -> None:
     options, boards = parse(), {}
     results, seeds = Results(options.results), sorted(set(options.seeds))
     with ExitStack() as trees:
-        ours = other = trees.enter_context(checked_out(None, results))
+        ours = other = Tree(trees.enter_context(checked_out(None)), results)
         if options.against:
-            other = trees.enter_context(checked_out(options.against, results))
+            other = Tree(trees.enter_context(checked_out(options.against)), results)
         for title, switch in switches(options).items():
             boards[title], notes = compare(ours, other, switch, options.cases, seeds, options.rates)
             print(f"This tree against {title}; seeds", *seeds)

@@ -85,9 +85,13 @@ def measure(kind: str, count: int, env: Mapping[str, str], *, resume: bool) -> t
         return _run(group, kind, count, env)
 
 
-def _figures(peak: int, plain: int, status: Mapping[str, Any]) -> dict[str, float | None]:
-    flows = sum(end.get("flow", 0) for end in status["exchanges"].values())
-    if flows < _LEAST_FLOWS:
+def _figures(
+    kind: str, peak: int, plain: int, status: Mapping[str, Any]
+) -> dict[str, float | None]:
+    flows = None  # a run by epochs is measured whole, from the meeting of all to its seal
+    if kind != "epochs":
+        flows = sum(end.get("flow", 0) for end in status["exchanges"].values())
+    if flows is not None and flows < _LEAST_FLOWS:
         raise RuntimeError(f"after {flows} flows, a node does not yet hold all that it will")
     estimate = status.get("memory_estimate_bytes")
     return {
@@ -116,7 +120,7 @@ def main() -> None:
         for kind, count in product(args.kinds, args.nodes):
             peak, status = measure(kind, count, env, resume=args.resume)
             case = {"optimizer": optimizer, "kind": kind, "nodes": count}
-            rows.append(case | _figures(peak, plain, status))
+            rows.append(case | _figures(kind, peak, plain, status))
     print(table(rows))
     finish({"cases": rows}, as_json=args.json, packages=["numpy", "torch"])
 

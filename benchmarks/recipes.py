@@ -4,6 +4,8 @@
     python benchmarks/recipes.py                          the usual cases, each with its reference
     python benchmarks/recipes.py resnet --runners ddp ddp-by-speed joined epochs
     python benchmarks/recipes.py resnet --more-epochs 5 7     the time to DDP's final score
+    python benchmarks/recipes.py wide --runners powersgd epochs --mbit 20
+    python benchmarks/recipes.py disjoint --runners epochs alone --against main
     python benchmarks/recipes.py waker --set gossip.staleness_exponent=0
     python benchmarks/recipes.py resnet transformer --sweep   is the rate the best alone?
 
@@ -13,12 +15,16 @@ joined        it joins, and keeps its own epochs
 lockstep      it joins with `members=`
 alone         the first device by itself
 ddp           every step takes a batch of each device, and waits for the slowest
-ddp-by-speed  the same, with batches split so that nobody waits
+ddp-free      the same on a free line, whatever the case's
+ddp-by-speed  as ddp, with batches split so that nobody waits
+powersgd      as ddp, with torch's PowerSGD of rank 4; for real processes only
 fedavg        the mean after every 5 steps, or after as many as the line needs for one
 
 The score is that of the models which the programs hold at their end, as an accuracy in percent or
 as a loss; `models` is how many different ones those are. `difference` and `time` compare a row with
-the first, seed by seed. Cases run in virtual time, but those named real-* need two idle cores.
+the first, seed by seed. Cases run in virtual time, except `wide` and real-*. Those are two
+processes on one line, where `MB` is all that it has carried. They need two idle cores, and Linux
+with `unshare`, `ip` and `tc`. In real-lora the script is a `Trainer`, and joins by `SwarmCallback`.
 
 Finished runs are kept, and used again while the code that they depend on is the same. The data are
 Debian's dataset-fashion-mnist and fortunes, and MiniLM is downloaded.
@@ -31,6 +37,7 @@ import inspect
 import logging
 import os
 from collections.abc import Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -39,6 +46,7 @@ import _recipes_processes
 import _recipes_references
 import _recipes_swarm
 import torch
+from _commit import Checkout, checked_out
 from _recipes_cases import CASES, USUAL, Case
 from _recipes_work import RECIPES
 from _report import finish, progress, table
@@ -46,17 +54,19 @@ from _results import Figures, Results, difference, digest, join_options, resumab
 
 import p2pfl
 from p2pfl.build.options import config_from_options
+from p2pfl.errors import ConfigError
 from p2pfl.learning.simulated.threads import one_thread
 
 HERE = Path(__file__).resolve().parent
 FRESH_SEEDS, TUNING_SEEDS = range(301, 306), range(10, 12)
 QUICK_CASES = "unequal-rows", "resnet", "transformer"
 GOSSIPING = "epochs", "awake", "joined"
-RUNNERS = *GOSSIPING, "lockstep", *_recipes_references.RUNNERS
+RUNNERS = *GOSSIPING, "lockstep", *_recipes_references.RUNNERS, "ddp-free", "powersgd"
+TRAINER_RUNNERS = "epochs", "joined", "lockstep", "alone"
 SWEEP_FACTORS = 1, 0.5, 2
 
 _SCRIPT = [HERE / f"_recipes_{part}.py" for part in ("work", "script", "references")]
-_DRIVERS = [HERE / f"_recipes_{part}.py" for part in ("swarm", "processes")]
+_DRIVERS = [HERE / f"_recipes_{part}.py" for part in ("swarm", "processes", "trainer")]
 _REFERENCE_CODE = digest(_SCRIPT)
 _ALL_CODE = digest([*_SCRIPT, *_DRIVERS, *Path(p2pfl.__file__).parent.rglob("*.py")])
 
@@ -69,6 +79,8 @@ def run(case: Case, runner: str, seed: int, keys: list[str], results: Results) -
     options = join_options(keys) if runner in GOSSIPING else {}
     if runner == "awake":
         case, runner = case._replace(sleeps=()), "epochs"
+    if runner == "ddp-free":
+        case, runner = case._replace(line_steps=0, mbit=0), "ddp"
     is_computed = runner in _recipes_references.RUNNERS and not case.is_real
     code = [_REFERENCE_CODE if is_computed else _ALL_CODE, torch.__version__]
     entry = {"runner": runner, "seed": seed, **case._asdict(), "options": options, "code": code}
@@ -86,19 +98,30 @@ def run(case: Case, runner: str, seed: int, keys: list[str], results: Results) -
     return found
 
 
+def run_in_worker(case: Case, seed: int, results: Results) -> Figures:
+    """Measure `epochs` in a process that has imported the package of --against."""
+    logging.getLogger("p2pfl").setLevel(logging.ERROR)
+    with one_thread():
+        torch.set_num_threads(1)
+        return run(case, "epochs", seed, [], results)
+
+
 def _cpu_s() -> float:
     """Of this process and its ended children."""
     return sum(os.times()[:4])
 
 
 def run_all(
-    plan: Mapping[str, tuple[Case, str]], options: argparse.Namespace, results: Results
+    plan: Mapping[str, tuple[Case, str | Checkout]], options: argparse.Namespace, results: Results
 ) -> Runs:
     """The rows take turns, so that a machine whose speed changes treats them alike."""
     runs: Runs = {row: [] for row in plan}
     for seed in options.seeds:
         for row, (case, runner) in plan.items():
-            runs[row].append(run(case, runner, seed, options.set, results))
+            if isinstance(runner, Checkout):
+                runs[row].append(runner.call(run_in_worker, case, seed, results))
+            else:
+                runs[row].append(run(case, runner, seed, options.set, results))
     return runs
 
 
@@ -115,6 +138,7 @@ def rows_of(runs: Runs, score: str) -> list[dict[str, Any]]:
             "worst seed": round(max(gaps) if score == "loss" else min(gaps), 3),
             "time": fmean(a["seconds"] / b["seconds"] for a, b in zip(own, first, strict=True)),
         }
+        peaks = [one["peak MB"] for one in own if "peak MB" in one]
         rows.append(
             {
                 "runner": name,
@@ -122,6 +146,7 @@ def rows_of(runs: Runs, score: str) -> list[dict[str, Any]]:
                 "seconds": fmean(one["seconds"] for one in own),
                 **(dict.fromkeys(compared) if own is first else compared),
                 "MB": fmean(one["MB"] for one in own),
+                **({"peak MB": max(peaks)} if peaks else {}),
                 "models": max(one.get("models", 1) for one in own),
                 "CPU s a run": fmean(one["cpu_s"] for one in own),
             }
@@ -143,10 +168,14 @@ def lengthen(case: Case, runs: Runs, options: argparse.Namespace, results: Resul
     return f"{count} epochs do not reach the final score of {first}."
 
 
-def measure(name: str, options: argparse.Namespace, results: Results) -> list[dict[str, Any]]:
+def measure(
+    name: str, options: argparse.Namespace, results: Results, other: Checkout | None
+) -> list[dict[str, Any]]:
     """Print the table of one case, and return its rows."""
     progress(name)
     case, reference = CASES[name]
+    if options.mbit is not None:
+        case = case._replace(mbit=options.mbit)
     if options.quick:
         case = case._replace(epoch_steps=case.epoch_steps // 10)
     if options.sweep:  # whoever tunes a script tests it on data like their own
@@ -155,10 +184,15 @@ def measure(name: str, options: argparse.Namespace, results: Results) -> list[di
         plan = {f"alone at {rate:g}": (alone._replace(rate=rate), "alone") for rate in rates}
     else:
         plan = {runner: (case, runner) for runner in options.runners or (reference, "epochs")}
+    if other:
+        plan = {f"epochs of {options.against}": (case, other), **plan}
     runs = run_all(plan, options, results)
     notes = [lengthen(case, runs, options, results)] if options.more_epochs else []
     rows = rows_of(runs, RECIPES[case.recipe].score)
-    title = ", ".join([name, *(["a tenth of the steps"] if options.quick else []), *options.set])
+    line = [f"{case.mbit:g} Mbit/s"] if case.mbit and not options.sweep else []
+    title = ", ".join(
+        [name, *line, *(["a tenth of the steps"] if options.quick else []), *options.set]
+    )
     print(f"{title}; seeds", *options.seeds)
     print(table(rows), *notes, "", sep="\n", flush=True)
     return rows
@@ -174,6 +208,8 @@ def parse() -> argparse.Namespace:
     add("--runners", **many, choices=RUNNERS, metavar="RUNNER", help="the first is the reference")
     add("--seeds", **many, type=int, help="by default 301 to 305; tune on 10 to 19")
     add("--set", **many, metavar="KEY=VALUE", help=f"an option of join, for {', '.join(GOSSIPING)}")
+    add("--mbit", type=float, help="the rate of the line between real processes; 0 frees it")
+    add("--against", metavar="COMMIT", help="its `epochs` come first, as the reference")
     add("--more-epochs", **many, type=int, metavar="N", help="to try in place of the usual 3")
     add("--sweep", action="store_true", help="train alone at other rates")
     add("--quick", action="store_true", help="shows that all works; its scores mean little")
@@ -184,7 +220,11 @@ def parse() -> argparse.Namespace:
         parser.error(f"no case '{min(unknown)}', there are {', '.join(CASES)}")
     if options.sweep and (options.runners or options.set or options.more_epochs):
         parser.error("--sweep trains alone, so it takes no --runners, --set or --more-epochs")
-    if options.more_epochs and options.runners[:1] == ["epochs"]:
+    if options.sweep and (options.against or options.mbit is not None):
+        parser.error("--sweep trains alone, so it takes no --against or --mbit")
+    if options.mbit and not 0.1 <= options.mbit <= 10_000:
+        parser.error(f"--mbit is {options.mbit:g}, expected 0.1 to 10000, or 0 for a free line")
+    if options.more_epochs and options.runners[:1] == ["epochs"] and not options.against:
         parser.error("--more-epochs needs a reference as the first of --runners")
     if min(options.more_epochs, default=1) < 1 or min(options.seeds, default=0) < 0:
         parser.error("--more-epochs begin at 1, and --seeds at 0")
@@ -196,6 +236,17 @@ def parse() -> argparse.Namespace:
     return options
 
 
+def check_cases(options: argparse.Namespace) -> None:
+    """Refuse what a case cannot run, before another has been paid for."""
+    for name in options.cases:
+        case, _ = CASES[name]
+        if not case.is_real and (options.mbit is not None or "powersgd" in options.runners):
+            real = ", ".join(name for name, (case, _) in CASES.items() if case.is_real)
+            raise ConfigError(f"{name} is simulated; --mbit and powersgd need one of {real}")
+        if case.has_trainer and set(options.runners) - set(TRAINER_RUNNERS):
+            raise ConfigError(f"{name} has only the runners {', '.join(TRAINER_RUNNERS)}")
+
+
 def check_keys(keys: list[str]) -> None:
     """Refuse a wrong key before a reference has been paid for."""
     arguments = inspect.signature(p2pfl.join).parameters
@@ -205,12 +256,17 @@ def check_keys(keys: list[str]) -> None:
 
 def main() -> None:
     options = parse()
+    check_cases(options)
     check_keys(options.set)
     results = Results(options.results)
     logging.getLogger("p2pfl").setLevel(logging.ERROR)
+    cases = [CASES[name][0] for name in options.cases]
     with one_thread():
         torch.set_num_threads(1)
-        figures = {name: measure(name, options, results) for name in options.cases}
+        if any(case.is_real for case in cases) and not options.sweep:
+            _recipes_processes.prepare(cases)
+        with checked_out(options.against) if options.against else nullcontext() as other:
+            figures = {name: measure(name, options, results, other) for name in options.cases}
     finish(figures, as_json=options.json, packages=["torch"])
 
 

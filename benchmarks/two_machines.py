@@ -38,16 +38,13 @@ It all runs in a network namespace of its own, which needs Linux with `unshare`,
 from __future__ import annotations
 
 import argparse
-import ctypes
 import gc
 import itertools
 import logging
 import math
 import multiprocessing
 import os
-import shutil
 import subprocess
-import sys
 import tempfile
 from contextlib import ExitStack
 from functools import partial
@@ -62,6 +59,7 @@ import _machines_work as work
 import torch
 import torch.distributed as dist
 from _board_rules import RULES
+from _line import enter_own_network
 from _machines_score import Figures, figures
 from _machines_work import FAST, SLOW, Course, Machine, Run, Settings
 from _report import finish, progress, spread, table
@@ -72,7 +70,6 @@ from p2pfl.build import config_from_options
 from p2pfl.config.configuring import parse_override, put
 
 REFERENCE_S = 60.0
-_CLONE_NEWNET = 0x40000000
 LINES = {"fast": "noqueue", "capped": "tbf rate 100mbit burst 128k latency 100ms"}
 RUNNERS = [*swarm.RUNNERS, *references.RUNNERS]
 USUAL = {
@@ -151,20 +148,6 @@ def race_without(rule: str, run: Run, keys: list[str]) -> tuple[Figures, Figures
 def gain(rule: str, ours: Seeds, theirs: Seeds) -> str:
     points, error = difference(*([100 * fast.final for fast, _ in one] for one in (ours, theirs)))
     return f"{rule} gains {points:.2f}{f' ± {error:.2f}' if error else ''} points at the end."
-
-
-def enter_own_network() -> None:
-    """Move this thread, and so the machines that it forks, into a new network namespace."""
-    if missing := [tool for tool in ("unshare", "ip", "tc") if not shutil.which(tool)]:
-        sys.exit(f"{missing[0]} is not on the PATH; install util-linux and iproute2")
-    if ctypes.CDLL(None).unshare(_CLONE_NEWNET) != 0:  # it needs root, so start again as one
-        if os.environ.get("TWO_MACHINES_PID") == str(os.getpid()):
-            sys.exit("this system allows no network namespace; run it as root, outside a container")
-        os.environ["TWO_MACHINES_PID"] = str(os.getpid())
-        command = ["unshare", "--map-root-user", sys.executable, *sys.argv]
-        os.execvp("unshare", command)  # noqa: S606
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
 
 def summary(results: dict[str, Seeds]) -> list[dict[str, Any]]:

@@ -2,6 +2,7 @@
 
 import json
 import math
+import subprocess
 import sys
 from dataclasses import replace
 from importlib import import_module
@@ -12,6 +13,7 @@ import pytest
 
 from p2pfl import NodeConfig
 from p2pfl.errors import ConfigError
+from tests.integration.netns import needs_netns
 
 torch = pytest.importorskip("torch")
 
@@ -97,4 +99,29 @@ def test_a_wrong_key_is_refused_before_any_run(load, command, tmp_path):
     load("recipes").check_keys(["result=mean", "gossip.staleness_exponent=0"])
     with pytest.raises(ConfigError, match="momentom"):
         command("recipes --set train.momentom=0")
+    with pytest.raises(ConfigError, match="resnet is simulated"):
+        command("recipes wide resnet --mbit 20")
     assert not (tmp_path / "results.jsonl").exists()
+
+
+BOTH_WAYS = """
+import socket, time, _line
+_line.enter_own_network()
+_line.limit(16)
+with socket.create_server(("127.0.0.1", 0)) as server:
+    ends = socket.create_connection(server.getsockname()), server.accept()[0]
+began = time.monotonic()
+for sender, receiver in [ends, ends[::-1]] * 25:
+    sender.sendall(bytes(20_000))
+    receiver.recv(20_000, socket.MSG_WAITALL)
+print(time.monotonic() - began, _line.carried_bytes())
+"""
+
+
+@pytest.mark.slow
+@needs_netns
+def test_both_directions_share_the_line_and_each_byte_counts_once():
+    printed = subprocess.check_output([sys.executable, "-c", BOTH_WAYS], cwd=BENCHMARKS)
+    seconds, carried = map(float, printed.split())
+    assert 1e6 < carried < 1.2e6
+    assert seconds > 0.4  # at 2 MB/s, of which the first 128 kB are free
