@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 
 
-@dataclass(slots=True)
+@dataclass
 class Cadence:
     """The steps that a member has taken, and the batches that it has drawn for them.
 

@@ -10,16 +10,15 @@ the plain script does not make up for a batch that it skips.
 
 from __future__ import annotations
 
-import dis
-import inspect
 import logging
 from collections.abc import Iterable, Iterator, Sequence
-from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from p2pfl.errors import ConfigError, RunError
+from p2pfl.loop.failures import consumer, is_break
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.passes import END, Passes
+from p2pfl.loop.pending import Pending
 from p2pfl.loop.planned import PlannedLoop
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.schedulers import Scheduler
@@ -89,11 +88,9 @@ class Epochs:
             self._activity = Activity(learner.contract, tells_turns=bool(each_step))
             learner.contract.steps.listeners.append(self)
         self._value = self._steps = self._skipped = 0
-        self._trainable: list[list[bool]] = []
+        self._trainable_at_start: list[bool] = []
         self._has_begun = self._was_left = self._has_missed = False
-        # batches since the latest step: all, those not counted, and those in the gradients
-        self._stepless = self._uncounted = self._trained = 0
-        self._is_in_hand = False  # a batch has been given, and it is not known whether it trains
+        self._pending = Pending()
         # of the present epoch
         self._epoch: Epoch | None = None
         self._given = self._drawn = self._first_step = self._first_place = 0
@@ -104,7 +101,7 @@ class Epochs:
         """See `Swarm.progress`."""
         self._is_followed = True
         # in whole batches, so that it is rounded as the plain script's `step / steps`
-        done = self._uncounted - self._is_in_hand if self._is_alone else 0
+        done = self._pending.uncounted - self._pending.is_in_hand if self._is_alone else 0
         return min((self._position + max(done, 0)) / self._plan.batches, 1.0)
 
     @property
@@ -127,10 +124,11 @@ class Epochs:
             if due > number:
                 self._tell_of_missed(number, due)
             number = max(number, due)
+            program, _ = consumer()
             try:
                 yield self._open_epoch(number)
             except GeneratorExit:
-                self._was_left = _is_break(inspect.currentframe())
+                self._was_left = is_break(program)
                 raise
             self._close_epoch()
             number += 1
@@ -138,9 +136,9 @@ class Epochs:
                 break
         if self._is_idle():
             raise RunError(
-                f"swarm.epochs: the last {self._stepless:,} batches were skipped without a step, "
-                "so this member leaves the run to the others; call swarm.step() or swarm.mix() "
-                "after training, and start it again"
+                f"swarm.epochs: the last {self._pending.drawn:,} batches were skipped without a "
+                "step, so this member leaves the run to the others; call swarm.step() or "
+                "swarm.mix() after training, and start it again"
             )
         self._schedules.on_epoch(number)
         self._move(is_in_turn=True, is_at_end=True)
@@ -150,6 +148,8 @@ class Epochs:
         is_first, length = self._epoch is None, self._plan.epoch_batches - self._passes.at
         if not self._is_alone:
             length = self._given or self._plan.epoch_batches
+            if self._steps == self._first_step:  # no later step stands for a whole epoch more
+                self._pending.clear()
         self._epoch = epoch = Epoch(number)
         epoch._epochs, epoch._length = self, length
         self._given = self._drawn = 0
@@ -157,8 +157,8 @@ class Epochs:
         self._is_exhausted = False
         self._schedules.on_epoch(number)
         self._move(is_in_turn=not is_first)
-        self._trainable[1:] = [self._find_trainable()]
-        self._save()
+        self._note("trainable", [self._trainable_at_start, self._find_trainable()])
+        self._note_schedules()
         return epoch
 
     def _close_epoch(self) -> None:
@@ -170,9 +170,9 @@ class Epochs:
         if not self._is_exhausted:
             self._skip_rest()
         if self._is_alone:
-            self._count(self._uncounted)
+            self._count(self._pending.uncounted)
         self._schedules.check()
-        if not self._steps:
+        if not (self._steps or self._first_place):  # a restart may leave too few for a step
             self._loop.warn_once(
                 "an epoch has passed without swarm.step() or swarm.mix(), so nothing is shared"
             )
@@ -186,13 +186,14 @@ class Epochs:
         """The program has left an epoch early, after which a plain one begins its loader anew."""
         rest = self._plan.epoch_batches - (self._passes.at if self._is_alone else self._drawn)
         self._passes.reopen(0)
-        self._is_in_hand = False
         self._on_drawn(max(rest, 0))
+        self._pending.is_in_hand = False
+        self._pending.unused += self._plan.epoch_batches
         if self._is_alone:
             return
         if self._steps > self._first_step:  # such an epoch is the whole of its plain script's
-            self._count(self._uncounted)
-            self._stepless = 0
+            self._count(self._pending.uncounted)
+            self._pending = Pending()
         self._loop.warn_once(
             "this program leaves its epochs early, so it may get ahead of the swarm and end the "
             "run for all; give swarm.epochs a shorter loader instead"
@@ -219,15 +220,15 @@ class Epochs:
 
     def _is_idle(self) -> bool:
         """Whether this member has got ahead of the run by skipping; it must not end it for all."""
-        plan = self._plan
-        if self._is_alone or self._loop.is_over or self._stepless < plan.epoch_batches:
+        pending, batches = self._pending, self._plan.epoch_batches
+        if self._is_alone or self._loop.is_over or pending.drawn < batches:
             return False
-        return self._position < plan.batches - (plan.epoch_batches if self._trained else 0)
+        return self._position < self._plan.batches - (batches if pending.unused < batches else 0)
 
     def _end_if_last(self) -> None:
         is_last = self._epoch == self._plan.epochs - 1 or self._is_cut_short()
         self._loop.has_last_batch = is_last and not self._is_idle()
-        if self._loop.has_last_batch and not self._stepless:  # else one more step may follow
+        if self._loop.has_last_batch and not self._pending.drawn:  # else one more step may follow
             self._end()
 
     def cause_to_close(self, cause: CloseCause) -> CloseCause:
@@ -248,7 +249,7 @@ class Epochs:
 
     def _training_batches(self, epoch: Epoch) -> Iterator[Any]:
         if self._given:  # the earlier loop has only looked at them
-            self._on_drawn(-min(self._drawn, self._uncounted))
+            self._on_drawn(-min(self._drawn, self._pending.uncounted))
             self._passes.reopen(self._first_place)
             self._given, self._is_exhausted = 0, False
         while True:
@@ -262,83 +263,86 @@ class Epochs:
         epoch._length, self._is_exhausted = self._given, True
         if self._steps > self._first_step:  # else the program may be about to train on them
             if self._is_alone:
-                self._count(self._uncounted)
-                self._save()
+                self._count(self._pending.uncounted)
+                self._note_schedules()
             self._end_if_last()
 
     def _is_due(self, number: int) -> bool:
         """Whether the epoch ends here; while gradients accumulate, only where a plain one would."""
         if not self._given:
             return False
-        plan, position = self._plan, self._position
+        plan, position, pending = self._plan, self._position, self._pending
         end = (number + 1) * plan.epoch_batches
-        if self._is_alone and position + self._uncounted >= end:
+        if self._is_alone and position + pending.uncounted >= end:
             return True
-        if self._stepless and self._drawn % plan.epoch_batches:
+        if pending.drawn and self._drawn % plan.epoch_batches:
             return False
         if self._loop.is_over or position >= end:
             return True
-        if self._is_alone or self._stepless < plan.epoch_batches:
+        if self._is_alone or pending.drawn < plan.epoch_batches:
             return False
         # the program skips all its batches, or steps only after its loop
         assert plan.position is not None
-        return not self._trained or plan.position(self._trained) >= end
+        return pending.unused >= plan.epoch_batches or plan.position(pending.trained) >= end
 
     def _draw(self) -> Any:
-        passes, note, place = self._passes, self._passes.note, self._passes.at
-        batch, length = passes.draw(self._run.progress.own.batches + self._uncounted)
+        passes, pending = self._passes, self._pending
+        note, place = passes.note, passes.at
+        batch, length = passes.draw(self._run.progress.own.batches + pending.uncounted)
         if batch is END:
-            if self._is_alone:
+            if self._is_alone:  # the loader's length may have been an estimate
                 self._on_drawn(length)
-                self._stepless -= length
+                pending.drawn -= length
             elif length and not self._given and place == self._first_place:
                 passes.reopen(place)  # persistent workers serve one pass, and scoring has used it
                 self._first_place = 0
             return END
         if passes.note is not note:
-            self._learner.notes[f"{OF_EPOCHS}passes"] = pack_json(passes.note)
+            self._note("passes", passes.note)
         self._move()
         self._on_drawn(length)
-        self._stepless = max(self._stepless, 1)
+        pending.drawn, pending.is_in_hand = max(pending.drawn, 1), True
         self._given += 1
-        self._is_in_hand = True
         if self._activity is not None:
             self._activity.on_batch()
         return batch
 
     def _on_drawn(self, batches: int) -> None:
         self._drawn += batches
-        self._uncounted += batches
-        self._stepless += batches
+        self._pending.drawn += batches
+        self._pending.uncounted += batches
         self._schedules.on_batches(batches)
 
     def _after_batch(self) -> None:
-        if self._is_in_hand:
-            self._is_in_hand = False
-            self._trained = self._accumulated()
-        elif self._activity is not None and not self._is_alone:
-            self._activity.accumulated(0)  # what a step has left behind is no new gradient
+        activity, pending = self._activity, self._pending
+        if activity is not None and activity.stepped:  # and `Swarm.step` comes later
+            pending.apply()
+            activity.on_turn(is_call=False)
+            self._on_turn(1)
+        accumulated = self._accumulated()  # also after a step, whose gradients may remain
+        if pending.is_in_hand:
+            pending.after_batch(accumulated)
         if self._given == self._plan.epoch_batches:
             self._schedules.on_whole_epoch()
 
     def _accumulated(self) -> int:
         if self._activity is None or self._is_alone:
-            return self._trained + 1
-        return self._activity.accumulated(self._trained)
+            return self._pending.accumulated + 1
+        return self._activity.accumulated(self._pending.accumulated)
 
     def _count(self, batches: int) -> None:
         if batches:
             self._run.progress.count(batches)
-        self._uncounted = self._trained = 0
+        self._pending.clear()
 
     # --- steps -----------------------------------------------------------------------------------
 
     def before_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
-        activity = self._activity
+        activity, pending = self._activity, self._pending
         assert activity is not None
-        if self._is_in_hand and self._trained and not activity.stepped:
-            self._trained = max(self._accumulated() - 1, 0)  # it may have dropped the others
+        if pending.is_in_hand and pending.accumulated and not activity.stepped:
+            pending.accumulated = max(self._accumulated() - 1, 0)  # it may have dropped the others
         if self._has_begun and not self._schedules.is_counted and not self._loop.has_ended:
             self._schedules.before_first_step(
                 min(self._position, self._plan.batches - 1),
@@ -353,22 +357,17 @@ class Epochs:
     def before_call(self) -> None:
         """Call at the start of `Swarm.step`, before the node writes into the model."""
         if self._activity is not None:
-            self._activity.on_call()
+            self._activity.on_turn(is_call=True)
 
     def on_steps(self, steps: int) -> None:
         """Count steps of the program's optimizer, which the node has been told of."""
-        trained = min(self._trained + self._is_in_hand, self._uncounted)
-        self._skipped += 0 if self._is_alone else self._uncounted - trained
-        self._count(self._uncounted if self._is_alone else trained)
+        counted = self._pending.uncounted if self._is_alone else self._pending.trained
+        self._skipped += self._pending.uncounted - counted
+        self._count(counted)
         self._steps += steps
-        self._stepless, self._is_in_hand = 0, False
-        if self._has_begun and not self._loop.has_ended:
-            activity = self._activity
-            self._schedules.on_steps(
-                steps, lambda one: activity is None or activity.is_turn_of(one.optimizers)
-            )
-            self._move(is_in_turn=True)
-            self._save()
+        self._pending = Pending()
+        self._on_turn(steps)
+        self._note_schedules()
         self._loop.after_step()
         if self._skipped >= self._plan.epoch_batches:
             self._loop.warn_once(
@@ -377,6 +376,15 @@ class Epochs:
             )
         if self._is_exhausted:
             self._end_if_last()
+
+    def _on_turn(self, steps: int) -> None:
+        """The plain script would step its schedulers here."""
+        if self._has_begun and not self._loop.has_ended:
+            activity = self._activity
+            self._schedules.on_steps(
+                steps, lambda one: activity is None or activity.is_turn_of(one.optimizers)
+            )
+            self._move(is_in_turn=True)
 
     def _move(self, *, is_in_turn: bool = False, is_at_end: bool = False) -> None:
         if self._schedules:
@@ -394,13 +402,12 @@ class Epochs:
             for key in list(notes)
             if key.startswith(OF_EPOCHS) and is_resumed
         }
-        course = saved.get("course", {})
-        self._schedules.begin(self._position, course.get("schedules", {}) if is_resumed else None)
+        self._schedules.begin(self._position, saved.get("schedules", {}) if is_resumed else None)
         if is_resumed:
             self._passes.resume(self._run.progress.own.batches, saved.get("passes", []))
-        self._trainable = [self._find_trainable()]
-        first, latest = course.get("trainable", ([], []))
-        if self._learner.contract is not None and self._trainable == [first]:
+        self._trainable_at_start = self._find_trainable()
+        first, latest = saved.get("trainable", ([], []))
+        if self._learner.contract is not None and self._trainable_at_start == first:
             # the script has frozen or unfrozen these in an epoch that it does not see again
             for parameter, trains in zip(self._learner.contract.parameters(), latest, strict=True):
                 parameter.requires_grad_(trains)
@@ -410,18 +417,9 @@ class Epochs:
         contract = self._learner.contract
         return [one.requires_grad for one in contract.parameters()] if contract else []
 
-    def _save(self) -> None:
-        course = {"schedules": self._schedules.note(self._position), "trainable": self._trainable}
-        self._learner.notes[f"{OF_EPOCHS}course"] = pack_json(course)
+    def _note_schedules(self) -> None:
+        if self._schedules and self._has_begun:
+            self._note("schedules", self._schedules.note(self._position))
 
-
-def _is_break(frame: FrameType | None) -> bool:
-    """Whether a generator, whose frame this is, is closed by `break` or `return`.
-
-    An exception closes it alike, and only the instruction that drops it tells them apart.
-    """
-    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-        frame = frame.f_back
-    if frame is None:
-        return False
-    return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")
+    def _note(self, name: str, value: Any) -> None:
+        self._learner.notes = {**self._learner.notes, OF_EPOCHS + name: pack_json(value)}

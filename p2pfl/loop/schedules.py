@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Any
 
@@ -78,7 +78,9 @@ class Schedules:
         }
         if note is not None:
             self._restore_rates(saved and saved["setup"])
-            self._resume(position, saved)
+            self.is_counted = False
+            if saved and self._fits(saved):
+                self._resume(position, saved)
         self._rates_at_begin = self._setup["rates"] = self._rates()
         if saved and not self._is_at_start():
             self._setup = saved["setup"]
@@ -89,34 +91,32 @@ class Schedules:
             {
                 "counters": one.scheduler.counters,
                 "target": one.target,
-                "cadence": one.cadence and asdict(one.cadence),
+                "cadence": one.cadence and vars(one.cadence),
             }
             for one in self._tracks
         ]
-        counted = [self._plan.epoch_batches, position] if self.is_counted else None
-        return {"setup": self._setup, "tracks": tracks, "counted": counted}
+        return {
+            "setup": self._setup,
+            "tracks": tracks,
+            "epoch_batches": self._plan.epoch_batches,
+            "counted": position if self.is_counted else None,
+        }
 
-    def _resume(self, position: int, saved: dict[str, Any] | None) -> None:
-        self.is_counted = False
-        if saved is None:
-            return
-        epoch_batches, noted = saved["counted"] or (0, 0)
-        self.is_counted = epoch_batches == self._plan.epoch_batches
+    def _fits(self, saved: dict[str, Any]) -> bool:
+        """A script with other batches or another schedule may also accumulate differently."""
+        is_edited = self._is_at_start() and saved["setup"]["settings"] != self._setup["settings"]
+        return saved["epoch_batches"] == self._plan.epoch_batches and not is_edited
+
+    def _resume(self, position: int, saved: dict[str, Any]) -> None:
+        self.is_counted, batches = saved["counted"] is not None, self._plan.epoch_batches
         for track, entry in zip(self._by_step, saved["tracks"], strict=False):
-            track.cadence = cadence = Cadence(**entry["cadence"])
+            track.cadence = Cadence(**entry["cadence"])
             if self.is_counted:  # after a kill, the model lacks the latest steps
-                lost = (noted - position) * cadence.per_epoch(epoch_batches) / epoch_batches
+                lost = (saved["counted"] - position) * track.cadence.per_epoch(batches) / batches
                 track.target = entry["target"] - round(lost)
-            elif epoch_batches != self._plan.epoch_batches:
-                cadence.whole_epochs = cadence.whole_steps = 0
 
     def _restore_rates(self, first: dict[str, Any] | None) -> None:
         """Most schedulers multiply the rate that they find, which may be a restored optimizer's."""
-        same = {key for key, value in self._setup.items() if first and first[key] == value}
-        is_fresh = first is not None and self._is_at_start() and "bases" in same
-        if first and is_fresh and "settings" in same and all(first["bases"]):
-            _set_rates(self._groups(), first["rates"])
-            return
         found = self._rates()
         for optimizer in self._optimizers():
             groups = optimizer.param_groups
@@ -124,13 +124,20 @@ class Schedules:
             told = [rates for one in own if len(rates := one.last_rates()) == len(groups)]
             if told and _rates_of(groups) not in told:
                 _set_rates(groups, told[-1])
-        if first and is_fresh and self._rates() == found != first["rates"]:
-            log.warning(
-                "the schedule is repeated from the rates %s, but this run began with %s; if they "
-                "are those of a restored optimizer, they decay twice, so do not restore it",
-                found,
-                first["rates"],
-            )
+        if first is None or not self._is_at_start() or first["bases"] != self._setup["bases"]:
+            return
+        # a scheduler that was built on a restored optimizer has never seen the first rates
+        is_same = first["settings"] == self._setup["settings"]
+        for group, rate, was in zip(self._groups(), first["rates"], found, strict=True):
+            if is_same and "initial_lr" in group:
+                _set_rates([group], [rate])
+            elif _rates_of([group]) == [was] != [rate]:
+                log.warning(
+                    "the schedule is repeated from the rate %g, but this run began at %g; if that "
+                    "is the rate of a restored optimizer, it may decay twice, so do not restore it",
+                    was,
+                    rate,
+                )
 
     def _is_at_start(self) -> bool:
         return not any(one.scheduler.position for one in self._tracks)

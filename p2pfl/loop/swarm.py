@@ -138,11 +138,12 @@ class Swarm:
             wait_for: how many members, this one included, must be there before training begins.
 
         Returns:
-            The epochs. Each is its number, from 0, and iterating over it gives its batches.
+            The epochs. Each is its number, from 0, and gives its batches as a loader does.
 
         Raises:
             ConfigError: an argument cannot be used, or a setting of `join` rules such a run out.
-            RunError: the members have not come within `wait_minutes`, or the node has failed.
+            RunError: the members have not come within `wait_minutes`, the node has failed, or this
+                member has skipped the rest of its epochs while the others train.
         """
         from p2pfl.loop.epochs import Epochs
         from p2pfl.loop.planned import PlannedLoop

@@ -172,3 +172,30 @@ def test_without_a_with_block_a_break_ends_the_run_and_a_caught_exception_does_n
     staying, _ = loops.together(a=Script("a", wait_for=2), b=leaving)
     assert staying.end["is_partial"] == fails
     assert (len(staying.seen) > 100) == fails
+
+
+class Estimated:
+    """A stream whose length is a guess."""
+
+    def __init__(self, batches):
+        self.batches = batches
+
+    def __len__(self):
+        return 6
+
+    def __iter__(self):
+        return iter(range(self.batches))
+
+
+@pytest.mark.parametrize("batches", [4, 6, 9])
+def test_alone_skipped_batches_and_a_wrong_length_change_no_epoch(loops, batches):
+    def program():
+        trainer = Trainer()
+        with trainer.join() as swarm:
+            for epoch in swarm.epochs(3, Estimated(batches)):
+                for batch in epoch:
+                    if batch % 2 == 0 and epoch != 1:
+                        trainer.train(batch)
+        return trainer.seen, swarm.status()["progress"]["share"]
+
+    assert loops.together(a=program) == [(2 * [*range(0, batches, 2)], 1)]

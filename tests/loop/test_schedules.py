@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 from p2pfl.errors import ConfigError
 from p2pfl.sim.threads import sleep
-from tests.loop.programs import join
+from tests.loop.programs import Loops, join
 
 EPOCHS = 4
 
@@ -68,7 +68,7 @@ class Script:
     batches: int = 8
     every: int = 1
     habit: str = "drops the rest"
-    calls: str = "once"  # of `swarm.step`; or "each optimizer", "each batch"
+    calls: str = "once"  # of `swarm.step`; or "each optimizer", "each batch", "seldom"
     restores: tuple = ()
     accelerates: bool = False
     wait_for: int = 1
@@ -152,7 +152,12 @@ class Script:
             one.step()
             one.zero_grad()
             self.rates[-1][1].append(one.param_groups[0]["lr"])
-            if swarm and (self.calls == "each optimizer" or one is optimizers[-1]):
+            is_left_out = self.calls == "seldom" and len(self.rates) % 4
+            if (
+                swarm
+                and (self.calls == "each optimizer" or one is optimizers[-1])
+                and not is_left_out
+            ):
                 swarm.step()
         for one in schedulers if not swarm and self.when == "each_step" else ():
             one.step()
@@ -203,6 +208,17 @@ def test_unequal_members_have_the_plain_rates_of_the_progress(loops, seed):
     ours, theirs = loops.together(a=fast, b=slow)
     assert ours == theirs
     assert follows(fast, plain, 3) and follows(slow, plain, 3)
+
+
+@pytest.mark.slow
+def test_steps_count_for_schedule_and_progress_also_if_the_swarm_hears_of_few(loops):
+    ours, theirs = (Script(batches=20, calls="seldom", wait_for=2) for _ in range(2))
+    weights, plain = ours.plain()
+    assert Loops().together(a=replace(ours, wait_for=1)) == [weights]
+    loops.host("a", 0.3), loops.host("b", 0.3)
+    loops.together(a=ours, b=theirs)
+    assert len(ours.rates) + len(theirs.rates) == pytest.approx(2 * len(plain), abs=24)
+    assert follows(ours, plain, 8)
 
 
 @pytest.mark.slow
