@@ -24,6 +24,7 @@ class Script:
     wait_for: int | None = None
     options: dict = field(default_factory=dict)
     after_epoch: object = lambda swarm, epoch: False  # True breaks out
+    at_least: float = 0.0
 
     def __call__(self):
         self.epochs, self.seen, self.progress = [], [], []
@@ -31,7 +32,8 @@ class Script:
         weights = np.zeros(len(NAMES), np.float32)
         step = np.eye(len(NAMES), dtype=np.float32)[NAMES.index(self.name)]
         with join(weights, name=self.name, **self.options) as swarm:
-            for epoch in swarm.epochs(self.count, range(self.batches), wait_for=self.wait_for):
+            terms = {"wait_for": self.wait_for, "at_least": self.at_least}
+            for epoch in swarm.epochs(self.count, range(self.batches), **terms):
                 self.epochs.append(int(epoch))
                 before = len(self.seen)
                 for batch in epoch:

@@ -1,0 +1,116 @@
+"""Members that hold the same updates hold the same bits, and all come to hold the same."""
+
+from itertools import combinations, pairwise
+
+import numpy as np
+import pytest
+
+from p2pfl.errors import WireError
+from p2pfl.updates.rules import log
+from p2pfl.updates.rules.link import unpack_message
+from p2pfl.updates.rules.records import pack
+from p2pfl.updates.rules.snapshot import PIECE_VALUES
+from tests.updates.rules.swarm import Member, state_of, talk
+
+
+def first_weights(seed=0, size=300):
+    """Some are far too large for float32 to add an update exactly, and some far too small."""
+    rng = np.random.default_rng(seed)
+    return (rng.normal(size=size) * 10.0 ** rng.integers(-9, 4, size)).astype(np.float32)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_equal_updates_mean_equal_bits_under_any_faults(seed, monkeypatch):
+    monkeypatch.setattr(log, "_KEPT_PER_STREAM", (1, 4, 32)[seed % 3])
+    rng = np.random.default_rng(seed)
+    members = [Member(n, first_weights(n * (seed % 4 == 0))) for n in range(4)]
+    edges = list(pairwise(members) if seed % 2 else combinations(members, 2))
+    bits, under_way, sides = {}, [], dict.fromkeys(members, 0)
+
+    def check():
+        for one in members:
+            weights = one.replica.weights.tobytes()
+            assert bits.setdefault(state_of(one), weights) == weights
+
+    for tick in range(400):
+        now, one = tick / 100, members[rng.integers(4)]
+        one.step(now, scale=10.0 ** rng.integers(-3, 2))
+        if (fate := rng.random()) < 0.02:
+            one.start(one.saved)  # a crash
+        elif fate < 0.06:
+            one.saved = one.freeze()
+        elif fate < 0.08:
+            sides = {member: rng.integers(2) * rng.integers(2) for member in members}
+        for at in rng.integers(len(edges), size=3):
+            sender, receiver = rng.permutation(edges[at])
+            if sides[sender] == sides[receiver]:  # lost, delivered or repeated
+                under_way += [(receiver, sender, sender.say(receiver, now))] * rng.integers(3)
+        while len(under_way) > 4:
+            receiver, sender, data = under_way.pop(rng.integers(len(under_way)))
+            receiver.hear(sender, data, now)
+            check()
+    for tick in range(400, 440):
+        for a, b in edges:
+            talk(a, b, tick / 10)
+        check()
+    assert len({state_of(one) for one in members}) == 1
+    assert sum(members[0].replica.history.counts.values()) > 50
+
+
+def test_in_a_full_mesh_each_update_travels_once_to_each_member():
+    members, sent = [Member(n, first_weights()) for n in range(4)], []
+    for tick in range(6):
+        for one in members:
+            one.step(tick)
+        for a, b in combinations(members, 2):
+            for sender, receiver in (a, b), (b, a):
+                data = sender.say(receiver, tick)
+                sent += unpack_message(data).updates if tick > 1 else ()
+                receiver.hear(sender, data, tick)
+    assert len(sent) == 3 * len(set(sent)) == 3 * 4 * 4
+
+
+def test_the_start_sends_only_the_pieces_that_differ():
+    pretrained = first_weights(size=10 * PIECE_VALUES)
+    other = pretrained.copy()
+    other[-5:] = 7
+    a, b = Member(1, pretrained), Member(2, other)
+    nbytes = sum(talk(a, b, 0, most_bytes=1 << 20) for _ in range(6))
+    assert a.replica.weights.tobytes() == b.replica.weights.tobytes()
+    assert 4 * PIECE_VALUES < nbytes < 5 * PIECE_VALUES
+
+
+def test_a_download_may_take_longer_than_the_log_reaches_back(monkeypatch):
+    monkeypatch.setattr(log, "_KEPT_BYTES", 2000)
+    monkeypatch.setattr("p2pfl.updates.rules.replica._LOG_SHARE", 0)
+    giver, late = (Member(n, first_weights(n, 30 * PIECE_VALUES)) for n in (1, 2))
+    for tick in range(40):
+        giver.step(tick, scale=1e-3, count=200)
+        talk(giver, late, tick)
+    assert late.downloads == 1
+    assert giver.replica.log.floors[giver.gossip.stream] > 25
+    assert late.replica.weights.tobytes() == giver.replica.weights.tobytes()
+
+
+@pytest.mark.parametrize(("steps", "downloads"), [(5, [0, 0]), (100, [0, 1])])
+def test_after_a_split_both_sides_count_or_the_one_with_more_work(steps, downloads):
+    a, b = Member(1, first_weights()), Member(2, first_weights())
+    for tick in range(steps):
+        a.step(tick), a.step(tick), b.step(tick)
+    for _ in range(6):
+        talk(a, b, steps)
+    assert state_of(a) == state_of(b)
+    assert [a.downloads, b.downloads] == downloads
+    assert sum(a.replica.history.counts.values()) == (3 - sum(downloads)) * steps
+
+
+def test_a_spoilt_piece_of_a_snapshot_is_refused():
+    a, b = Member(1, first_weights(1)), Member(2, first_weights(2))
+    a.step(0)
+    while not (message := unpack_message(a.say(b, 0))).pieces:
+        b.hear(a, pack(message), 0)
+        a.hear(b, b.say(a, 0), 0)
+    before = b.replica.weights.copy()
+    with pytest.raises(WireError, match="piece 0 of a snapshot does not have its digest"):
+        b.hear(a, pack(message._replace(pieces=message.pieces[::-1])), 0)
+    assert np.array_equal(b.replica.weights, before)
