@@ -16,6 +16,7 @@ class Cadence:
 
     Attributes:
         first, latest: the batches up to its first step, and up to its latest.
+        later_steps, later_batches: the steps that were not the first of an epoch, and theirs.
         is_regular: all steps have had equally many batches.
         whole_epochs: how often an epoch has had as many batches as the loader.
         whole_steps: the steps in these batches.
@@ -24,16 +25,21 @@ class Cadence:
     steps: int = 0
     first: int = 0
     latest: int = 0
+    later_steps: int = 0
+    later_batches: int = 0
     is_regular: bool = True
     whole_epochs: int = 0
     whole_steps: int = 0
 
-    def on_step(self, batches: int) -> None:
+    def on_step(self, batches: int, *, opens_epoch: bool) -> None:
         """Count a step that comes so many batches after the previous one."""
         self.first = self.first or batches
         self.is_regular &= batches == self.first
         self.steps += 1
         self.latest += batches
+        if not opens_epoch:
+            self.later_steps += 1
+            self.later_batches += batches
 
     def per_epoch(self, epoch_batches: int) -> Fraction:
         """The steps in an epoch of the plain script; 0 before the first step.
@@ -42,8 +48,8 @@ class Cadence:
         they count as dropped, since many schedules rise or fail beyond their end.
         """
         per_batch = Fraction(self.steps, max(self.latest, 1))
-        if self.latest > self.first:  # `if i % 4 == 0` steps at once, and then at every fourth
-            per_batch = min(per_batch, Fraction(self.steps - 1, self.latest - self.first))
+        if self.later_batches:  # `if i % 4 == 0` steps at once, and then at every fourth
+            per_batch = min(per_batch, Fraction(self.later_steps, self.later_batches))
         steps = per_batch * epoch_batches
         if steps < 1:
             return steps

@@ -19,6 +19,9 @@ from p2pfl.loop.schedulers import Scheduler
 
 log = logging.getLogger(__name__)
 
+_REVISIONS = (2, 3, 4, 8, 16)
+"""After these steps of a member, its schedule may go back."""
+
 
 @dataclass(slots=True, eq=False)
 class _Track:
@@ -164,9 +167,9 @@ class Schedules:
         for track in self._by_step:
             if track.cadence is not None and is_due(track.scheduler):
                 for _ in range(steps):
-                    track.cadence.on_step(track.batches)
+                    track.cadence.on_step(track.batches, opens_epoch=not track.epoch_steps)
                     track.batches = 0
-                track.epoch_steps += steps
+                    track.epoch_steps += 1
                 track.target += steps if self.is_counted else 0
 
     def on_epoch(self, number: int) -> None:
@@ -205,7 +208,7 @@ class Schedules:
         for track in () if self.is_counted else self._by_step:
             if track.cadence and not track.cadence.steps and is_due(track.scheduler):
                 guess = replace(track.cadence)
-                guess.on_step(track.batches)
+                guess.on_step(track.batches, opens_epoch=True)
                 batches = self._plan.epoch_batches
                 track.target = position * guess.per_epoch(batches) // batches
         self._step_to_targets(is_in_turn=False)
@@ -219,17 +222,20 @@ class Schedules:
         return track.cadence.per_epoch(self._plan.epoch_batches) if track.cadence else Fraction(1)
 
     def _has_overshot(self, track: _Track) -> bool:
-        """Whether the second step shows that the first has had too few batches to go by."""
-        if track.cadence is None or track.cadence.steps != 2 or track.batches:
+        """Whether the first steps, by which a late member has skipped ahead, were unusually short.
+
+        Going back repeats the whole schedule, so this is asked ever more rarely.
+        """
+        if track.cadence is None or track.cadence.steps not in _REVISIONS or track.batches:
             return False
-        is_slower = track.cadence.latest > 2 * track.cadence.first
-        return is_slower and track.scheduler.position > track.target + 2
+        tolerance = 2 + self._per_epoch(track) * self._plan.epochs // 50
+        return track.scheduler.position > track.target + tolerance
 
     def _rewind(self) -> None:
         if stuck := [one.scheduler.name for one in self._tracks if not one.scheduler.can_rewind]:
             log.warning(
-                "the schedule is ahead of the run, since the first step had fewer batches than the "
-                "second; give the %s a state_dict() of plain numbers, and load_state_dict()",
+                "the schedule is ahead of the run, since the first steps had fewer batches than "
+                "later ones; give the %s a state_dict() of plain numbers, and load_state_dict()",
                 stuck[0],
             )
             return

@@ -227,7 +227,7 @@ def test_a_late_member_takes_back_what_its_first_step_has_suggested(loops):
     first = Script(batches=30, every=3, habit="steps at once")
     late, (_, plain) = replace(first, wait_for=2), first.plain()
     loops.together(a=first, b=lambda: (sleep(4), late()))
-    del late.rates[:2]
+    del late.rates[:3]  # its first epoch ends after one step, and two more show the accumulation
     assert late.rates[0][0] > 0.3
     assert follows(late, plain, 3)
 
