@@ -33,6 +33,7 @@ from weakref import WeakSet
 import aiohttp
 from aiohttp import hdrs
 from aiohttp.connector import Connection
+from aiohttp.helpers import is_ip_address
 from aiohttp.tracing import Trace
 from yarl import URL
 
@@ -236,14 +237,15 @@ class ProxyConnector(aiohttp.TCPConnector):
         self._routes: dict[str, _Routes] = {}
         self._tunnels: WeakSet[ssl.SSLObject] = WeakSet()
         self._opening: set[asyncio.Task[Connection]] = set()
+        self._lookups: set[asyncio.Task[Any]] = set()
         self._late: set[str] = set()
         """Targets of the tunnels for which no request waits any more; one each."""
 
     async def close(self, *, abort_ssl: bool = False) -> None:
         """Close all connections, also those that are still opening; overrides aiohttp."""
-        for opening in self._opening:
+        for opening in (*self._opening, *self._lookups):
             opening.cancel()
-        await asyncio.gather(*self._opening, return_exceptions=True)
+        await asyncio.gather(*self._opening, *self._lookups, return_exceptions=True)
         await super().close(abort_ssl=abort_ssl)
 
     def is_tunnelled(self, tls: ssl.SSLObject | None) -> bool:
@@ -278,6 +280,28 @@ class ProxyConnector(aiohttp.TCPConnector):
                 routes.on_success(route)
                 return connection
         raise _most_telling(errors)
+
+    async def _resolve_host(
+        self, host: str, port: int, traces: Sequence[Trace] | None = None
+    ) -> Any:
+        """Look a name up in a task that no timeout cancels; overrides aiohttp.
+
+        That shields its lookup, and from Python 3.14 on, a cancelled `shield` logs a late error
+        with its traceback.
+        """
+        if is_ip_address(host):
+            return await super()._resolve_host(host, port, traces)
+        # no TaskGroup: the task may outlive the request, and `close` ends it
+        lookup = self._loop.create_task(super()._resolve_host(host, port, traces))
+        self._lookups.add(lookup)
+        lookup.add_done_callback(self._on_lookup)
+        await asyncio.wait([lookup])
+        return lookup.result()
+
+    def _on_lookup(self, lookup: asyncio.Task[Any]) -> None:
+        self._lookups.discard(lookup)
+        if not lookup.cancelled():
+            lookup.exception()  # or asyncio would log it, if no request waits any more
 
     async def _routes_to(self, host: str, port: int, proxy: ForwardProxy) -> _Routes:
         address = join(host, port)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from base64 import b64decode
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
@@ -162,6 +163,26 @@ async def test_a_tunnel_that_fails_too_late_for_its_request_logs_nothing(caplog)
                 first.cancel()
             gate.set()
             await come_true(lambda: not anna._outgoing._opening)
+    assert caplog.text == ""
+
+
+async def test_a_lookup_that_fails_too_late_for_its_request_logs_nothing(monkeypatch, caplog):
+    asked, gate = asyncio.Event(), asyncio.Event()
+
+    async def getaddrinfo(*_, **options):
+        asked.set()
+        await gate.wait()
+        raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
+    async with keyed(member("anna")) as anna:
+        async with asyncio.TaskGroup() as tasks:
+            first = tasks.create_task(anna.request(HUB, probe_from(ANNA)))
+            await asked.wait()
+            first.cancel()
+        gate.set()
+        with pytest.raises(PeerUnreachable, match="name resolution"):
+            await anna.request(HUB, probe_from(ANNA))
     assert caplog.text == ""
 
 
