@@ -42,13 +42,13 @@ def rates(run):
 # --- what trains is what was joined -------------------------------------------------------------
 
 
-def with_masters(run, *, copies_late=False):
+def with_masters(run, *, copies_late=False, levels=0):
     pairs = [(one, one.detach().double()) for one in run.model.parameters()]
     run.optimizer = torch.optim.Adam([master for _, master in pairs], RATE)
 
     def copy_in():
         for one, master in pairs:
-            one.data.copy_(master)
+            one.data.copy_((master * levels).round() / levels if levels else master)
 
     def step():
         if copies_late:
@@ -67,7 +67,11 @@ def with_masters_copied_late(run):
     with_masters(run, copies_late=True)
 
 
-MASTERS = [with_masters, with_masters_copied_late]
+def with_latent_weights(run):
+    with_masters(run, levels=16)
+
+
+MASTERS = [with_masters, with_masters_copied_late, with_latent_weights]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -20,6 +20,10 @@ _DEPTH = 4
 class MasterWeights:
     """The tensors that optimizers step in place of the shared parameters, as in mixed precision.
 
+    Where the program writes something else than a master into its parameter, as by rounding it to
+    a few levels, the masters are *latent*. They then get only the node's changes, and are never
+    copied either way.
+
     Attributes:
         places: the id of each master -> the place of its parameter.
     """
@@ -39,6 +43,7 @@ class MasterWeights:
         self._pairs = pairs if is_certain else []
         self.places = {id(master): place for master, place in self._pairs}
         self._sums: dict[int, Tensor] = {}
+        self._written: dict[int, Tensor] | None = None  # by the program, if masters are latent
         self.mark(shared, self.places.values())
 
     def mark(self, shared: Sequence[Tensor], places: Collection[int]) -> None:
@@ -51,16 +56,35 @@ class MasterWeights:
 
         It may copy them only after `swarm.step()`, and `follow` would then undo their step.
         """
+        if not self._pairs:
+            return
+        stale = {
+            at: shared[at].detach().sum(dtype=torch.float32) == total.to(shared[at].device)
+            for at, total in self._sums.items()
+        }
+        if self._written is not None or self._are_latent(shared, stale):
+            self._written = {place: shared[place].detach().clone() for _, place in self._pairs}
+            return
         for master, place in self._pairs:
             theirs = shared[place].data
-            is_stale = theirs.sum(dtype=torch.float32) == self._sums[place].to(theirs.device)
-            theirs.copy_(master.detach().to(theirs).where(is_stale, theirs))
+            theirs.copy_(master.detach().to(theirs).where(stale[place], theirs))
+
+    def _are_latent(self, shared: Sequence[Tensor], stale: Mapping[int, Tensor]) -> bool:
+        found = [
+            ~stale[place] & (master.detach().to(shared[place]) != shared[place]).any()
+            for master, place in self._pairs
+        ]
+        return bool(torch.stack([one.to(found[0].device) for one in found]).any())  # one transfer
 
     def follow(self, shared: Sequence[Tensor]) -> None:
         """Take what the node has written; a value that it has left alone keeps its low bits."""
         for master, place in self._pairs:
             ours, theirs = master.detach(), shared[place].detach().to(master.device)
-            ours.copy_(ours.where(ours.to(theirs.dtype) == theirs, theirs))
+            if self._written is None:
+                ours.copy_(ours.where(ours.to(theirs.dtype) == theirs, theirs))
+            else:
+                ours.add_(theirs.to(ours) - self._written[place].to(ours))
+                self._written[place].copy_(theirs)
         self.mark(shared, self.places.values())
 
 
