@@ -111,11 +111,11 @@ class Incompatible:
         """Return the current warnings for the user, one sentence each."""
         return [sentence for sentence in (self.copy, self.alone.why) if sentence]
 
-    def mark(self, address: str, why: Refused, swarm: str | None = None) -> None:
+    def mark(self, address: str, why: Refused, swarm: str | None = None, fix: str = "") -> None:
         """List the peer at `address` as incompatible, and log the reason if it is new."""
         known = self.others.get(address)
         other = IncompatiblePeer(
-            why.reason, printable(why.detail) or why.reason.value, printable(swarm or "")
+            why.reason, printable(why.detail) or why.reason.value, printable(swarm or ""), fix=fix
         )
         if known is not None and known.digests == other.text:
             return

@@ -40,6 +40,7 @@ log = logging.getLogger(__name__)
 GIVEN_AS_PEER = "given as a peer, but"
 """Begins what the status says of a static address that does not answer."""
 
+_HAS_ENDED = "it has answered there before, so its program has probably ended"
 _HELLO_S = 2.0
 _LONGEST_HELLO_S = 8.0
 """Later tries at a static address wait longer: it may lie behind a satellite or a slow proxy."""
@@ -88,6 +89,8 @@ class Peering:
     """Address -> (pause after the next attempt, time of that attempt)."""
     _reported: set[str] = field(default_factory=set)
     """Static addresses whose present silence has been warned of."""
+    _left: set[str] = field(default_factory=set)
+    """Static addresses whose node has said that it shuts down."""
     _due: float = -math.inf
     _rate: RateLimiter = field(init=False)
     _host_rate: RateLimiter = field(init=False)
@@ -336,6 +339,10 @@ class Peering:
             self._due = now
         if result.packet is None:
             is_static = node is None
+            if is_static and self._has_left(address):
+                self._report_silence(address, "it has shut down", pause)
+                self.incompatible.unmark((address,))
+                return
             if is_static:
                 self._report_silence(address, result.detail, pause)
             if is_static or (node in self._discovered and node not in self.members.verified()):
@@ -344,11 +351,14 @@ class Peering:
                     result.failure is Outcome.UNREACHABLE and result.reason is Reason.UNREACHABLE
                 )
                 why = result.failure if is_plain else result.detail
-                self.incompatible.mark(address, Refused(result.reason, f"{how} {why}"[:200]))
+                has_ended = result.is_gone and address in self.peers.last_addresses.values()
+                refusal = Refused(result.reason, f"{how} {why}"[:200])
+                self.incompatible.mark(address, refusal, fix=_HAS_ENDED if has_ended else "")
             return
         if await self._introduce_model(address, result.packet):
             return
         self._reported.discard(address)
+        self._left.discard(address)
         sender = result.packet.sender
         if address in self._static:
             # an address that is ours now may be reassigned later
@@ -356,6 +366,15 @@ class Peering:
         if isinstance(result.body, Ack):
             self.incompatible.unmark((address, *self._discovered.get(sender, ())))
             await self.catch_up(sender, result.body.age)
+
+    def _has_left(self, address: str) -> bool:
+        """Whether the node at a static address has shut down, also once membership forgets it."""
+        sought = self._static.get(address)
+        if sought and self.peers.has_left(sought):
+            self._left.add(address)
+        elif sought and self.members.status_of(sought) is not None:
+            self._left.discard(address)
+        return address in self._left
 
     def _is_way_back(self, address: str, node: str | None) -> bool:
         """Whether this node is alone, and seeks a peer that has replied before."""

@@ -11,10 +11,10 @@ from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.wire import layout_diff
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.core.wire.messages import Exchange, Packet, Reason
-from p2pfl.errors import PeerForeign, PeerUnreachable, PeerUntimely
+from p2pfl.errors import PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.node.peers.incompatible import AloneWarning, IncompatiblePeer
-from p2pfl.ports import PeerAnnouncement
+from p2pfl.ports import Checkpoint, PeerAnnouncement
 from tests.node.swarm import (
     TARGET,
     ManualDiscovery,
@@ -205,3 +205,38 @@ async def test_models_that_never_get_through_are_reported(
     (why,) = swarm.nodes["a1"].responder.status()["warnings"]
     assert "it answers, but models do not get through; `p2pfl doctor" in why
     assert why in caplog.text
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_peer_that_has_left_is_said_to_have_shut_down(
+    swarm: Swarm, caplog: pytest.LogCaptureFixture
+) -> None:
+    peer = swarm.start("b2", Quadratic(TARGET), discovery=ManualDiscovery())
+    seen = PeerAnnouncement((peer.transport.address,))
+    forgetful = {"forget_dead_after_s": 60}
+    swarm.start("a1", Quadratic(TARGET), discovery=ManualDiscovery(seen), membership=forgetful)
+    await asyncio.sleep(5)
+    await swarm.stop("b2")
+    await asyncio.sleep(180)
+    assert swarm.nodes["a1"].responder.status()["warnings"] == []
+    assert [line.message for line in caplog.records if line.levelname == "WARNING"] == [
+        "peer 10.0.0.1:1 does not answer: it has shut down; still trying"
+    ]
+
+
+@pytest.mark.slow
+@virtual
+async def test_no_firewall_is_suspected_where_an_earlier_peer_no_longer_runs(
+    swarm: Swarm, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Refusing(TransportProxy):
+        async def request(self, *_: object) -> Packet:
+            raise PeerGone("nothing runs there")
+
+    saved = Checkpoint(TARGET.copy(), None, None, 10, 10, 1, {"b2" * 16: AT[0]})
+    discovery = ManualDiscovery(PeerAnnouncement(AT))
+    swarm.start("a1", Quadratic(TARGET), saved=saved, discovery=discovery, around=Refusing)
+    await asyncio.sleep(30)
+    assert "its program has probably ended" in caplog.text
+    assert "firewall" not in caplog.text
