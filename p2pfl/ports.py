@@ -193,6 +193,7 @@ class Learner(Protocol):
         settings: what gives them their meaning besides; may be replaced while it trains.
         summary: tells the user what is shared, private and frozen.
         task_digest: short, in hex, of the task's file or built-in name; empty for tables and loops.
+        began_from: a loop states it in its receipts, as the fact `seal.BEGAN`.
         data_digest: of a task's training data, if they are in memory; it is never sent.
         budget: what its steps are charged to, if they are differentially private.
         has_data: False for a member that only mixes; its `initial` weights are never used.
@@ -220,6 +221,7 @@ class Learner(Protocol):
     settings: Settings = Settings()
     summary: str = ""
     task_digest: str = ""
+    began_from: str = ""
     data_digest: str = ""
     budget: Budget | None = None
     has_data: bool = True

@@ -22,6 +22,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.exchange.shares import Rule
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.seal import (
+    BEGAN,
     ENTRIES_MAX,
     FIGURES_BYTES_MAX,
     RECORD_FACTS,
@@ -186,6 +187,7 @@ class Answers:
         facts = {
             "version": p2pfl.__version__,
             "task": self.learner.task_digest,
+            BEGAN: self.learner.began_from,
             "study": config.study,
             "fault_model": config.fault_model,
             "statistics": "shared" if config.shares_stats else "withheld",

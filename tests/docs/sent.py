@@ -83,7 +83,7 @@ CLAIMS = [
         """
         Packet: is_metered rate_limit
         extension: weighting
-        fact: fault_model signed statistics study task version weighting
+        fact: began fault_model signed statistics study task version weighting
         status: plan_left topology
         """,
     ),

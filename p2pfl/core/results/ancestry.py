@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from pydantic import TypeAdapter, ValidationError
 
-from p2pfl.core.results.seal import EARLIER, Candidate, Fact, Seal
+from p2pfl.core.results.seal import BEGAN, EARLIER, OWN_WEIGHTS, Candidate, Fact, Seal
 from p2pfl.support.text import printable
 
 _ID_DIGITS = 8
@@ -38,8 +38,15 @@ def short_id(node: str) -> str:
     return node[:_ID_DIGITS]
 
 
+def has_begun_anew(seal: Seal) -> bool:
+    """Whether all signers began the run from their programs' weights, which no earlier run made."""
+    return {receipt.fact(BEGAN) for receipt in seal.receipts} == {OWN_WEIGHTS}
+
+
 def ancestry_of(seal: Seal) -> Ancestry:
     """Join what the signers have stated; up to release 0.7 they state nothing."""
+    if has_begun_anew(seal):
+        return Ancestry({}, True)
     sites: dict[str, str] = {}
     is_complete = seal.candidate.run == 1
     for receipt in seal.receipts:

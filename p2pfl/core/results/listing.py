@@ -85,8 +85,9 @@ class Listing:
 
     @property
     def best(self) -> Listed | None:
-        """The best on the node's test data."""
-        return next((model for model in self.fitting() if model.reason == BEST), None)
+        """The best on the node's test data, since its training last began anew."""
+        picked = (model for model in self.fitting() if model.reason == BEST)
+        return next((model for model in picked if not model.provenance.is_former_best), None)
 
     @property
     def default(self) -> str:
@@ -207,7 +208,8 @@ def surplus(listing: Listing, budget_bytes: float, now: float) -> list[Listed]:
 def _is_beaten(model: Listed, best: Listed | None) -> bool:
     """Whether this was the best model, and another now is on the same test data."""
     ours, theirs = model.provenance.score, best.provenance.score if best else None
-    return model.reason == BEST and ours is not None and bool(theirs and theirs.is_comparable(ours))
+    is_rival = model.reason == BEST and not model.provenance.is_former_best
+    return is_rival and ours is not None and bool(theirs and theirs.is_comparable(ours))
 
 
 def _least_missed(history: Sequence[Listed], now: float) -> Listed:

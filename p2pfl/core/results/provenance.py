@@ -155,6 +155,7 @@ class Provenance:
         is_churning: written only by p2pfl 0.6, where the missing members were not waited for.
         is_of_gossip_loop: a loop that gossips has trained it, so no seal of it will follow.
         progress: in a checkpoint of a run by epochs, the members' packed counts in base64.
+        is_former_best: it was the best before its node's program began anew from its own weights.
     """
 
     at: float
@@ -171,6 +172,7 @@ class Provenance:
     is_churning: bool = False
     is_of_gossip_loop: bool = False
     progress: str = ""
+    is_former_best: bool = False
 
     @property
     def present(self) -> str:
