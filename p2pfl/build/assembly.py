@@ -36,6 +36,7 @@ from p2pfl.lan.discovery import advertising, host_names
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints, may_be_of_0_1
 from p2pfl.lan.storage.documents_file import load_documents, save_documents
+from p2pfl.lan.storage.earlier_model import has_other_model, set_aside
 from p2pfl.lan.storage.identity import (
     IDENTITY,
     JOURNAL,
@@ -257,12 +258,16 @@ def _open_state_directory(
     The order protects the data: lock, check the protection, record the budget, and only then write.
     """
     config, role, learner = ready.config, ready.role, ready.learner
-    state = lasting.next_start(path, config.swarm, learner.layout if role.has_fixed_model else None)
+    is_replaced = ready.replaces_model and has_other_model(path, learner.layout)
+    is_fixed = role.has_fixed_model and not is_replaced
+    state = lasting.next_start(path, config.swarm, learner.layout if is_fixed else None)
     if lasting.protected is None:
         lasting.protected = role.open(path, state.node, ready.access, ready.budget, lasting.stack)
     if ready.budget is not None:
         ready.budget.record_start(learner.layout.facts, lasting.protected.history)
         role.spend(ready.budget)
+    if is_replaced:
+        set_aside(path)
     with suppress(OSError), atomic_write(path / _PORT_FILE, private=True) as file:
         file.write(f"{transport.port}\n".encode())
     seeds = advertising.seed_addresses(transport.listening, config, config.peers)

@@ -59,6 +59,7 @@ class Prepared:
         budget: of a private node; the one thing that is open, until `assemble` ends.
         study: the text that the node's own invitation passes on; empty without a study.
         choose_start: returns what the node starts from in place of its checkpoint.
+        replaces_model: another model in the state directory is set aside, and not refused.
     """
 
     config: DeviceConfig
@@ -72,6 +73,7 @@ class Prepared:
     budget: BudgetFile | None = None
     study: str = ""
     choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
+    replaces_model: bool = False
 
     def with_learner(self, learner: Learner) -> Prepared:
         """The same node with another model."""

@@ -68,6 +68,8 @@ def report(
     elif not quiet:
         signed = ", all signatures valid" if made.verification.status == "verified" else ""
         echo(f"wrote {out}: model {made.model_id}{signed}")
+        if made.descent.start:
+            echo(one_line(f"  Run {made.run.number} began from {made.descent.start}."))
         for name, value, remark in wording.headline(made):
             echo(f"  {name}: {value}{f' ({remark})' if remark else ''}")
         if made.overall.focus and "auc" in made.overall.scores:

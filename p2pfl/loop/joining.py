@@ -7,6 +7,7 @@ connects the loop to it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -69,9 +70,9 @@ def join(
             swarm.step()
 
     If this device was in the swarm before, model and optimizer continue from its checkpoint, unless
-    the program has loaded other weights of that training. The node saves and leaves when the
-    program ends, or on `Swarm.close`. A second call with the same swarm and name replaces the first
-    node.
+    the program has loaded other weights of that training, and is in no unfinished run by epochs.
+    The node saves and leaves when the program ends, or on `Swarm.close`. A second call with the
+    same swarm and name replaces the first node.
 
     With `members`, the loops train in *lockstep* instead of gossiping: `join` waits until all are
     there, `Swarm.step` waits at the end of each round, and all end with the same, sealed model.
@@ -91,7 +92,8 @@ def join(
         data, loss: with `privacy={"epsilon": 3}` only: the records and their loss, as in a task
             file; see `Swarm.private_backward`.
         key, join, options: as for `start_node`, without those that concern a task file.
-        resume: True continues from the node's checkpoint, False from the weights in `model`.
+        resume: True continues from the node's checkpoint, False from the weights in `model`, which
+            may then have other shapes than before.
         age: the local steps that those weights count for. Nodes whose model has less than a tenth
             of that take it over.
         result: "mean", "shared", "latest" or "best", in place of the choice of `Swarm.result`.
@@ -193,7 +195,9 @@ def join(
         return PrivateLoop(weights, optimizer, given, train, loss, mechanism, timing)
 
     def connect(given: Any) -> Prepared:
-        return prepare(config, key, join=join, make_learner=partial(make_learner, given))
+        ready = prepare(config, key, join=join, make_learner=partial(make_learner, given))
+        is_own_start = resume is False or (share is not None and not resume)
+        return replace(ready, replaces_model=is_own_start)
 
     if model is None and resume is None:
         resume = True  # the first call of `mix` brings weights that have trained a little
@@ -202,7 +206,7 @@ def join(
         model,
         (state_path(config).absolute(), join),
         quiet=quiet,
-        start=partial(LoopStart, resume=resume, age=age),
+        start=partial(LoopStart, resume=resume, age=age, next_run=bool(config.stop.next_run)),
         result=result,
         classes=len(schema.classes) or _label_count(model),
         share=share,

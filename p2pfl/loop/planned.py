@@ -121,15 +121,9 @@ class PlannedLoop:
                 "members within that time, or raise wait_minutes"
             )
         self.wait_while_paused()
-        number, state = run.number, self._thread.state
+        number = run.number
         if run.is_resumed:
             self._say(f"run {number} goes on, with {1 - run.value / DONE:.0%} of it left")
-        elif number > 1 and state.age:
-            log.warning(
-                "run %d begins, and trains on from the model so far; join(resume=False) starts "
-                "from your program's weights",
-                number,
-            )
         self._began_at = self._clock()
         self._news_due = self._began_at + _NEWS_MIN_S
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import threading
 from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Future
@@ -15,7 +16,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 from p2pfl.build import Prepared, banner, run_node
 from p2pfl.build.assembly import TransportWrapper
 from p2pfl.config import DeviceConfig
-from p2pfl.errors import OutOfMemoryError, lack_of_memory
+from p2pfl.errors import OutOfMemoryError, StateError, lack_of_memory
 from p2pfl.lan.worker import background
 from p2pfl.loop.timing import Timing
 from p2pfl.node import Node
@@ -25,6 +26,8 @@ from p2pfl.support import spool, system
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+_ARGUMENTS = {"name": "name=", "state-dir": "state_dir="}
 
 Attend: TypeAlias = Callable[[Node], Coroutine[Any, Any, None]]
 Configure: TypeAlias = Callable[
@@ -102,6 +105,9 @@ class ThreadRunner:
         self._thread.start()
         try:
             self._up.result()
+        except StateError as error:
+            self.stop()
+            raise _in_terms_of_join(error) from None
         except BaseException:
             self.stop()
             raise
@@ -156,6 +162,13 @@ class ThreadRunner:
                     await asyncio.wait([stop])
                 finally:
                     self.is_running = False
+
+
+def _in_terms_of_join(error: StateError) -> StateError:
+    """A program has no command line, so name the arguments that do what its flags would."""
+    text = str(error).replace("anew with another --state-dir", "anew with join(resume=False)")
+    text = re.sub(r"(?<= )--(name|state-dir)\b( DIR)?", lambda flag: _ARGUMENTS[flag[1]], text)
+    return type(error)(text)
 
 
 def _at_exit(function: Callable[[], None]) -> None:

@@ -85,6 +85,9 @@ class SimulatedRunner:
             if host.node is not None:
                 raise StateError(f"a node runs on the simulated host {host.name} already")
             host.kept_models_bytes = ready.config.kept_models_bytes
+            latest = host.disk.listing().latest
+            if ready.replaces_model and latest and latest.layout != ready.learner.layout.digest:
+                host.disk.forget_model()
             program = Program(
                 ready.learner,
                 ready.config,

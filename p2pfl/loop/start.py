@@ -2,6 +2,7 @@
 
 A program that loads weights means to train them, and one that merely runs again means to continue.
 Whichever is put aside is kept (`p2pfl models`), and the user is told unless it was untrained.
+An unfinished run by epochs goes on from the checkpoint, since only that has the steps it counts.
 """
 
 from __future__ import annotations
@@ -16,12 +17,15 @@ import numpy as np
 from p2pfl.core.parameters import Layout, Vector, squared
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, Provenance
+from p2pfl.core.results.seal import OWN_WEIGHTS, TRAINED_BEFORE
 from p2pfl.core.update.schedule import are_alike
+from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.model_file import LOOP_STARTS
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.node import Node
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, pack_json, unpack_json
+from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
 
@@ -40,19 +44,26 @@ _LEAD = 20
 _NAMES_SHOWN = 4
 _HEAD_START = 100
 """A peer with fewer steps has merely begun the same run a moment earlier."""
+_BEGAN = "began"
+"""The note with `Learner.began_from`, for a run by epochs that goes on after a restart."""
 
 
 class LoopStart:
     """Chooses the first weights of a loop's node, and warns if the swarm then discards them.
 
     Args:
-        resume, age: as for `join`.
+        resume, age, next_run: as for `join`.
     """
 
-    def __init__(self, learner: LoopLearner, resume: bool | None = None, age: int = 0) -> None:
+    def __init__(
+        self, learner: LoopLearner, resume: bool | None = None, age: int = 0, next_run: bool = False
+    ) -> None:
         self._learner = learner
         self._resume = resume
         self._age = age
+        self._next_run = next_run
+        self._checkpoint_age = 0
+        self._run_began_from = ""
         self._watched_norm: float | None = None
         self._where = ""
         self._is_new_run = False
@@ -75,7 +86,12 @@ class LoopStart:
             }
         is_first = digest in known and _sample(own).tolist() == first
         is_untrained = looks_untrained(layout, own)
+        if saved is not None and _BEGAN in saved.learner:
+            self._run_began_from = unpack_json(saved.learner[_BEGAN])
+            self._note_origin(self._run_began_from)
         if saved is not None and self._resume is not False:
+            self._checkpoint_age = saved.age
+            self._learner.began_from = TRAINED_BEFORE if saved.age else OWN_WEIGHTS
             if self._resume or is_untrained or digest in known or np.allclose(own, saved.weights):
                 return saved
             if saved.mean is not None and np.allclose(own, saved.mean):  # as `close` left it
@@ -90,6 +106,26 @@ class LoopStart:
                     saved.age,
                 )
                 return saved
+            if _is_in_unfinished_run(saved.provenance, models) and not self._next_run:
+                log.warning(
+                    "run %d has not ended, so it goes on from this node's checkpoint, age %d, and "
+                    "not from the weights in your model, which may lack its last epochs; "
+                    "resume=False trains those through the whole schedule",
+                    saved.provenance.run,
+                    saved.age,
+                )
+                return saved
+        self._checkpoint_age = 0
+        if saved is None or is_first or not are_related(layout, own, saved.weights):
+            # another experiment, whose weights are now the first ones
+            starts = [digests[-_STARTS_KEPT:], _sample(own).tolist()]
+            self._learner.notes = {**self._learner.notes, LOOP_STARTS: pack_json(starts)}
+            self._learner.began_from = OWN_WEIGHTS
+            _retire_best(models)
+        elif self._age and _is_in_unfinished_run(saved.provenance, models):  # a trainer resumes
+            self._learner.began_from = self._run_began_from
+        else:
+            self._learner.began_from = TRAINED_BEFORE
         start = self._own_start(own, saved, models, is_repeated=is_first)
         self._is_new_run = self._resume is False and not start.age
         if saved is not None and saved.age:
@@ -115,10 +151,16 @@ class LoopStart:
     def choose_for_lockstep(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint:
         """As `choose`; but a lockstep counts its steps from 0, so it resumes only if asked to."""
         if saved is not None and self._resume:
+            self._learner.began_from = TRAINED_BEFORE if saved.age else OWN_WEIGHTS
             return saved
         provenance = Provenance(models.now(), self._age, clock_at=models.today())
         own = self._learner.initial()
         start = Checkpoint(own, None, None, self._age, 0, 0, provenance=provenance)
+        if not self._age:  # else a trainer resumes, and does not tell where its steps began
+            is_continued = saved is not None and np.allclose(_sample(own), _sample(saved.weights))
+            self._learner.began_from = TRAINED_BEFORE if is_continued else OWN_WEIGHTS
+            if not is_continued:
+                _retire_best(models)
         if saved is None:
             return start
         sealed = models.listing().sealed
@@ -127,6 +169,26 @@ class LoopStart:
             at = saved.provenance.at
             _keep(models, saved if at else replace(saved, provenance=Provenance(0.0, saved.age)))
         return replace(start, own_steps=saved.own_steps, cycles=saved.cycles, peers=saved.peers)
+
+    def on_run(self, number: int, *, is_resumed: bool) -> None:
+        """Note what a run by epochs begins from, and warn if the program may not mean that."""
+        learner = self._learner
+        if is_resumed:
+            learner.began_from = self._run_began_from
+        elif self._checkpoint_age and self._resume is None:
+            text = (
+                f"run {number} begins, and trains on from the model so far, so its scores are not "
+                "those of these settings alone; join(resume=False) starts from your program's "
+                "weights, and resume=True goes on without this warning"
+            )
+            if log.hasHandlers():
+                log.warning("%s", text)
+            else:  # Python would print it like any other line
+                tell(f"warning: {text}")
+        self._note_origin(learner.began_from)
+
+    def _note_origin(self, began_from: str) -> None:
+        self._learner.notes = {**self._learner.notes, _BEGAN: pack_json(began_from)}
 
     def _own_start(
         self, own: Vector, saved: Checkpoint | None, models: KeptModels, *, is_repeated: bool
@@ -181,6 +243,8 @@ class LoopStart:
         self._watched_norm = None
         if not is_spoilt or state.age < self._harmless_age:
             return
+        self._learner.began_from = ""  # the peer's may be of this run, or of an earlier one
+        self._note_origin("")
         what = "replaced by those" if is_replaced else "averaged with very different ones"
         names = sorted(printable(node.peers.peer(peer).name) for peer in node.peers.trainers())
         company = f", trained by {list_text(names, _NAMES_SHOWN)}" if names else ""
@@ -204,6 +268,24 @@ class LoopStart:
 
 def _sample(weights: Vector) -> Vector:
     return weights[np.linspace(0, weights.size - 1, min(weights.size, _SAMPLE), dtype=int)]
+
+
+def _is_in_unfinished_run(saved: Provenance, models: KeptModels) -> bool:
+    """Whether a checkpoint is from a run by epochs that has no complete end."""
+    result = models.listing().sealed
+    seal = result.provenance.sealed if result and result.provenance.run >= saved.run else None
+    return bool(saved.progress) and not (seal and seal.is_final and not seal.shortfall)
+
+
+def _retire_best(models: KeptModels) -> None:
+    """Take the name from an earlier experiment's best model; it stays in the history."""
+    for one in models.listing().models:
+        if one.reason == BEST and not one.provenance.is_former_best:
+            try:
+                former = replace(one.provenance, is_former_best=True)
+                models.keep_again(replace(models.load(one.id), provenance=former), BEST)
+            except (OSError, ConfigError) as error:
+                log.warning("the model `best` may still be one from before this start: %s", error)
 
 
 def _keep(models: KeptModels, model: Checkpoint) -> str:

@@ -172,6 +172,7 @@ class Swarm:
         )
         self._epochs = Epochs(loop, learner, loader, by_step, by_epoch)
         loop.begin()
+        self._origin.on_run(run.number, is_resumed=run.is_resumed)
         return iter(self._epochs)
 
     @memory_errors()
@@ -423,7 +424,7 @@ class Swarm:
         ready = self._connect(model)
         self._learner = cast(LoopLearner, ready.learner)
         self._weights = self._learner.weights
-        start = self._make_start(self._learner)
+        self._origin = start = self._make_start(self._learner)
         choose = start.choose if self._share is None else start.choose_for_lockstep
         ready = replace(ready, choose_start=choose)
         thread = NodeThread(self._runtime, ready, self._learner, start.check, quiet=self._quiet)

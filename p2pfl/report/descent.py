@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from p2pfl.core.results.ancestry import ancestry_of, short_id
-from p2pfl.core.results.seal import Seal
+from p2pfl.core.results.ancestry import ancestry_of, has_begun_anew, short_id
+from p2pfl.core.results.seal import BEGAN, TRAINED_BEFORE, Seal
 from p2pfl.report.notation import names, quoted
 from p2pfl.report.sites import Site, read_sites
 
@@ -23,6 +23,8 @@ class Descent:
             tell from their test rows.
         absent_classes: the model's classes of which no site that counts its classes has a row.
         uncounted: the trainers of this run that do not count theirs.
+        has_begun_anew: all sites began the run from the weights in their programs.
+        continuing: the loops that began it from a model which the swarm had trained before.
     """
 
     earlier_sites: tuple[str, ...] = ()
@@ -31,6 +33,15 @@ class Descent:
     replaced: tuple[str, ...] = ()
     absent_classes: tuple[str, ...] = ()
     uncounted: tuple[str, ...] = ()
+    has_begun_anew: bool = False
+    continuing: tuple[str, ...] = ()
+
+    @property
+    def start(self) -> str:
+        """Say what the run began from; empty if its sites do not state that."""
+        if self.continuing:
+            return f"a model that this swarm had trained before, at {names(self.continuing)}"
+        return "the weights in the sites' programs" if self.has_begun_anew else ""
 
     @property
     def is_all_by_signers(self) -> bool:
@@ -67,6 +78,8 @@ def descent_of(seal: Seal, classes: Sequence[str]) -> Descent:
         replaced=tuple(site.name for site in sites if seal.signers[site.id] in others),
         absent_classes=tuple(c for at, c in enumerate(classes) if counted and at not in present),
         uncounted=tuple(uncounted) if classes else (),
+        has_begun_anew=has_begun_anew(seal),
+        continuing=tuple(site.name for site in sites if site.facts.get(BEGAN) == TRAINED_BEFORE),
     )
 
 

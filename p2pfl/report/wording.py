@@ -226,6 +226,8 @@ def _origin(report: Report) -> str:
         text += f" No longer among the sites: {names(former)}."
     if idle := [site.name for site in report.sites if not site.has_trained]:
         text += f" It was signed, but not trained, by {names(idle)}."
+    if report.descent.start:
+        text += f" The run began from {report.descent.start}."
     if earlier := report.descent.earlier_sites:
         listed = names(earlier, len(earlier))
         text += f" It goes on from the model of an earlier run, which also learnt at {listed}."
@@ -416,7 +418,7 @@ def limits(report: Report) -> Iterator[str]:
             "The test records were also used to fit one number, which spreads or narrows the "
             "probabilities. The calibration is therefore somewhat too good."
         )
-    if report.run.number > 1:
+    if report.run.number > 1 and not report.descent.has_begun_anew:
         unnamed = "" if report.descent.is_complete else " Not all earlier sites may be named here."
         yield (
             f"Only the records of run {report.run.number} are described. A run goes on from the "

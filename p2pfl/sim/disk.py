@@ -152,11 +152,15 @@ class Disk:
     def wipe(self) -> None:
         """Erase everything, the identity too."""
         self.forget_identity()
+        self.forget_model()
+        self.questions = {}
+
+    def forget_model(self) -> None:
+        """Erase what a real node sets aside when its program brings another model."""
         self.newest = self.previous = None
         self.newest_layout = self.previous_layout = None
         self.models = {}
         self.documents = ()
-        self.questions = {}
 
     def _files(self) -> dict[str, File]:
         saved = self.newest or self.previous

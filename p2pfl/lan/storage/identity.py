@@ -303,6 +303,13 @@ def node_of(path: Path) -> str:
     return stored.node if stored else ""
 
 
+def layout_of(path: Path) -> str:
+    """The digest of a state directory's model, or empty if none is fixed; raises `StateError`."""
+    with _as_state_error(path):
+        stored = _read_identity(path)
+    return stored.layout if stored else ""
+
+
 def is_in_use(path: Path) -> bool:
     """Whether a node runs in a state directory.
 
