@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from fsspec.core import url_to_fs
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import StochasticWeightAveraging
 
@@ -44,6 +45,7 @@ class SwarmCallback(Callback):
         self._name, self._options, self._step = swarm, options, 0
         self._validated: bytes | None = None
         self._has_told_of_swap = self._has_told_of_names = False
+        self._last_saves: list[tuple[bytes, Any, tuple[Any, ...], dict[str, Any]]] = []
 
     def __getstate__(self) -> dict[str, Any]:
         return state_for_copy(self)
@@ -139,18 +141,34 @@ class SwarmCallback(Callback):
     def on_train_end(self, trainer: Any, *_: Any) -> None:
         if self.swarm:
             vars(trainer).pop("save_checkpoint", None)
+            saves, self._last_saves = self._last_saves if self.swarm.is_running else [], []
             self.swarm.close()
+            # peers that train on move the result until the node has left
+            for saved, path, arguments, options in saves:
+                files, name = url_to_fs(str(path))
+                if saved != _fingerprint(trainer.lightning_module) and files.exists(name):
+                    trainer.save_checkpoint(path, *arguments, **options)
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         if self.swarm:
             vars(trainer).pop("save_checkpoint", None)
+            self._last_saves.clear()
             self.swarm.__exit__(type(exception), exception, exception.__traceback__)
 
     def _mix_and_save(
-        self, trainer: Any, save: Callable[..., None], /, *arguments: Any, **options: Any
+        self,
+        trainer: Any,
+        save: Callable[..., None],
+        /,
+        filepath: Any,
+        *arguments: Any,
+        **options: Any,
     ) -> None:
         self._mix(trainer)
-        save(*arguments, **options)
+        save(filepath, *arguments, **options)
+        if self.swarm and self.swarm.is_running and _is_finished(trainer):
+            saved = _fingerprint(trainer.lightning_module)
+            self._last_saves.append((saved, filepath, arguments, options))
 
     def _mix(self, trainer: Any) -> None:
         if self.swarm and _is_finished(trainer):

@@ -37,7 +37,7 @@ class SwarmCallback(TrainerCallback):
         self._name, self._options, self._loss = swarm, options, None
         self._saved_apart: set[int] = set()
         self._unreported: list[str] = []  # the names of a dict of evaluation sets
-        self._is_set_settled = False
+        self._is_set_settled = self._owes_save = False
 
     def __getstate__(self) -> dict[str, Any]:
         return state_for_copy(self)
@@ -71,9 +71,16 @@ class SwarmCallback(TrainerCallback):
                     state.global_step,
                     state.max_steps,
                 )
-            self.on_epoch_end(args, state, control)
+            if self._is_last_save(args, control) and args.eval_strategy == "epoch":
+                control.should_save, self._owes_save = False, True  # after that evaluation
+            self._mix(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self._owes_save:
+            control.should_save, self._owes_save = True, False
+        self._mix(args, state, control)
+
+    def _mix(self, args: Any, state: Any, control: Any) -> None:
         if not (self.swarm and (control.should_evaluate or control.should_save)):
             return
         if control.should_training_stop:
@@ -83,6 +90,19 @@ class SwarmCallback(TrainerCallback):
         provenance = self.swarm.provenance
         if provenance.has_drifted or not provenance.contributors:
             self._saved_apart.add(state.global_step)
+        if self._is_last_save(args, control) and not control.should_evaluate:
+            self.swarm.close()
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any, **_: Any) -> None:
+        chosen = (args.metric_for_best_model or "").removeprefix("eval_")
+        is_reported = not chosen or f"eval_{chosen}" in metrics
+        if self.swarm and is_reported and self._is_last_save(args, control):
+            self.swarm.close()
+
+    def _is_last_save(self, args: Any, control: Any) -> bool:
+        """Whether the node must leave first, since peers that train on move its result."""
+        is_settled = args.load_best_model_at_end or self._options.get("members")
+        return bool(control.should_training_stop and control.should_save and not is_settled)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any, **given: Any) -> None:
         self._loss = logs.get("loss", self._loss)
