@@ -14,7 +14,7 @@ def state_for_copy(callback: Any) -> dict[str, Any]:
 
     A worker never trains, so it can do without options that do not pickle, such as a lambda.
     """
-    state: dict[str, Any] = vars(callback) | {"swarm": None}
+    state: dict[str, Any] = vars(callback) | {"swarm": None, "_epochs": None}
     if get_spawning_popen() is not None:
         try:
             ForkingPickler.dumps(state["_options"])

@@ -15,6 +15,7 @@ from lightning.pytorch.callbacks import StochasticWeightAveraging
 
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.copies import check_options, state_for_copy
+from p2pfl.integrations.lightning_epochs import LightningEpochs
 from p2pfl.integrations.loaders import rows_of
 from p2pfl.loop import Swarm
 from p2pfl.loop.joining import join_trainer
@@ -35,13 +36,20 @@ class SwarmCallback(Callback):
 
     Args:
         swarm, options: as for `p2pfl.join`.
+        wait_for: makes it a run by epochs, which so many members begin together; see
+            `Swarm.epochs`. Rate, epochs and end then follow the swarm, and all get one sealed
+            model. While such a run with others is unfinished, the node's checkpoint wins.
 
     Attributes:
         swarm: the handle to the node, once training has begun.
     """
 
-    def __init__(self, swarm: str | None = None, **options: Any) -> None:
+    def __init__(
+        self, swarm: str | None = None, *, wait_for: int | None = None, **options: Any
+    ) -> None:
         self.swarm: Swarm | None = None
+        self._wait_for, self._ahead = wait_for, 0
+        self._epochs: LightningEpochs | None = None
         self._name, self._options, self._step = swarm, options, 0
         self._validated: bytes | None = None
         self._has_told_of_swap = self._has_told_of_names = False
@@ -50,11 +58,49 @@ class SwarmCallback(Callback):
     def __getstate__(self) -> dict[str, Any]:
         return state_for_copy(self)
 
+    def state_dict(self) -> dict[str, Any]:
+        if self._wait_for is None:
+            return {}
+        return {"ahead": self._epochs.ahead if self._epochs else self._ahead}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._ahead = state_dict["ahead"]
+
+    def setup(self, trainer: Any, *_: Any, **__: Any) -> None:
+        if not trainer.global_step:  # another trainer than before
+            self._ahead = 0
+
+    def on_fit_start(self, trainer: Any, *_: Any) -> None:
+        if self._wait_for is not None:
+            self._epochs = LightningEpochs(trainer, self._ahead)
+
+    def on_fit_end(self, *_: Any) -> None:
+        if self._epochs:
+            self._epochs.close()
+            self._epochs, self._ahead = None, self._epochs.ahead
+
     def on_train_start(self, trainer: Any, module: Any) -> None:
         check_options(self._options)
         if trainer.world_size > 1:
             raise ConfigError(f"world size is {trainer.world_size}, expected 1: run a node per GPU")
         self._step = trainer.global_step
+        if self._epochs and self._wait_for is not None:
+            self.swarm = self._epochs.begin(self._name, self._options, self._wait_for)
+        else:
+            self.swarm = self._join(trainer, module)
+        if any(map(_is_averaging, trainer.callbacks)):
+            # they go after this callback, or the swarm's result would overwrite their average
+            at = trainer.callbacks.index(self) + 1
+            ahead, behind = trainer.callbacks[:at], trainer.callbacks[at:]
+            trainer.callbacks = sorted(ahead, key=_is_averaging) + behind
+            log.warning(
+                "an average of the weights stays with this trainer and is not the swarm's result; "
+                "`p2pfl export` gives that"
+            )
+        # Lightning calls no hook before it saves only the weights
+        trainer.save_checkpoint = partial(self._mix_and_save, trainer, trainer.save_checkpoint)
+
+    def _join(self, trainer: Any, module: Any) -> Swarm:
         is_resumed = self._step or trainer.ckpt_path
         resumed = {"resume": False, "age": self._step} if is_resumed else {}
         options = self._options | resumed
@@ -68,25 +114,23 @@ class SwarmCallback(Callback):
                 )
         if options.get("members"):
             options.setdefault("samples", rows_of(trainer.train_dataloader))
-        self.swarm = join_trainer(self._name, module, trainer.optimizers, **options)
-        if any(map(_is_averaging, trainer.callbacks)):
-            # they go after this callback, or the swarm's result would overwrite their average
-            at = trainer.callbacks.index(self) + 1
-            ahead, behind = trainer.callbacks[:at], trainer.callbacks[at:]
-            trainer.callbacks = sorted(ahead, key=_is_averaging) + behind
-            log.warning(
-                "an average of the weights stays with this trainer and is not the swarm's result; "
-                "`p2pfl export` gives that"
-            )
-        # Lightning calls no hook before it saves only the weights
-        trainer.save_checkpoint = partial(self._mix_and_save, trainer, trainer.save_checkpoint)
+        return join_trainer(self._name, module, trainer.optimizers, **options)
 
     def on_train_epoch_start(self, trainer: Any, *_: Any) -> None:
-        if self.swarm and trainer.current_epoch == _training_epochs(trainer):
+        if self._epochs:
+            self._epochs.on_epoch_start()
+        elif self.swarm and trainer.current_epoch == _training_epochs(trainer):
             self.swarm.close()
 
+    def on_train_epoch_end(self, *_: Any) -> None:
+        if self._epochs:
+            self._epochs.on_epoch_end()
+
     def on_train_batch_start(self, *_: Any) -> None:
-        put_back(self.swarm)
+        if self._epochs:
+            self._epochs.on_batch_start()
+        else:
+            put_back(self.swarm)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
         if self.swarm and trainer.global_step > self._step:  # not while gradients accumulate
@@ -94,6 +138,9 @@ class SwarmCallback(Callback):
             loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
             if loss is not None and module.automatic_optimization:
                 loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it
+            if self._epochs:
+                self._epochs.on_step(loss)
+                return
             self.swarm.step(loss)
             if self.swarm.is_over and not (trainer.should_stop or _is_finished(trainer)):
                 log.warning(
@@ -134,13 +181,16 @@ class SwarmCallback(Callback):
                 "of several loaders, log one under that name with add_dataloader_idx=False"
             )
         limit = trainer.limit_val_batches  # an integer counts batches
-        is_counted = self._options.get("members") and isinstance(limit, float) and limit == 1
+        is_sealed = self._wait_for is not None or self._options.get("members")
+        is_counted = is_sealed and isinstance(limit, float) and limit == 1
         rows = rows_of(trainer.val_dataloaders) if is_counted else 0
         self.swarm.report(test_rows=rows, **logged)
 
     def on_train_end(self, trainer: Any, *_: Any) -> None:
         if self.swarm:
             vars(trainer).pop("save_checkpoint", None)
+            if self._epochs:
+                self._epochs.run.end()
             saves, self._last_saves = self._last_saves if self.swarm.is_running else [], []
             self.swarm.close()
             # peers that train on move the result until the node has left
@@ -150,6 +200,7 @@ class SwarmCallback(Callback):
                     trainer.save_checkpoint(path, *arguments, **options)
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
+        self.on_fit_end()
         if self.swarm:
             vars(trainer).pop("save_checkpoint", None)
             self._last_saves.clear()
@@ -171,7 +222,9 @@ class SwarmCallback(Callback):
             self._last_saves.append((saved, filepath, arguments, options))
 
     def _mix(self, trainer: Any) -> None:
-        if self.swarm and _is_finished(trainer):
+        if self._epochs:
+            self._epochs.show()
+        elif self.swarm and _is_finished(trainer):
             self.swarm.result()
         elif self.swarm:
             show_mean(self.swarm)

@@ -11,6 +11,8 @@ from transformers import TrainerCallback
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.copies import check_options, state_for_copy
 from p2pfl.integrations.loaders import rows_of
+from p2pfl.integrations.open_end import open_end
+from p2pfl.integrations.transformers_epochs import TransformersEpochs
 from p2pfl.loop import Swarm
 from p2pfl.loop.joining import join_trainer
 from p2pfl.loop.swarm import put_back, show_mean
@@ -27,25 +29,45 @@ class SwarmCallback(TrainerCallback):
 
     Args:
         swarm, options: as for `p2pfl.join`.
+        wait_for: makes it a run by epochs, which so many members begin together; see
+            `Swarm.epochs`. Rate, epochs and end then follow the swarm, and all get one sealed
+            model. While such a run with others is unfinished, the node's checkpoint wins.
 
     Attributes:
         swarm: the handle to the node, once training has begun.
     """
 
-    def __init__(self, swarm: str | None = None, **options: Any) -> None:
+    def __init__(
+        self, swarm: str | None = None, *, wait_for: int | None = None, **options: Any
+    ) -> None:
         self.swarm: Swarm | None = None
+        self._wait_for = wait_for
+        self._epochs: TransformersEpochs | None = None
         self._name, self._options, self._loss = swarm, options, None
         self._saved_apart: set[int] = set()
         self._unreported: list[str] = []  # the names of a dict of evaluation sets
         self._is_set_settled = self._owes_save = False
 
+    @property
+    def _is_sealed(self) -> bool:
+        return self._wait_for is not None or bool(self._options.get("members"))
+
     def __getstate__(self) -> dict[str, Any]:
         return state_for_copy(self)
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self._wait_for is not None:
+            open_end(args)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         check_options(self._options)
         if args.world_size > 1:
             raise ConfigError(f"world size is {args.world_size}, expected 1: run a node per GPU")
+        if self._wait_for is not None:
+            parts = self._name, self._options, self._wait_for
+            self._epochs = TransformersEpochs(*parts, args, state, given)
+            self.swarm = self._epochs.run.swarm
+            return
         resumed = {"resume": False, "age": state.global_step} if state.global_step else {}
         options = self._options | resumed
         if options.get("members"):
@@ -58,11 +80,20 @@ class SwarmCallback(TrainerCallback):
         self._saved_apart.clear()
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        put_back(self.swarm)
+        if self._epochs:
+            self._epochs.on_step_begin(state)
+        else:
+            put_back(self.swarm)
+
+    def on_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self._epochs:
+            self._epochs.on_optimizer_step()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if self.swarm:
-            self._tell_of_unreported()
+        self._tell_of_unreported()
+        if self._epochs:
+            self._epochs.on_step_end(args, state, control, self._loss)
+        elif self.swarm:
             self.swarm.step(self._loss)
             if self.swarm.is_over and not control.should_training_stop:
                 control.should_training_stop = True
@@ -76,6 +107,9 @@ class SwarmCallback(TrainerCallback):
             self._mix(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self._epochs:
+            self._epochs.on_epoch_end(args, state, control)
+            return
         if self._owes_save:
             control.should_save, self._owes_save = True, False
         self._mix(args, state, control)
@@ -101,11 +135,13 @@ class SwarmCallback(TrainerCallback):
 
     def _is_last_save(self, args: Any, control: Any) -> bool:
         """Whether the node must leave first, since peers that train on move its result."""
-        is_settled = args.load_best_model_at_end or self._options.get("members")
+        is_settled = args.load_best_model_at_end or self._is_sealed
         return bool(control.should_training_stop and control.should_save and not is_settled)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any, **given: Any) -> None:
         self._loss = logs.get("loss", self._loss)
+        if self._epochs and "train_runtime" in logs:  # the last hook before a best model is loaded
+            self._epochs.run.end()
         if not self.swarm or (prefix := _evaluation_prefix(logs)) is None:
             return
         if prefix != "eval_":
@@ -118,7 +154,7 @@ class SwarmCallback(TrainerCallback):
         accuracy = logs.get(f"{prefix}accuracy")
         share = accuracy if isinstance(accuracy, float) and 0 <= accuracy <= 1 else None
         if share is not None or f"{prefix}loss" in logs:
-            rows = rows_of(given.get("eval_dataloader")) if self._options.get("members") else 0
+            rows = rows_of(given.get("eval_dataloader")) if self._is_sealed else 0
             self.swarm.report(share, logs.get(f"{prefix}loss", math.nan), test_rows=rows)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -126,7 +162,7 @@ class SwarmCallback(TrainerCallback):
             return
         self._tell_of_unreported()
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
-        if best is None:
+        if best is None or self._epochs:
             self.swarm.close()
         elif self.swarm.is_running and self._lacks_swarm(self.swarm, best):
             log.warning("%s was trained without the swarm; the final model is the swarm's", best)

@@ -29,7 +29,7 @@ from p2pfl.loop.gossip import GossipLoop
 from p2pfl.loop.learner import LoopLearner, as_list
 from p2pfl.loop.lockstep import lockstep_config, share_of
 from p2pfl.loop.runtime import RUNTIME
-from p2pfl.loop.start import LoopStart
+from p2pfl.loop.start import IF_JOINT_RUN, LoopStart
 from p2pfl.loop.swarm import Swarm
 
 _DEFAULTS = {"task": "a training loop", "train": {"cycle_min_s": 0.04}}
@@ -115,7 +115,7 @@ def join(
         raise ConfigError(f"join: samples is {samples!r}, expected a count >= 0")
     if not isinstance(age, int) or not 0 <= age <= AGE_MAX:
         raise ConfigError(f"join: age is {age!r}, expected a count of steps >= 0")
-    if resume not in (None, True, False):
+    if resume not in (None, True, False, IF_JOINT_RUN):
         raise ConfigError(f"join: resume is {resume!r}, expected True, False or None")
     if result not in (None, MEAN, LATEST, SHARED, BEST):
         raise ConfigError(
@@ -221,5 +221,5 @@ def join_trainer(*arguments: Any, **options: Any) -> Swarm:
     """As `join`, for a trainer, which has its own loop over the epochs."""
     swarm = join(*arguments, **options)
     if isinstance(swarm._loop, GossipLoop):
-        swarm._loop.cure = "members="
+        swarm._loop.cure = "members= or wait_for="
     return swarm

@@ -10,6 +10,7 @@ import logging
 import math
 from dataclasses import replace
 from hashlib import blake2b
+from typing import Any
 
 import numpy as np
 
@@ -41,6 +42,9 @@ _NAMES_SHOWN = 4
 _HEAD_START = 100
 """A peer with fewer steps has merely begun the same run a moment earlier."""
 
+IF_JOINT_RUN: Any = object()
+"""As `resume`: True in an unfinished run with others, whose steps older weights would undo."""
+
 
 class LoopStart:
     """Chooses the first weights of a loop's node, and warns if the swarm then discards them.
@@ -60,6 +64,8 @@ class LoopStart:
 
     def choose(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint | None:
         """Return what the node starts from, given its checkpoint; None is the model at age 0."""
+        if self._resume is IF_JOINT_RUN:
+            self._resume = saved is not None and _is_in_joint_run(saved.provenance, models)
         layout = self._learner.layout
         own = self._learner.initial()
         digest = blake2b(own.data, digest_size=8).hexdigest()
@@ -200,6 +206,13 @@ class LoopStart:
             )
         log.warning("%s", text)
         node.recorder.notice("replaced", text)
+
+
+def _is_in_joint_run(saved: Provenance, models: KeptModels) -> bool:
+    result = models.listing().sealed
+    seal = result.provenance.sealed if result and result.provenance.run >= saved.run else None
+    has_ended = seal is not None and seal.is_final and not seal.shortfall
+    return bool(saved.progress and saved.joint_run) and not has_ended
 
 
 def _sample(weights: Vector) -> Vector:
