@@ -149,6 +149,7 @@ bench: install  ## the figures of docs/benchmarks.md that need no data of yours
 	$(BIN)/python benchmarks/absence.py minilm --seed 101 --seeds 2
 	$(BIN)/python benchmarks/absence.py --returns --seed 100 --seeds 2
 	$(BIN)/python benchmarks/pretrained.py --lockstep --runs swarm late early returns --seed 30
+	$(BIN)/python benchmarks/lora.py
 	$(BIN)/python benchmarks/hostile.py --tls --seconds 2
 
 docs: install  ## the documentation as a site: site/index.html; asks nobody on the network
