@@ -77,7 +77,7 @@ class SwarmCallback(Callback):
     def on_fit_end(self, *_: Any) -> None:
         if self._epochs:
             self._epochs.close()
-            self._epochs, self._ahead = None, self._epochs.ahead
+            self._ahead, self._epochs = self._epochs.ahead, None
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         check_options(self._options)

@@ -42,7 +42,8 @@ class LightningEpochs:
         self.run: TrainerRun
         self._trainer = trainer
         self._max_steps: int = trainer.max_steps
-        self._val_check_batch: float | None = None
+        self._reloads: int = trainer.reload_dataloaders_every_n_epochs
+        self._val_check_batches: list[float | None] = []  # the trainer's, while it is replaced
         self._pass_began_at: int | None = None
         self._set_ahead(ahead)  # now, or a fast device's checkpoint may look finished
 
@@ -77,8 +78,10 @@ class LightningEpochs:
         self.run.show()
 
     def close(self) -> None:
-        """Give the trainer its own limit back."""
+        """Give the trainer its own settings back."""
         self._trainer.fit_loop.epoch_loop.max_steps = self._max_steps
+        self._restore_validation()
+        self._trainer.reload_dataloaders_every_n_epochs = self._reloads
 
     def _make_plan(self) -> TrainerPlan:
         trainer, epoch_steps = self._trainer, self._epoch_steps()
@@ -150,14 +153,15 @@ class LightningEpochs:
     def on_epoch_start(self) -> None:
         count = self._trainer.fit_loop.epoch_progress.current
         count.completed = count.processed
-        self._pass_began_at = self._trainer.global_step
+        self._trainer.reload_dataloaders_every_n_epochs = self._reloads
+        if not self._trainer.fit_loop.restarting:  # a pass that is resumed may be shorter
+            self._pass_began_at = self._trainer.global_step
         self._check_length(self._epoch_steps())
 
     def on_epoch_end(self) -> None:
         trainer = self._trainer
         began_at, self._pass_began_at = self._pass_began_at, None
-        if self._val_check_batch is not None:
-            trainer.val_check_batch, self._val_check_batch = self._val_check_batch, None
+        self._restore_validation()
         if self.run.is_over or not self._plan.epoch_steps:
             return
         if trainer.should_stop and not self.ahead:
@@ -165,14 +169,21 @@ class LightningEpochs:
         if began_at is not None and not trainer.should_stop:
             self._check_length(trainer.global_step - began_at)
         # `completed` is the number that checkpoints of this epoch still need
-        self._number_epoch(self._next_epoch(), _COUNTS[:-1])
+        self._number_epoch(number := self._next_epoch(), _COUNTS[:-1])
+        if not number:  # in epoch 0, Lightning begins a pass only with a loader that it has loaded
+            trainer.reload_dataloaders_every_n_epochs = -1
 
     def _end_pass(self, *, validates: bool) -> None:
         trainer = self._trainer
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
         self._pass_began_at = None
         if validates:  # as at the end of a stream
-            self._val_check_batch, trainer.val_check_batch = trainer.val_check_batch, math.inf
+            self._val_check_batches.append(trainer.val_check_batch)
+            trainer.val_check_batch = math.inf
+
+    def _restore_validation(self) -> None:
+        if self._val_check_batches:
+            self._trainer.val_check_batch = self._val_check_batches.pop()
 
     def _next_epoch(self) -> int:
         """The swarm's epoch that has the nearest start."""

@@ -68,6 +68,7 @@ class Swarm:
         self._thread: NodeThread | None = None
         self._loop: Loop
         self._epochs: Epochs | None = None
+        self._trainer_steps: object = None  # if they were dropped, that would look like a `break`
         self._has_stepped = False
         self._is_closed = False
         self._harmless_errors = standing_errors()

@@ -84,7 +84,7 @@ class TrainerRun:
         self._weights = cast("ModuleWeights", self.swarm._weights)
         self._shown: Vector | None = None
         try:
-            self._steps = self._begin(wait_for)
+            self._steps = self.swarm._trainer_steps = self._begin(wait_for)
             self._draw()
         except BaseException as error:  # no trainer would close the swarm now
             self.swarm.__exit__(type(error), error, error.__traceback__)

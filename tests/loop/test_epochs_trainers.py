@@ -70,6 +70,7 @@ def test_alone_it_resumes_as_the_plain_trainer(loops, tmp_path, library):
         (HF, {}),
         (HF, BY_STEPS | {"max_steps": 22}),
         (LIGHTNING, {}),
+        (LIGHTNING, {"max_epochs": 1, "accumulate_grad_batches": 1}),
         (LIGHTNING, {"max_steps": STEPS, "max_epochs": None, "shuffle": False}),
     ],
 )
@@ -131,6 +132,20 @@ def test_early_stopping_ends_the_run_for_all(loops, tmp_path, library):
     assert have_one_seal(fast, slow)
     assert fast.steps < STEPS
     assert fast.saved(fast.steps) == fast.weights
+
+
+@pytest.mark.parametrize("members", [1, 2])
+def test_what_a_hook_writes_after_an_evaluation_stays(loops, tmp_path, members):
+    transformers = pytest.importorskip(HF, reason=f"{HF} is not installed")
+
+    class Shift(transformers.TrainerCallback):
+        def on_evaluate(self, args, state, control, model, **_):
+            if 2 <= state.epoch < 3:
+                model.layers[2].bias.data += 100
+
+    fits = pair(loops, tmp_path, HF, {"callbacks": [Shift()]}, {"wait_for": members})[:members]
+    loops.together(**{fit.folder.name: fit for fit in fits})
+    assert fits[0].weights["layers.2.bias"] == pytest.approx([100], abs=50)
 
 
 @pytest.mark.parametrize("library", BOTH)
