@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from fsspec.core import url_to_fs
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import StochasticWeightAveraging
 
@@ -53,7 +52,11 @@ class SwarmCallback(Callback):
         self._name, self._options, self._step = swarm, options, 0
         self._validated: bytes | None = None
         self._has_told_of_swap = self._has_told_of_names = False
-        self._last_saves: list[tuple[bytes, Any, tuple[Any, ...], dict[str, Any]]] = []
+        self._is_after_batch = False  # before one, Lightning's counts may look finished too
+
+    @property
+    def _is_sealed(self) -> bool:
+        return self._wait_for is not None or bool(self._options.get("members"))
 
     def __getstate__(self) -> dict[str, Any]:
         return state_for_copy(self)
@@ -117,6 +120,7 @@ class SwarmCallback(Callback):
         return join_trainer(self._name, module, trainer.optimizers, **options)
 
     def on_train_epoch_start(self, trainer: Any, *_: Any) -> None:
+        self._is_after_batch = False
         if self._epochs:
             self._epochs.on_epoch_start()
         elif self.swarm and trainer.current_epoch == _training_epochs(trainer):
@@ -127,12 +131,14 @@ class SwarmCallback(Callback):
             self._epochs.on_epoch_end()
 
     def on_train_batch_start(self, *_: Any) -> None:
+        self._is_after_batch = False
         if self._epochs:
             self._epochs.on_batch_start()
         else:
             put_back(self.swarm)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
+        self._is_after_batch = True
         if self.swarm and trainer.global_step > self._step:  # not while gradients accumulate
             self._step = trainer.global_step
             loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
@@ -181,8 +187,7 @@ class SwarmCallback(Callback):
                 "of several loaders, log one under that name with add_dataloader_idx=False"
             )
         limit = trainer.limit_val_batches  # an integer counts batches
-        is_sealed = self._wait_for is not None or self._options.get("members")
-        is_counted = is_sealed and isinstance(limit, float) and limit == 1
+        is_counted = self._is_sealed and isinstance(limit, float) and limit == 1
         rows = rows_of(trainer.val_dataloaders) if is_counted else 0
         self.swarm.report(test_rows=rows, **logged)
 
@@ -191,35 +196,21 @@ class SwarmCallback(Callback):
             vars(trainer).pop("save_checkpoint", None)
             if self._epochs:
                 self._epochs.run.end()
-            saves, self._last_saves = self._last_saves if self.swarm.is_running else [], []
             self.swarm.close()
-            # peers that train on move the result until the node has left
-            for saved, path, arguments, options in saves:
-                files, name = url_to_fs(str(path))
-                if saved != _fingerprint(trainer.lightning_module) and files.exists(name):
-                    trainer.save_checkpoint(path, *arguments, **options)
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         self.on_fit_end()
         if self.swarm:
             vars(trainer).pop("save_checkpoint", None)
-            self._last_saves.clear()
             self.swarm.__exit__(type(exception), exception, exception.__traceback__)
 
     def _mix_and_save(
-        self,
-        trainer: Any,
-        save: Callable[..., None],
-        /,
-        filepath: Any,
-        *arguments: Any,
-        **options: Any,
+        self, trainer: Any, save: Callable[..., None], /, *arguments: Any, **options: Any
     ) -> None:
         self._mix(trainer)
-        save(filepath, *arguments, **options)
-        if self.swarm and self.swarm.is_running and _is_finished(trainer):
-            saved = _fingerprint(trainer.lightning_module)
-            self._last_saves.append((saved, filepath, arguments, options))
+        if self.swarm and self._is_after_batch and not self._is_sealed and _is_finished(trainer):
+            self.swarm.close()  # peers that train on move the result until the node has left
+        save(*arguments, **options)
 
     def _mix(self, trainer: Any) -> None:
         if self._epochs:
@@ -272,7 +263,7 @@ def _is_finished(trainer: Any) -> bool:
     is_last_epoch = trainer.current_epoch + 1 >= _training_epochs(trainer)
     has_all_batches = trainer.fit_loop.epoch_loop.batch_idx + 1 >= trainer.num_training_batches
     is_epoch_over = trainer.is_last_batch or has_all_batches
-    may_stop = trainer.current_epoch + 1 >= (trainer.min_epochs or 0)
+    may_stop = trainer.current_epoch + is_epoch_over >= (trainer.min_epochs or 0)
     may_stop &= trainer.global_step >= (trainer.min_steps or 0)
     return bool(
         has_all_steps or (is_last_epoch and is_epoch_over) or (trainer.should_stop and may_stop)
