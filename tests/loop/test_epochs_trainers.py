@@ -150,7 +150,8 @@ def test_what_a_hook_writes_after_an_evaluation_stays(loops, tmp_path, members):
 
 @pytest.mark.parametrize("library", BOTH)
 def test_in_gossip_the_last_checkpoint_is_the_final_model(loops, tmp_path, library):
-    fast, slow = pair(loops, tmp_path, library, joins=())
+    options = {"interval": "epoch"} if library == LIGHTNING else {}  # a rate that ends above 0
+    fast, slow = pair(loops, tmp_path, library, options, joins=())
     loops.host("fast").step_s, loops.host("slow").step_s = 0.02, 0.03
     loops.together(fast=fast, slow=slow)
     assert fast.swarm.has_shared_result
