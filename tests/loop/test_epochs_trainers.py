@@ -95,7 +95,7 @@ def test_unequal_trainers_follow_one_schedule_to_one_model(loops, tmp_path, libr
 
 @pytest.mark.parametrize("library", BOTH)
 @pytest.mark.parametrize("resumes", [False, True])
-def test_a_fast_trainer_goes_on_after_an_interruption(loops, tmp_path, library, resumes):
+def test_a_fast_trainer_goes_on_after_an_interruption(loops, tmp_path, caplog, library, resumes):
     """Its checkpoint has all steps of its plan, although the run is not over."""
     options = {"max_steps": STEPS} | (BY_STEPS | {"save_steps": 2} if library == HF else {})
     fast, slow = pair(loops, tmp_path, library, options)
@@ -112,6 +112,7 @@ def test_a_fast_trainer_goes_on_after_an_interruption(loops, tmp_path, library, 
     assert have_one_seal(again, slow)
     assert len(fast.rates + again.rates + slow.rates) == pytest.approx(2 * STEPS, abs=4)
     assert again.rates[0] <= fast.rates[-1]
+    assert "not from this node's checkpoint" not in caplog.text
 
 
 @pytest.mark.parametrize("library", BOTH)
@@ -139,13 +140,18 @@ def test_what_a_hook_writes_after_an_evaluation_stays(loops, tmp_path, members):
     transformers = pytest.importorskip(HF, reason=f"{HF} is not installed")
 
     class Shift(transformers.TrainerCallback):
+        def on_pre_optimizer_step(self, args, state, control, model, **_):
+            seen.append(model.layers[2].bias.item())
+
         def on_evaluate(self, args, state, control, model, **_):
             if 2 <= state.epoch < 3:
                 model.layers[2].bias.data += 100
 
-    fits = pair(loops, tmp_path, HF, {"callbacks": [Shift()]}, {"wait_for": members})[:members]
+    seen, fits = [], pair(loops, tmp_path, HF, joins={"wait_for": members})[:members]
+    fits[0].options["callbacks"] = [Shift()]
     loops.together(**{fit.folder.name: fit for fit in fits})
-    assert fits[0].weights["layers.2.bias"] == pytest.approx([100], abs=50)
+    assert next(bias for bias in seen if bias > 2) == pytest.approx(100, abs=2)
+    assert fits[-1].weights["layers.2.bias"][0] > 25  # the swarm gives it a member's weight
 
 
 @pytest.mark.parametrize("library", BOTH)
