@@ -28,7 +28,7 @@ class SwarmCallback(TrainerCallback):
     lockstep, each for its own number of steps.
 
     Args:
-        swarm, options: as for `p2pfl.join`.
+        swarm, options: as for `p2pfl.join`; with `wait_for` also `at_least` of `Swarm.epochs`.
         wait_for: makes it a run by epochs, which so many members begin together; see
             `Swarm.epochs`. Rate, epochs and end then follow the swarm, and all get one sealed
             model. While such a run with others is unfinished, the node's checkpoint wins.

@@ -51,7 +51,7 @@ class TrainerRun:
     """Joins, waits for the members, and goes through `Swarm.epochs` step by step.
 
     Args:
-        name, model, optimizer, options: as for `join`.
+        name, model, optimizer, options: as for `join`; the option `at_least` is for `epochs`.
 
     Attributes:
         is_over: the model is the run's result, and the trainer must stop.
@@ -76,27 +76,30 @@ class TrainerRun:
                 "SwarmCallback: give wait_for= for a run by epochs, or members= for a lockstep, "
                 "but not both"
             )
+        options = options.copy()
+        at_least = options.pop("at_least", 0.0)
         if plan.own_steps:
-            options = options | {"resume": IF_JOINT_RUN, "age": plan.own_steps}
+            options |= {"resume": IF_JOINT_RUN, "age": plan.own_steps}
         self.plan = plan
         self.swarm = join(name, model, optimizer, **options)
         self.is_over = False
         self._weights = cast("ModuleWeights", self.swarm._weights)
         self._shown: Vector | None = None
         try:
-            self._steps = self.swarm._trainer_steps = self._begin(wait_for)
+            self._steps = self.swarm._trainer_steps = self._begin(wait_for, at_least)
             self._draw()
         except BaseException as error:  # no trainer would close the swarm now
             self.swarm.__exit__(type(error), error, error.__traceback__)
             raise
 
-    def _begin(self, wait_for: int) -> Iterator[int]:
+    def _begin(self, wait_for: int, at_least: float) -> Iterator[int]:
         plan, node = self.plan, self.swarm._started().node
         if why := obstacle(node.config, keeps_models=node.keeps_models, reveals_rows=False):
             raise ConfigError(f"SwarmCallback: wait_for= cannot be used: {why}; leave it out")
         if plan.is_by_epochs and (why := obstacle(node.config, keeps_models=True)):
             raise ConfigError(f"SwarmCallback: {why}; give all trainers the same max_steps")
-        epochs = self.swarm.epochs(plan.epochs, range(plan.steps // plan.epochs), wait_for=wait_for)
+        steps = range(plan.steps // plan.epochs)
+        epochs = self.swarm.epochs(plan.epochs, steps, wait_for=wait_for, at_least=at_least)
         run = cast("PlannedLoop", self.swarm._loop).run
         # a run that neither the node nor its peers know begins where the trainers' checkpoints are
         if not run.is_resumed and self._reached < plan.position:

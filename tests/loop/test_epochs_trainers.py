@@ -93,6 +93,13 @@ def test_unequal_trainers_follow_one_schedule_to_one_model(loops, tmp_path, libr
     assert [one.test_rows for one in receipts] == [6, 6]
 
 
+def test_a_slow_trainer_does_the_share_of_its_plan_that_is_asked_for(loops, tmp_path):
+    fast, slow = pair(loops, tmp_path, HF, joins={"wait_for": 2, "at_least": 0.75})
+    loops.together(fast=fast, slow=slow)
+    assert have_one_seal(fast, slow)
+    assert slow.steps >= 0.75 * STEPS
+
+
 @pytest.mark.parametrize("library", BOTH)
 @pytest.mark.parametrize("resumes", [False, True])
 def test_a_fast_trainer_goes_on_after_an_interruption(loops, tmp_path, caplog, library, resumes):
