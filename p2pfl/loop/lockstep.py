@@ -421,7 +421,7 @@ class LockstepLoop:
         return np.array_equal(self._weights.read()[:size], loaded[:size])
 
     def _describe_model(self) -> None:
-        self._learner.notes = self._learner.describe()
+        self._learner.notes = dict(self._learner.describe())
 
     def _encode(self) -> Bytes | None:
         start = self._thread.state.x if self._start is None else self._start

@@ -59,6 +59,10 @@ def holdings(config: DeviceConfig, learner: Learner, *, has_files: bool) -> Iter
         yield Held("all members' updates", 2 * config.stop.members / 7, "two rounds")
         yield Held("the model to fall back on", 1, "while a member is absent")
         return
+    if learner.plan is not None:
+        yield Held("the weights that train, and their delta", 2, "always")
+        yield Held("the latest updates", 0.5, "from the first update")
+        return
     yield Held("the swarm's mean", 1, "from the first flow")
     if is_robust and config.robust.rule != "clip":
         yield Held("peers' models, and their stack", 2 * config.robust.window - 1, "a cycle")

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from p2pfl.core.results.seal import SHORT
 from p2pfl.media import HASHED
 from p2pfl.report import calibration, method, study
 from p2pfl.report.content import Embedded, Report, Subject
@@ -72,10 +73,11 @@ def alerts(report: Report) -> Iterator[Alert]:
         )
         return
     if shortfall := report.run.shortfall:
+        has_all = len(report.sites) >= report.run.members and not report.missing
+        is_short = has_all and any(SHORT in site.facts for site in report.sites)
+        then = "It may lack what they know" if is_short else "Other sites may hold another model"
         yield Alert(
-            "Partial result",
-            f"This is not the result of the whole run, since {shortfall}. Other sites may hold "
-            "another model.",
+            "Partial result", f"This is not the result of the whole run, since {shortfall}. {then}."
         )
     for heading, text in study.departures(report.run.study, report.sites):
         yield Alert(heading, text)

@@ -131,6 +131,8 @@ class Company:
         if gossip.is_catching_up:
             share = f", {gossip.download.share:.0%} so far" if gossip.download else ""
             return [], f"fetching the model of {self._node.peers.peer(gossip.source).name}{share}"
+        if gossip.is_far_behind(self._node.clock()):
+            return [], "catching up with the others' updates"
         if not self.has_begun:
             return [], self._gathering()
         self._completes &= bool(away)

@@ -79,7 +79,7 @@ class Holder:
             self._move_snapshots()
             pause_s = self._follow()
             self.links.announce()
-            if is_written or seen != (seen := (gossip.roster.seats, gossip.is_catching_up)):
+            if is_written or seen != (seen := (gossip.roster.seats, gossip.source)):
                 self.on_change()
             if is_written and self._can_write:
                 await asyncio.sleep(0)

@@ -39,7 +39,7 @@ _FIRST_BYTES, _LEAST_BYTES = 1 << 18, 1 << 14
 _CALL_S = 0.25
 """Messages grow while they take less."""
 _TIMEOUT_MIN_S, _TIMEOUT_MAX_S = 1.0, 300.0
-_TIMEOUT_CALLS = 8
+_TIMEOUT_CALLS, _FADING = 8, 0.9
 _TIMEOUT_BYTES_PER_S = 1 << 18
 
 
@@ -161,7 +161,9 @@ class Links:
             self._after_message(link.said)
             return False
         calls.are_through, calls.least_s = True, min(calls.least_s, result.seconds)
-        calls.patience_s = max(_TIMEOUT_CALLS * result.seconds, _TIMEOUT_MIN_S)
+        calls.patience_s = max(
+            _TIMEOUT_CALLS * result.seconds, _FADING * calls.patience_s, _TIMEOUT_MIN_S
+        )
         is_full = 2 * max(request.payload.size, reply.payload.size) > calls.most_bytes
         if is_full and result.seconds < _CALL_S + calls.least_s:
             calls.most_bytes = min(2 * calls.most_bytes, BLOB_PART_BYTES_MAX)
@@ -199,6 +201,8 @@ class Links:
             node.trust.record_fault(sender, Reason.MALFORMED)
             node.recorder.counters.count_peer_fault(sender, str(error)[:120])
             return str(error)
+        if message.updates and node.status is not None:  # the page draws a link for it
+            node.status.on_exchange(sender, SharedUpdates(payload))
         if message.updates or message.seats or message.wanted:
             self._news_at = node.clock()
         self._after_message(message)

@@ -241,8 +241,14 @@ class PlannedRun(SealedRun):
             raise Finished(self.last_words)
 
     def _on_change(self) -> None:
-        is_news = self.member.gossip.is_catching_up or self.progress.others.keys() - self._known
-        if is_news or self._waiters or self.halts_training():
+        gossip = self.member.gossip
+        is_behind = gossip.is_catching_up or gossip.is_far_behind(self._node.clock())
+        if (
+            is_behind
+            or self.progress.others.keys() - self._known
+            or self._waiters
+            or self.halts_training()
+        ):
             self._woken.set()
 
     async def _tick(self) -> str:

@@ -21,7 +21,8 @@ from p2pfl.node.components import Components
 from p2pfl.ports import Clock
 from p2pfl.updates.guests import Guests
 from p2pfl.updates.member import Draft, Member
-from p2pfl.updates.rules.author import Author, Pieces, statistics_of, weight_of
+from p2pfl.updates.rules.author import Author, Pieces, statistics_of
+from p2pfl.updates.rules.gain import AdamGain, weight_of
 from p2pfl.updates.rules.progress import Work, shares_of
 from p2pfl.updates.rules.update import Change
 
@@ -82,7 +83,7 @@ class Sharing:
         self._post = post
         self._author = Author(rng)
         self._moments = node.learner.moments if node.config.shares_moments else None
-        self._is_adam = node.learner.moments is not None
+        self._gain = None if node.learner.moments is None else AdamGain()
         self._generation = member.inbox.generation
         self._is_torn = False
         self._stepped_at = node.clock()
@@ -172,6 +173,9 @@ class Sharing:
                 return None
             self._is_torn = True  # in case Ctrl-C comes before the end
             changes, dense = inbox.take()
+            if self._gain is not None:
+                for change in changes:
+                    self._gain.record(change.entry.author, change.move)
             has_statistics = dense is not None or any(one.statistics.size for one in changes)
             is_needed = (is_measuring or has_statistics) and self._statistics_size > 0
             with self._weights.lend(with_statistics=is_needed) as (z, statistics):
@@ -207,9 +211,11 @@ class Sharing:
         member, me = self._member, self._member.seat.key
         common, pace = member.gossip.replica.weights, member.pace
         batches = {key: one.batches for key, one in work.items()}
-        weight = weight_of(me, shares, batches, is_adam=self._is_adam)
+        weight = weight_of(me, shares, batches, self._gain.next_gain(shares) if self._gain else 1)
         count = pace.closing_count if is_closing else pace.count
         content, move = self._author.take(z, common, count, weight)
+        if self._gain is not None:
+            self._gain.record(me, move)
         # the statistics of an absent member would be those of an earlier model
         present = sum(shares[key] for key in shares if key == me or key in member.present)
         of_common = common[common.size - statistics.size :]

@@ -11,7 +11,7 @@ from p2pfl.results.rules.phases import TRAINS
 from p2pfl.results.rules.wording import limit_text
 from p2pfl.results.run_status import other_run_text, rough_time
 from p2pfl.results.sealer import Sealer
-from p2pfl.support.units import count_text, list_text
+from p2pfl.support.units import count_text, list_text, size_text
 from p2pfl.updates.company import Company
 from p2pfl.updates.member import Member
 from p2pfl.updates.rules.progress import DONE, TimeLeft, Work
@@ -95,6 +95,7 @@ class RunStatus:
                 }
                 for one in self._by_name()
             ],
+            "work": self.summary(),
             "bytes_sent": self._node.transport.traffic.bytes_out,
             "limited_by": self._limit,
         }
@@ -117,8 +118,10 @@ class RunStatus:
             outlook += f", about {time} left"
         if (slowest := progress.held_back_by) is not None:
             outlook += f"; the schedule waits for {slowest.name}"
+        if progress.others:
+            outlook += f"; {size_text(self._node.transport.traffic.bytes_out)} sent"
         if self._member.pace.is_cut_by_line:
-            outlook += "; the line limits the updates"
+            outlook += ", and the line limits the updates"
         return outlook
 
 

@@ -57,6 +57,8 @@ CLAIMS = [
         Proposal: shift
         RoundSync: payload
         RoundSynced: payload
+        ShareUpdates: payload
+        SharedUpdates: payload
         status: distance sketch
         """,
     ),
@@ -98,7 +100,7 @@ CLAIMS = [
         Rumour: own_steps
         Statement: is_finished is_paused
         extension: load pace
-        fact: since trained
+        fact: bytes_sent limited_by since trained
         status: bytes_in bytes_out cycle_s cycles downloaded own_steps recent recent_ago_s staleness
             state throttled
         """,
@@ -106,8 +108,7 @@ CLAIMS = [
     claim(
         "steps that it plans",
         "steps that it plans",
-        "Note: steps Seat: steps Update: steps document: progress extension: progress "
-        "status: epochs",
+        "Note: steps Seat: steps Update: steps fact: short steps status: epochs",
     ),
     claim(
         "privacy budget",
@@ -199,6 +200,7 @@ PROTOCOL = names("""
     Rumour: incarnation node refutation status
     Seal: candidate receipts
     Seat: node
+    ShareUpdates: most_bytes
     SignedDigest: age digest incarnation node proof seq
     SignedNote: data proof
     Site: node

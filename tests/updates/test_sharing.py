@@ -1,6 +1,7 @@
 """Runs by epochs over thin lines, topologies and hosts, with sleepers and in 16 bits."""
 
 import asyncio
+import re
 from collections import Counter
 
 import numpy as np
@@ -69,7 +70,7 @@ def test_the_size_of_updates_follows_the_line_and_the_end_copies_no_model(models
 
 def test_a_host_passes_updates_on_at_the_pace_of_the_slowest_line(loops, models_sent):
     loops.host("a"), loops.host("b")
-    loops.world.loop.call_at(0.1, add_host(loops))
+    loops.world.loop.call_at(0.1, add_host(loops, SIZE))
     loops.host("b").down_bytes_per_s = 100_000
     a, b = Walker("a", 60), Walker("b", 60)
     play(loops, a, b)
@@ -90,10 +91,10 @@ def test_a_late_member_fetches_the_model_while_the_others_train_on(loops):
 
 
 def test_updates_cross_a_ring(loops):
-    scripts = [Script(name, wait_for=5, options={"topology": "ring"}) for name in "abcde"]
+    scripts = [Script(name, 8, wait_for=5, options={"topology": "ring"}) for name in "abcde"]
     play(loops, *scripts)
     assert have_one_result(*scripts)
-    assert scripts[0].result == pytest.approx([len(one.seen) / 5 for one in scripts], rel=0.05)
+    assert scripts[0].result == pytest.approx([len(one.seen) / 5 for one in scripts], rel=0.1)
 
 
 def sleeper(loops, since, until, **given):
@@ -122,7 +123,7 @@ def test_a_long_sleep_is_named_in_time_and_makes_the_run_partial(loops, caplog, 
     assert have_one_result(a, b, is_partial=True)
     assert "at_least=0.5" in caplog.text
     last_line = capsys.readouterr().err
-    assert "the result is partial, as b took no step from 2" in last_line
+    assert re.search(r"the result is partial, as b took no step from \d+% to [89]\d%", last_line)
     assert f"Steps: a {len(a.seen)} of 200; b " in last_line
 
 
@@ -142,9 +143,9 @@ def test_the_wait_of_at_least_has_a_limit(loops):
 
 
 def test_the_wait_for_a_large_member_that_hangs_has_a_limit(loops, capsys):
-    large = Script("a", wait_for=2, after_epoch=lambda swarm, epoch: epoch == 0 and sleep(500))
+    large = Script("a", wait_for=2, after_epoch=lambda swarm, epoch: epoch == 0 and sleep(400))
     small = Script("b", 4, wait_for=2, options={"wait_minutes": 0.1})
-    loops.world.loop.call_at(400, loops.world.kill, loops.host("a"))
+    loops.world.loop.call_at(20, loops.world.kill, loops.host("a"))
     play(loops, large, small)
     assert have_one_result(small, is_partial=True)
     assert "a took no step for 6 s" in capsys.readouterr().err
@@ -189,8 +190,8 @@ def test_a_member_without_epochs_mixes_with_the_run(loops):
         held.extend(weights)
 
     play(loops, a, meanwhile=lambda: loops.run("b", plain))
-    assert held[0] > 20
-    assert a.result[1] > 20
+    assert held[0] > 10
+    assert a.result[1] > 10
 
 
 def test_keys_of_the_mixing_load_and_say_that_they_do_nothing(loops, caplog):

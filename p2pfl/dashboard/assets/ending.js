@@ -51,6 +51,7 @@ export class Ending {
     byId("ending-missing").hidden = !isPartial(view);
     setText(byId("ending-missing").firstChild, result.shortfall ? `It is partial, since ${result.shortfall}.` : "It is partial for this site.");
     setText(byId("ending-score"), result.score ? `${result.score}.` : "");
+    setText(byId("ending-work").firstChild, view.progress.work ? `${view.progress.work}.` : "");
     const has_report = this.report?.model === result.id;
     byId("ending-report").hidden = !has_report;
     if (has_report) byId("ending-report").href = this.report.url;
@@ -71,6 +72,7 @@ function endingParts() {
     el("p", { id: "ending-result" }, named("")),
     el("p", { id: "ending-missing" }, named("")),
     el("p", { id: "ending-score" }),
+    el("p", { id: "ending-work" }, named("")),
     el("p", {}, el("a", { id: "ending-report", class: "button", download: "report.html" }, "Save the report")),
     el("p", { id: "ending-use", class: "soft" }),
   ];

@@ -225,6 +225,8 @@ class Rpc:
         """
         extensions = self._extensions(body, to, extensions, request) if to else {}
         opened, trust = self.state.open_exchanges, self.trust
+        # statuses would make a small update several times as large
+        status = None if isinstance(body, ShareUpdates | SharedUpdates) else self.status
         limit = self.config.membership.rumours_per_message
         if is_metered := self.throttle.plan is not None:
             self.throttle.on_round_trip(has_handshake=self.transport.authenticates)
@@ -251,7 +253,7 @@ class Rpc:
             rumours=self.members.rumours_for(to, limit) if to else (),
             digests=trust.digests_for(to) if to and trust.signer and payload_of(body) else (),
             revocations=trust.sample_revocations() if trust.denied else (),
-            statuses=self.status.piggyback(to, body) if to and self.status else (),
+            statuses=status.piggyback(to, body) if to and status else (),
             capabilities=self.announced,
             extensions=extensions,
             body=body,

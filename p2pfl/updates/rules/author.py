@@ -1,4 +1,4 @@
-"""What a member sends: the largest part of its own movement, times its weight.
+"""What a member sends: the largest part of its own movement, times its weight (`gain.py`).
 
 The member trains weights z of its own, and adds the others' updates to them too. So `z - common` is
 the movement that it has not sent yet, and what one update leaves out waits for a later one. That is
@@ -11,7 +11,7 @@ the others' updates, which are on their way.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 
 import numpy as np
@@ -28,22 +28,6 @@ _STEP = 1.3
 _FINEST = 1 / 16
 """Of the median movement; the threshold of a model that fits into an update many times."""
 _MULTIPLE_MAX = 1 << 15
-
-
-def weight_of(
-    member: str, shares: Mapping[str, float], batches: Mapping[str, int], *, is_adam: bool
-) -> float:
-    """Return the factor on a member's movement, at most 1.
-
-        gain x its share x sqrt(mean batches / its own batches)
-
-    With the root, a slow member's data are not drowned by those of the fast ones. The gain is 1 for
-    SGD, which makes the sum DDP's mean. Adam divides by the noise of its gradients, which the mean
-    of n members lowers by sqrt(n), so that is its gain (Malladi et al., arXiv:2205.10287).
-    """
-    gain = 1 / math.hypot(*shares.values()) if is_adam else 1.0
-    mean = sum(share * batches[one] for one, share in shares.items())
-    return min(gain * shares[member] * math.sqrt(max(mean, 1) / max(batches[member], 1)), 1.0)
 
 
 class Pieces:

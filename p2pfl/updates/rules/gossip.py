@@ -28,6 +28,7 @@ from p2pfl.updates.rules.update import BYTES_MAX, Change, Stream, decode, unpack
 
 _BACKLOG = 2
 """A node that passes a stream on holds its author back once a neighbour lacks more updates."""
+_FAR_BEHIND = 16
 _SOURCE_SILENT_S = 30.0
 _DOWNLOAD_LOG_MODELS = 4
 """A download begins anew once the updates that follow it take so many times its bytes."""
@@ -216,9 +217,7 @@ class Gossip:
         link = self.link_to(peer, now)
         if message[:2] > link.said[:2]:
             link.said, link.rows = message._replace(updates=(), offer=None, pieces=b""), rows
-        if link.owed_since is not None:
-            link.wait_s = now - link.owed_since
-        link.heard_at, link.has_failed = now, False
+        link.on_heard(now)
         if self.needs_company:
             self._serve_those_with_company()
         try:
@@ -281,6 +280,15 @@ class Gossip:
     def is_held_back(self, now: float) -> bool:
         """Whether a neighbour asks this node to wait with its next update."""
         return any(link.said.is_backed_up for link in self._live_kin(now))
+
+    def is_far_behind(self, now: float) -> bool:
+        """Whether so many updates are on their way here that steps would be of an old model."""
+        counts = self._log.counts
+        return any(
+            row.held > counts.get(stream, 0) + _FAR_BEHIND
+            for link in self._live_kin(now)
+            for stream, row in link.rows.items()
+        )
 
     def is_level(self, now: float) -> bool:
         """Whether the weights have all updates that any neighbour has spoken of."""

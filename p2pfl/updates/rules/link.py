@@ -25,6 +25,7 @@ IDLE_S = 1.0
 """Neighbours speak at least so often."""
 _SILENT_S = 3 * IDLE_S
 _PATIENCE, _PATIENCE_MIN_S = 4, 0.1
+_FIRST_WAIT_S, _FADING = 0.25, 0.9
 _ROW = struct.Struct("<4sQII?")
 
 
@@ -104,7 +105,7 @@ class Link:
         said, rows: its latest message, without what that carried.
         told_rank, told: what it was last told of this node's rank, and of all that cannot wait.
         owed_since: since when it lacks updates that this node is to give it, and is silent.
-        wait_s: how long it was silent the last time.
+        wait_s: about the longest of its recent such silences.
         has_failed: a call to it has failed since it was last heard.
         is_served: see `Gossip.needs_company`.
     """
@@ -117,12 +118,22 @@ class Link:
     told: object = None
     heard_at: float = -math.inf
     owed_since: float | None = None
-    wait_s: float = 0.0
+    wait_s: float = _FIRST_WAIT_S
     has_failed: bool = False
+
+    @property
+    def _patience_s(self) -> float:
+        return max(_PATIENCE * self.wait_s, _PATIENCE_MIN_S)
+
+    def on_heard(self, now: float) -> None:
+        """Take note of a message; a sleep is no measure of the line."""
+        if self.owed_since is not None:
+            self.wait_s = max(min(now - self.owed_since, self._patience_s), _FADING * self.wait_s)
+        self.heard_at, self.has_failed = now, False
 
     def is_live(self, now: float) -> bool:
         """Whether what it has said can be relied on."""
-        return not self.has_failed and now - self.heard_at <= _SILENT_S + _PATIENCE * self.wait_s
+        return not self.has_failed and now - self.heard_at <= _SILENT_S + self._patience_s
 
     def is_awaited(self, now: float) -> bool:
         """Whether it lacks updates, and is about to get them.
@@ -132,4 +143,4 @@ class Link:
         """
         if self.owed_since is None or self.has_failed:
             return False
-        return now - self.owed_since <= max(_PATIENCE * self.wait_s, _PATIENCE_MIN_S)
+        return now - self.owed_since <= self._patience_s

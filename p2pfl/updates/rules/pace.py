@@ -13,8 +13,9 @@ _SHARE_MAX, _SHARE_MIN = 0.05, 0.001
 """Of the model's values."""
 _ROOMY_VALUES = 1 << 14
 """So many cost about as much processor time as the request that carries them."""
-_LEAST_VALUES = 1 << 10
-"""So many take about as many bytes as the headers of that request."""
+_LEAST_VALUES = 1 << 8
+"""Fewer would hardly shorten that request. On a thin line, small and frequent updates are best:
+in `thin-line`, 300 values every 4 steps end 3.7 points above 2,000 every 13."""
 _FILL = 0.7
 """Of a period, so that an update is usually there before the next is due."""
 _ALONE_SHARE, _ALONE_MIN_S = 0.02, 0.25
@@ -39,7 +40,7 @@ class UpdatePace:
         self._least_s = self._period_s = least_s
         self._size = size
         self._delivered = self._cut = 0
-        self.count = max(self._most // 4, self._least)
+        self.count = max(self._most // 16, self._least)
         self.due = 0.0
 
     @property
@@ -63,7 +64,7 @@ class UpdatePace:
 
     def on_delivered(self, seconds: float, round_trip_s: float) -> None:
         """Record how long an update took; no size would have saved the round trip."""
-        allowed_s = _FILL * max(self._period_s, round_trip_s)
+        allowed_s = max(_FILL * self._period_s, round_trip_s / 4)
         factor = allowed_s / max(seconds - round_trip_s, allowed_s / 2)
         self.count = min(max(round(self.count * max(factor, 0.5)), self._least), self._most)
         self._delivered += 1

@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import LearnerError, TaskError, WireError
-from p2pfl.updates.rules.author import Author, Pieces, weight_of
-from p2pfl.updates.rules.common import UNIT
+from p2pfl.updates.rules.author import Author, Pieces
+from p2pfl.updates.rules.common import UNIT, Move
+from p2pfl.updates.rules.gain import AdamGain, weight_of
 from p2pfl.updates.rules.update import Entry, Update, decode, encode, pack_update, unpack_update
 from tests.updates.rules.swarm import Member
 
@@ -26,7 +27,8 @@ def test_an_update_has_the_largest_movement_in_about_a_byte_a_value():
     assert move.at.size == pytest.approx(20_000, rel=0.15)
     assert np.abs(z[move.at]).min() >= np.abs(np.delete(z, move.at)).max()
     assert np.median(np.abs(move.values / z[move.at])) == pytest.approx(0.5, abs=0.08)
-    assert len(data := pack_update(ENTRY, content)) < 1.1 * move.at.size
+    data = pack_update(ENTRY, content)
+    assert len(data) < 1.1 * move.at.size
     received = decode(unpack_update(data), z.size).move
     assert np.array_equal(received.at, move.at)
     assert np.array_equal(received.values, move.values)
@@ -57,12 +59,24 @@ def test_weights_that_cannot_be_summed_are_never_sent(value, error):
         take(z, np.zeros_like(z), 100)
 
 
-def test_the_weights_of_equal_members_add_up_to_the_gain():
+def test_a_member_that_is_behind_counts_more_but_never_over_one():
     shares, batches = dict.fromkeys("abcd", 0.25), dict.fromkeys("abcd", 40)
-    assert weight_of("a", shares, batches, is_adam=False) == 0.25
-    assert weight_of("a", shares, batches, is_adam=True) == 0.5
-    assert 0.4 < weight_of("a", shares, batches | {"a": 10}, is_adam=False) < 0.5
-    assert weight_of("a", shares, batches | {"a": 0}, is_adam=True) == 1
+    assert weight_of("a", shares, batches, 1) == 0.25
+    assert 0.4 < weight_of("a", shares, batches | {"a": 10}, 1) < 0.5
+    assert weight_of("a", shares, batches | {"a": 0}, 2) == 1
+
+
+@pytest.mark.parametrize(
+    ("signs", "expected"), [((0, 0, 0, 0), 2), ((9, 9, 9, 9), 1), ((9, -9, 9, -9), 4)]
+)
+def test_adams_gain_rises_as_the_members_agree_less(signs, expected):
+    rng, gain, at = np.random.default_rng(0), AdamGain(), np.arange(20_000)
+    for _ in range(40):
+        signal = rng.normal(size=at.size)
+        for author, sign in zip("abcd", signs, strict=True):
+            gain.record(author, Move(at, np.float32(sign * signal + rng.normal(size=at.size))))
+        found = gain.next_gain(dict.fromkeys("abcd", 0.25))
+    assert found == pytest.approx(expected, rel=0.05)
 
 
 @pytest.mark.parametrize(
