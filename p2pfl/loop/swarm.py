@@ -328,9 +328,10 @@ class Swarm:
         share = None if accuracy is None else float(accuracy)
         if share is not None and not 0 <= share <= 1:
             raise ConfigError(f"swarm.report: accuracy is {share:g}, expected a share from 0 to 1")
-        figures = {name: float(value) for name, value in metrics.items() if math.isfinite(value)}
+        given = {name: float(value) for name, value in metrics.items()}
+        figures = {name: value for name, value in given.items() if math.isfinite(value)}
         found = Evaluation(float(loss), share, max(int(test_rows), 0), figures)
-        self._runtime.on_report(found)
+        self._runtime.on_report(replace(found, metrics=given))
         self._started_loop().report(replace(found, chance=self._chance))
 
     def status(self) -> dict[str, Any]:
