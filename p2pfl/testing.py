@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import logging
 import warnings
-from collections.abc import Callable, Mapping
+import weakref
+from collections.abc import Callable, Generator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
@@ -32,6 +33,7 @@ from p2pfl.ports import State
 from p2pfl.scenario.checks import check_expectations, mean_accuracy, score_curves
 from p2pfl.scenario.engine.director import NEVER_S
 from p2pfl.scenario.engine.program import NO_REPORT
+from p2pfl.scenario.evidence import doubts, failures, unlike_models
 from p2pfl.scenario.load import resolve_paths
 from p2pfl.scenario.own_code import validated
 from p2pfl.scenario.play import play
@@ -47,6 +49,12 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _Work: TypeAlias = str | Path | Mapping[str, Any] | Callable[..., Any]
+
+_UNREAD = "nothing was simulated, since no figure was read"
+_unchecked: dict[str, list[Swarm]] = {}
+"""The swarms of the fixture, by the id of their test."""
+_WARNING = "p2pfl_warning"
+"""The name of a test's properties that hold their warnings."""
 
 
 class Swarm:
@@ -96,6 +104,8 @@ class Swarm:
         self._faults: list[dict[str, Any]] = []
         self._killed: list[str] = []
         self._trace: Trace | None = None
+        self._logged = {NO_REPORT}  # that matters only once a score is read
+        self._unread = weakref.finalize(self, log.warning, "swarm: %s", _UNREAD)
 
     def __repr__(self) -> str:
         """Describe the swarm and its faults; pytest shows this when an assertion fails."""
@@ -117,6 +127,7 @@ class Swarm:
         if seconds is not None:
             self.seconds += seconds
             return
+        self._unread.detach()
         if not self._scenario({**self._values, "duration": {"seconds": NEVER_S}}).may_end:
             raise ConfigError("this task has no end; call run(seconds), or give it epochs")
         self._runs_to_end = True
@@ -168,9 +179,10 @@ class Swarm:
 
     @property
     def metrics(self) -> dict[str, float]:
-        """The same of the task's metrics, such as `r2`."""
+        """The same of the task's metrics, such as `r2`; NaN if a node's is not finite."""
         curves = score_curves(self._scored())
-        return {name: float(curves[METRIC + name][-1]) for name in self.trace.metrics}
+        last = {name: float(curves[METRIC + name][-1]) for name in self.trace.metrics}
+        return {name: value if np.isfinite(value) else np.nan for name, value in last.items()}
 
     @property
     def models(self) -> Mapping[str, State]:
@@ -195,7 +207,7 @@ class Swarm:
     @property
     def consensus_distance(self) -> float:
         """How far the models of the nodes that are up disagree; 0 if they are equal."""
-        return float(self.trace.distance[-1])
+        return float(self._judged().distance[-1])
 
     @property
     def staleness(self) -> float:
@@ -222,10 +234,12 @@ class Swarm:
             raise ConfigError("the nodes have not run yet; call run(seconds) first")
         values = self._scenario_values()
         if self._trace is None or self._played != values:
+            self._unread.detach()
+            self._played, self._trace = deepcopy(values), None
             self._trace = play(self._scenario(values))
-            self._played = deepcopy(values)
-            for note in self._trace.notes:
-                if note != NO_REPORT:  # that matters only once a score is read
+            for note in (*failures(self._trace), *self._trace.notes):
+                if note not in self._logged:
+                    self._logged.add(note)
                     log.warning("swarm: %s", note)
         for name, why in self._trace.deaths.items():
             raise AssertionError(f"{name} exited unexpectedly: {why}")
@@ -237,7 +251,15 @@ class Swarm:
     def _scored(self) -> Trace:
         if NO_REPORT in self.trace.notes:
             raise ConfigError(NO_REPORT)
-        return self.trace
+        return self._judged()
+
+    def _judged(self) -> Trace:
+        """The trace, unless the nodes have failed to train one model, and no longer can."""
+        trace = self.trace
+        if trace.has_ended or unlike_models(trace):
+            for why in failures(trace):
+                raise AssertionError(f"{why}: {self!r}")
+        return trace
 
     def _scenario(self, values: Mapping[str, Any]) -> Scenario:
         return validated({"program": self._program, **values}, "swarm", allow_code=True)
@@ -246,8 +268,16 @@ class Swarm:
         return {"duration": {} if self._runs_to_end else {"seconds": self.seconds}, **self._values}
 
     def _check_unread(self) -> None:
-        if self._values.get("expect") and self._played != self._scenario_values():
-            _ = self.trace
+        """Simulate what no reading has covered; a test may only want to see that it runs."""
+        has_run = self.seconds or self._runs_to_end or "duration" in self._values
+        is_unread = self._played != self._scenario_values()
+        if is_unread and (has_run or self._values.get("expect")):
+            self._judged()
+
+    def _warnings(self) -> list[str]:
+        if self._trace is None:
+            return [_UNREAD] * bool(self._unread.detach())
+        return [*failures(self._trace), *doubts(self._trace), *self._trace.warnings]
 
 
 def _is_program(task: _Work) -> bool:
@@ -269,11 +299,45 @@ def swarm(request: pytest.FixtureRequest) -> Callable[..., Swarm]:
         values[kind] = work
         resolve_paths(values, request.path.parent)
         nodes = Swarm(values.pop(kind), *arguments, **values)
-        request.addfinalizer(nodes._check_unread)
+        _unchecked.setdefault(test, []).append(nodes)
+        request.addfinalizer(partial(finish, nodes))
         return nodes
 
+    def finish(nodes: Swarm) -> None:
+        try:
+            if nodes in _unchecked.get(test, ()):  # the fixture was imported without the hooks
+                _unchecked[test].remove(nodes)
+                nodes._check_unread()
+        finally:
+            request.node.user_properties += [(_WARNING, text) for text in nodes._warnings()]
+
+    test = request.node.nodeid
     return create
+
+
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    """Fail the test itself, and not its teardown, by what it has left unread."""
+    try:
+        yield
+    finally:
+        swarms = _unchecked.pop(item.nodeid, [])
+    for nodes in swarms:
+        nodes._check_unread()
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Show the warnings of all swarms, since pytest hides the log of a test that passes."""
+    by_test = {
+        report.nodeid: texts
+        for report in terminalreporter.getreports("")  # the setups and teardowns that have passed
+        if (texts := [text for name, text in report.user_properties if name == _WARNING])
+    }
+    if by_test:
+        terminalreporter.section("warnings of simulated swarms", yellow=True)
+    for test, texts in by_test.items():
+        terminalreporter.write_line("\n  ".join([test, *dict.fromkeys(texts)]))
 
 
 with suppress(ModuleNotFoundError):  # `Swarm` itself needs no pytest
     swarm = import_module("pytest").fixture(swarm)
+    import_module("pytest").hookimpl(wrapper=True)(pytest_runtest_call)

@@ -12,9 +12,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.scenario.evidence import failures
 from p2pfl.scenario.spec import Bound
 from p2pfl.scenario.spec.measures import BASELINES, METRIC
-from p2pfl.scenario.trace import Floats, Presence, Scores, Trace
+from p2pfl.scenario.trace import Floats, Mark, Presence, Scores, Trace
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +42,9 @@ def passed(trace: Trace) -> bool:
     """Whether all expectations held and no node died, unless `expect.deaths` allows it.
 
     A node that never finished starting fails the run too, but random churn always leaves some.
+    So do the `failures` of `evidence.py`.
     """
-    if trace.unready and trace.scenario.churn.mode == "none":
+    if failures(trace) or (trace.unready and trace.scenario.churn.mode == "none"):
         return False
     verdicts = check_expectations(trace)
     bounds_deaths = any(verdict.name == "deaths" for verdict in verdicts)
@@ -53,6 +55,7 @@ def figures(trace: Trace) -> dict[str, float | None]:
     """Return every figure that `[expect]` can bound, by name; None where not measured."""
     last = _final_mask(trace)
     accuracy = trace.accuracy[last]
+    are_several = np.isfinite(accuracy).sum(axis=1) >= min(trace.scenario.nodes, 2)
     seconds = max(trace.seconds, 1e-9)
     cycles = float(np.nansum(trace.cycles[-1:]))
     messages = nodewise(np.nansum, trace.messages[-1:])
@@ -62,12 +65,12 @@ def figures(trace: Trace) -> dict[str, float | None]:
         "final_accuracy": trace.final_accuracy,
         "latest_accuracy": trace.latest_accuracy,
         "mean_loss": None,
-        **{name: known_mean(curve[last]) for name, curve in score_curves(trace).items()},
+        **{name: _score(name, curve[last]) for name, curve in score_curves(trace).items()},
         "alone_accuracy": None if math.isnan(trace.alone) else trace.alone,
         "pooled_accuracy": _baseline(trace, trace.baselines.get("pooled")),
         "fedavg_accuracy": _baseline(trace, trace.baselines.get("fedavg")),
         **{f"{name}_loss": _baseline(trace, trace.baseline_losses.get(name)) for name in BASELINES},
-        "std_accuracy": known_mean(nodewise(np.nanstd, accuracy)),
+        "std_accuracy": known_mean(nodewise(np.nanstd, accuracy[are_several])),
         "consensus_distance": known_mean(trace.distance[last]),
         "optimum_distance": known_mean(trace.optimum[last]),
         "stall_s": _max(trace.stalls),
@@ -77,11 +80,23 @@ def figures(trace: Trace) -> dict[str, float | None]:
         "mass_drift": known_mean(trace.drift[-1:]),
         "recovery_s": recovery_s(trace),
         "records_read": trace.records_read,
-        "epsilon": trace.epsilon,
+        "epsilon": _epsilon(trace),
         "deaths": float(len(trace.deaths)),
         "backdoor_success": known_mean(trace.backdoor[last]) if len(trace.backdoor) else None,
         "suspended": known_mean(trace.suspended[last]) if len(trace.suspended) else None,
     }
+
+
+def _score(name: str, curve: Floats) -> float | None:
+    """A metric that is not finite is no measurement, since infinity would keep a lower bound."""
+    mean = known_mean(curve)
+    return None if mean is None or (name.startswith(METRIC) and math.isinf(mean)) else mean
+
+
+def _epsilon(trace: Trace) -> float | None:
+    """Unbounded if, beside private nodes, one has trained without privacy."""
+    is_open = any(one.steps and not one.is_private for one in trace.members.values())
+    return math.inf if trace.epsilon is not None and is_open else trace.epsilon
 
 
 def _baseline(trace: Trace, curve: Floats | None) -> float | None:
@@ -96,7 +111,12 @@ def mean_accuracy(trace: Trace) -> Floats:
 
 def score_curves(trace: Trace) -> dict[str, Floats]:
     """(T,) means of the test loss and of the task's metrics, by the names of their figures."""
-    scores = {"mean_loss": trace.loss} | {METRIC + name: one for name, one in trace.metrics.items()}
+    scores = {"mean_loss": trace.loss}
+    for name, values in trace.metrics.items():
+        if trace.scenario.program is None and values.shape == trace.loss.shape:
+            # a task's evaluation leaves out the metrics of a model that has diverged
+            values = np.where(np.isnan(values) & np.isinf(trace.loss), np.inf, values)
+        scores[METRIC + name] = values
     return {
         name: np.array([known_mean(row) for row in values], np.float64)
         for name, values in scores.items()
@@ -149,27 +169,47 @@ def nodewise(statistic: Any, values: Floats) -> Floats:
 
 
 def recovery_s(trace: Trace) -> float | None:
-    """The longest time from the end of a fault until mean accuracy regained its earlier level.
+    """The longest `recovery_of` a fault; None if no fault has one."""
+    found = (recovery_of(trace, mark) for mark in trace.marks)
+    return max((seconds for seconds in found if seconds is not None), default=None)
 
-    Faults that outlast the run and attacks without an end are ignored; other faults without an end
-    count from their start. None if there was no fault, infinite if accuracy did not recover.
+
+def recovery_of(trace: Trace, mark: Mark) -> float | None:
+    """The time from the end of a fault until mean accuracy is back at its earlier level for good.
+
+    A fall may show late, so the accuracy must stay there until the next mark, or the end. A fault
+    without an end counts from its start, and the restart of a node counts as the end of one.
+
+    Returns:
+        Infinity if accuracy did not recover. None if the fault hit nobody or outlasts the run, for
+        an attack without an end, and if no accuracy was measured before it or after it.
     """
     mean, times = mean_accuracy(trace), trace.times
-    within = trace.scenario.measure.recovered_within
-    longest: float | None = None
-    for mark in trace.marks:
-        is_open = mark.until is not None and mark.until > trace.seconds
-        lasts = mark.kind == "attack" and mark.until is None
-        if mark.kind == "start" or is_open or lasts or not len(times):
-            continue
-        before = mean[(times < mark.at) & np.isfinite(mean)]
-        if not len(before):
-            continue
-        end = mark.at if mark.until is None else mark.until
-        back = times[(times > end) & (mean >= before[-1] - within)]
-        took = float(back[0] - end) if len(back) else math.inf
-        longest = took if longest is None else max(longest, took)
-    return longest
+    is_open = mark.until is not None and mark.until > trace.seconds
+    lasts = mark.kind == "attack" and mark.until is None
+    before = mean[(times < _begin_of(trace, mark)) & np.isfinite(mean)]
+    end = mark.at if mark.until is None else mark.until
+    if mark.is_void or is_open or lasts or not len(before) or not _is_scored_after(trace, end):
+        return None
+    level = before[-1] - trace.scenario.measure.recovered_within
+    later = (one.at for one in trace.marks if one.at > end and not one.is_void)
+    low = times[(times > end) & (times < min(later, default=math.inf)) & (mean < level)]
+    back = times[(times > low.max(initial=end)) & (mean >= level)]
+    return float(back[0] - end) if len(back) else math.inf
+
+
+def _begin_of(trace: Trace, mark: Mark) -> float:
+    """That of a start is when its nodes went down; minus infinity for late arrivals."""
+    if mark.kind != "start":
+        return mark.at
+    downs = (one for one in trace.marks if one.kind in ("kill", "stop") and one.at <= mark.at)
+    return max((one.at for one in downs if {*one.nodes} & {*mark.nodes}), default=-math.inf)
+
+
+def _is_scored_after(trace: Trace, seconds: float) -> bool:
+    """A program's last report holds, so samples alone do not show that it was scored again."""
+    reports = (one.reported.get("accuracy") for one in trace.members.values())
+    return trace.scenario.program is None or any(one and one.at > seconds for one in reports)
 
 
 def _final_mask(trace: Trace) -> NDArray[np.bool_]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,6 +38,8 @@ class Mark:
         nodes: indices of the affected nodes; empty if it affects all.
         kind: kill, stop, start, attack, or one of `spec.FAULTS`; random and traced churn have no
             marks.
+        miss: says whom it was meant for and did not hit; empty if it hit all.
+        is_void: it hit nobody.
     """
 
     at: float
@@ -45,6 +47,34 @@ class Mark:
     text: str
     nodes: tuple[int, ...] = ()
     kind: str = ""
+    miss: str = ""
+    is_void: bool = False
+
+
+class Reported(NamedTuple):
+    """When a program last reported a figure: the time of the run, and its steps until then."""
+
+    at: float
+    steps: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Member:
+    """What one node of a program, or of a task with epochs, has done.
+
+    Attributes:
+        layout, parameters: the digest of its model's names and shapes, and its number of values.
+        steps: over all its starts.
+        partners: the names of those that it has mixed with, or has sealed a model with.
+        reported: by figure, as in `Scores`; since its last start.
+    """
+
+    layout: str
+    parameters: int
+    steps: int
+    partners: frozenset[str]
+    is_private: bool = False
+    reported: Mapping[str, Reported] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,6 +125,8 @@ class Trace:
         ended_s: when each node's program returned, or its epochs ended, by name. From then on it
             is down, and keeps its last score.
         results: what those programs returned; in the simulator only.
+        members: by name, the nodes that have run, if `may_end`.
+        warnings: those of the nodes, each once.
         wall_s: real seconds that the run took.
         notes: deviations from the scenario.
     """
@@ -145,6 +177,8 @@ class Trace:
     scores_alone: Mapping[str, Scores] = field(default_factory=dict)
     ended_s: Mapping[str, float] = field(default_factory=dict)
     results: Mapping[str, Any] = field(default_factory=dict)
+    members: Mapping[str, Member] = field(default_factory=dict)
+    warnings: tuple[str, ...] = ()
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -38,13 +38,11 @@ class Turns:
 
     Args:
         turn: makes a context that the thread is in while it runs, and leaves while it waits.
-
-    Attributes:
-        interruption: is raised in the thread, once, in place of its next wait.
     """
 
     def __init__(self, turn: Callable[[], AbstractContextManager[object]] = nullcontext) -> None:
-        self.interruption: BaseException | None = None
+        self._interruption: BaseException | None = None
+        self._woken: asyncio.Event | None = None
         self._turn = turn
         self._in_turn = ExitStack()
         self._requests = SimpleQueue[Callable[[], Awaitable[Any]] | None]()  # None: it has ended
@@ -81,14 +79,37 @@ class Turns:
 
     def wait(self, request: Callable[[], Awaitable[T]]) -> T:
         """See the function `wait`."""
-        interruption, self.interruption = self.interruption, None
-        if interruption is not None:
-            raise interruption
+        self._check_interruption()
         self._in_turn.close()
         self._requests.put(request)
         outcome: Future[T] = self._outcomes.get()
         self._in_turn.enter_context(self._turn())
         return outcome.result()
+
+    def interrupt(self, interruption: BaseException) -> None:
+        """Have this raised in the thread, once: in its `doze`, or in place of its next wait."""
+        self._interruption = interruption
+        if self._woken is not None:
+            self._woken.set()
+
+    def doze(self, seconds: float) -> None:
+        """See the function `doze`."""
+
+        async def until_woken() -> None:
+            self._woken = asyncio.Event()
+            timer = asyncio.get_running_loop().call_later(seconds, self._woken.set)
+            try:
+                await self._woken.wait()
+            finally:
+                timer.cancel()
+
+        self.wait(until_woken)
+        self._check_interruption()
+
+    def _check_interruption(self) -> None:
+        interruption, self._interruption = self._interruption, None
+        if interruption is not None:
+            raise interruption
 
     def _next_request(self, thread: threading.Thread) -> Callable[[], Awaitable[Any]] | None:
         try:
@@ -121,15 +142,24 @@ def wait(request: Callable[[], Awaitable[T]]) -> T:
         Killed: the thread's task was cancelled.
         Escape: the simulation has not started this thread.
     """
+    return _own_turns().wait(request)
+
+
+def _own_turns() -> Turns:
     turns: Turns | None = getattr(_here, "turns", None)
     if turns is None:
         raise Escape("a simulated program can use its swarm only in the thread that it began in")
-    return turns.wait(request)
+    return turns
 
 
 def sleep(seconds: float) -> None:
     """Let virtual time pass; raises as `wait`."""
     wait(partial(asyncio.sleep, seconds))
+
+
+def doze(seconds: float) -> None:
+    """As `sleep`, but an interruption ends it at once, as a signal ends `time.sleep`."""
+    _own_turns().doze(seconds)
 
 
 class VirtualQueue(Generic[T]):

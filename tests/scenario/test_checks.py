@@ -128,6 +128,13 @@ def test_recovery_is_the_longest_of_all_faults() -> None:
     assert recovered([0.8, 0.1, 0.8, 0.8, 0.8], first, second) == 1.0
 
 
+def test_a_fall_that_shows_late_is_waited_for() -> None:
+    kill = Mark(0.5, None, "n1 killed", (0,), "kill")
+    assert recovered([0.8, 0.8, 0.5, 0.8, 0.5, 0.8], kill) == 4.5
+    restart = Mark(1.5, None, "n1 started", (0,), "start")
+    assert recovered([0.8, 0.8, 0.8, 0.5, 0.8], kill, restart) == 2.5
+
+
 def test_recovery_is_infinite_if_accuracy_stays_low() -> None:
     assert recovered([0.8, 0.8, 0.5, 0.5], Mark(1.0, 2.0, "a", (), "kill")) == math.inf
 

@@ -215,13 +215,6 @@ def test_a_mistake_gets_one_sentence(program, tables, text):
     assert "\n" not in str(raised.value)
 
 
-def test_a_diverged_program_is_not_left_out_of_the_mean():
-    def diverges(rank, world_size):
-        p2pfl.join("own", np.ones(1)).report(loss=np.float32("nan" if rank else 1))
-
-    assert ended(diverges).loss == np.inf
-
-
 def test_a_loss_that_is_not_reported_is_unknown():
     def scores(rank, world_size):
         p2pfl.join("own", np.ones(1)).report(accuracy=0.5, test_rows=10)

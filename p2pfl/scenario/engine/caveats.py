@@ -37,14 +37,11 @@ def caveats(scenario: Scenario) -> list[str]:
 def caveats_of_run(trace: Trace) -> Iterator[str]:
     """The notes that depend on the engine, on the task or on the length of the run."""
     scenario = trace.scenario
-    churn, faults = scenario.churn, scenario.faults
+    churn = scenario.churn
     times = {"churn.begins_s": churn.begins_s, "adversary.begins_s": scenario.adversary.begins_s}
-    times["an event"] = max([0.0, *(e.at for e in churn.events), *(e.at for e in faults.events)])
     for what, at in times.items():
         if at > trace.seconds:
             yield f"{what} at {at:g} s comes after the end, {trace.seconds:.3g} s"
-    if churn.mode != "none" and not trace.done:
-        yield f'churn.mode is "{churn.mode}", but no node came or went during the run'
     source = "task" if scenario.program is None else "program"
     for name in sorted(scenario.expect.metrics.keys() - trace.metrics.keys()):
         known = ", ".join(trace.metrics) or "none"

@@ -4,7 +4,7 @@ Random churn removes only nodes that are up, and restores only those it removed.
 stay up, which is the worst case, unless an event names them.
 
 This module does not know whether nodes are simulated or real. An action that does not apply to a
-node's current state is skipped.
+node's current state is skipped, and the mark of a scripted one says so.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from p2pfl.scenario.engine.churn import ChurnAction, initially_absent, schedule, select_nodes
@@ -168,7 +169,11 @@ class Director:
                 self._churned.pop(index, None)
                 self.done["started again" if index in self._ever_started else "joined late"] += 1
             self._ever_started.update(affected)
-        self._mark(event.at, None, f"{self._names_text(affected)} {text}", affected, kind)
+        missed = [index for index in who if index not in affected]
+        if kind == "start" and affected:  # as in `start = "all"`
+            missed = []
+        mark = Mark(event.at, None, f"{self._names_text(affected)} {text}", tuple(affected), kind)
+        self._mark(self._with_miss(mark, missed, is_void=not affected))
 
     def _inject(self, event: FaultEvent) -> None:
         """Inject a fault and schedule its repair."""
@@ -176,17 +181,25 @@ class Director:
         stage = self._stage
         among = self._all_nodes if kind.who in ("two", "islands") else self._alive()
         groups = [self._select(who, among) for who in event.who]
+        missed = []
         if kind.who == "islands":
             groups = self._islands(groups)
         elif kind.who == "running":
+            missed = [index for index in groups[0] if not stage.is_alive(index)]
             groups = [[index for index in groups[0] if stage.is_alive(index)]]
+        # a node that is down may come back while the fault lasts; one that has ended does not
+        sides = sum(not {*group} <= stage.ended.keys() for group in groups)
+        is_void = sides < (2 if kind.who in ("two", "islands") else 1)
+        if is_void:
+            missed += [index for group in groups for index in group if index in stage.ended]
         affected = [] if kind.who == "islands" else [index for group in groups for index in group]
         listed = [self._names_text(group) for group in groups]
         text = kind.message.format(*listed, all=" | ".join(listed), by_s=event.by_s)
         if event.kind == "pause":
             self.done["frozen"] += len(affected)
         undo = INJECTORS[event.kind](stage, event, *groups)
-        self._mark(event.at, event.until, text, affected, event.kind)
+        mark = Mark(event.at, event.until, text, tuple(affected), event.kind)
+        self._mark(self._with_miss(mark, missed, is_void=is_void))
         if event.until is not None and event.until < NEVER_S:
             self._pauses_left += event.kind == "pause"
             stage.at(event.until, partial(self._repair, event, undo, text))
@@ -201,7 +214,7 @@ class Director:
         adversary = self._scenario.adversary
         affected = self._scenario.byzantine
         text = f"{adversary.attack} by {self._names_text(affected)}"
-        self._mark(adversary.begins_s, adversary.ends_s, text, affected, "attack")
+        self._mark(Mark(adversary.begins_s, adversary.ends_s, text, affected, "attack"))
 
     def _alive(self) -> list[int]:
         return [index for index in self._all_nodes if self._stage.is_alive(index)]
@@ -223,8 +236,18 @@ class Director:
             return f"{len(indices)} nodes"
         return ", ".join(self._scenario.names[index] for index in indices) or "nobody"
 
-    def _mark(
-        self, at: float, until: float | None, text: str, affected: Iterable[int], kind: str
-    ) -> None:
-        self.marks.append(Mark(at, until, text, tuple(affected), kind))
-        self._announce(text)
+    def _with_miss(self, mark: Mark, missed: Sequence[int], *, is_void: bool) -> Mark:
+        if not (missed or is_void):
+            return mark
+        by_state: dict[str, list[int]] = {}
+        for index in missed:
+            state = "still running" if mark.kind == "start" else "down"
+            by_state.setdefault("ended" if index in self._stage.ended else state, []).append(index)
+        why = "; ".join(f"{self._names_text(who)}: {state}" for state, who in by_state.items())
+        whom = "nobody" if is_void else "not all of its nodes"
+        miss = f"the {mark.kind} at {mark.at:g} s hit {whom}" + (f" ({why})" if why else "")
+        return replace(mark, miss=miss, is_void=is_void)
+
+    def _mark(self, mark: Mark) -> None:
+        self.marks.append(mark)
+        self._announce(mark.text)

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.events import Cycle, Event, Exchanged, Outcome, Started
+from p2pfl.core.events import ACCEPTED, Cycle, Event, Exchanged, Outcome, Started
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.topology import Rule
 from p2pfl.errors import StateError
@@ -81,6 +81,7 @@ class Recorder:
         nodes: n.
         now_ns: the clock, in nanoseconds.
         log: also receives every event.
+        keeps_partners: notes who has mixed with whom, which for thousands of nodes takes memory.
 
     Attributes:
         outcomes: initiated exchanges by outcome.
@@ -91,13 +92,22 @@ class Recorder:
             NaN of one that never was.
     """
 
-    def __init__(self, nodes: int, now_ns: Callable[[], int], log: EventLog | None = None) -> None:
+    def __init__(
+        self,
+        nodes: int,
+        now_ns: Callable[[], int],
+        log: EventLog | None = None,
+        *,
+        keeps_partners: bool = True,
+    ) -> None:
         self.outcomes: Counter[str] = Counter()
         self.staleness = np.zeros(len(STALENESS_EDGES), np.int64)
         self.cycles, self.steps = np.zeros(nodes, np.int64), np.zeros(nodes, np.int64)
         self.training_s = np.zeros(nodes)
         self.stalls: Floats = np.full(nodes, np.nan)
         self._since = [-1] * nodes
+        self._partners = [set[str]() for _ in range(nodes if keeps_partners else 0)]
+        self._indices: dict[str, int] = {}  # by id; a wiped node has several
         self._now_ns, self._log = now_ns, log
 
     def record(self, index: int, event: Event) -> None:
@@ -105,6 +115,8 @@ class Recorder:
         now = self._now_ns()
         if self._log is not None:
             self._log.add(now, index, event)
+        if self._partners and type(event) is Exchanged and event.outcome in ACCEPTED:
+            self._partners[index].add(event.peer)
         match event:
             case Exchanged(role="responder"):
                 if event.outcome == Outcome.FLOW:
@@ -118,6 +130,15 @@ class Recorder:
                 self._end_pause(index, now)
             case Started():
                 self._since[index] = now
+                self.identify(index, event.node)
+
+    def identify(self, index: int, node: str) -> None:
+        """Note an id that a node has had."""
+        self._indices[node] = index
+
+    def partners(self, index: int) -> set[int]:
+        """The nodes whose models this one has mixed with."""
+        return {self._indices[peer] for peer in self._partners[index] if peer in self._indices}
 
     def on_down(self, index: int) -> None:
         """Note that a node was paused or exited; downtime does not count as a stall."""
@@ -217,6 +238,8 @@ def from_journals(
                 timeline.append((until, partial(result.on_down, index)))
         for journal in journals:
             with suppress(StateError):
+                for _, _, started in journal_entries(journal, Started):
+                    result.identify(index, started.node)
                 for kind in (Cycle, Exchanged):
                     for _, wall, event in journal_entries(journal, kind):
                         if begin < wall < end:

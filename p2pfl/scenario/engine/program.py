@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import math
 import traceback
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -20,8 +21,10 @@ from p2pfl.errors import ConfigError, ProgramError
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task.modules import run_file
 from p2pfl.ports import Evaluation
+from p2pfl.scenario.spec.measures import METRIC
+from p2pfl.scenario.spec.selectors import ByName
+from p2pfl.scenario.trace import Member, Reported
 from p2pfl.sim.world import rng_for
-from p2pfl.support.units import list_text
 
 NO_REPORT = "the program has not called swarm.report(accuracy=..., loss=...), so it has no scores"
 
@@ -29,7 +32,6 @@ _OF_DEPLOYMENT = (
     *("bind", "port", "advertise", "peers", "mdns", "interfaces", "state_dir", "tensorboard"),
     *("key_file", "cert", "swarm_cert", "deny", "deny_list"),
 )
-_NAMES_SHOWN = 4
 
 
 class Stopped(KeyboardInterrupt):
@@ -119,25 +121,55 @@ class Call:
         return function
 
 
-def score_of(report: Evaluation) -> Evaluation:
-    """Make the loss of a diverged model infinite, since NaN means unknown in a trace."""
-    if report.loss is math.nan:  # that very object is the default of `Swarm.report`
-        return replace(report, samples=0)  # with test rows, it would count as diverged
-    return replace(report, loss=math.inf) if math.isnan(report.loss) else report
+def figures_of(report: Evaluation) -> dict[str, float]:
+    """The figures of a report, named as in `Scores`; NaN becomes infinity, as it means unknown."""
+    found = {METRIC + name: value for name, value in report.metrics.items()}
+    if report.accuracy is not None:
+        found["accuracy"] = report.accuracy
+    if report.loss is not math.nan:  # that very object is the default of `Swarm.report`
+        found["loss"] = report.loss
+    return {name: value if math.isfinite(value) else math.inf for name, value in found.items()}
 
 
 class Reports:
-    """What the programs of a run have said.
+    """What the programs of a run have said and done; nodes are indices.
 
     Attributes:
-        latest: each node's last score since it was started, by its index.
+        steps: those of each program, over all its starts.
     """
 
     def __init__(self, names: Sequence[str]) -> None:
-        self.latest: dict[int, Evaluation] = {}
+        self.steps = Counter[int]()
+        self._figures: dict[int, dict[str, tuple[float, Reported]]] = {}
         self._names = names
         self._swarm: str | None = None
         self._aside: set[str] = set()
+
+    def on_start(self, index: int) -> None:
+        """Forget the scores of a program that is called anew."""
+        self._figures.pop(index, None)
+
+    def on_report(self, index: int, figures: Mapping[str, float], seconds: float) -> None:
+        """Note the `figures_of` a report; each holds until the program reports it again."""
+        when = Reported(seconds, self.steps[index])
+        self._figures.setdefault(index, {}).update({k: (v, when) for k, v in figures.items()})
+
+    def score(self, index: int) -> Evaluation | None:
+        """The last value of each figure that a program has reported since it was started."""
+        if index not in self._figures:
+            return None
+        last = {name: value for name, (value, _) in self._figures[index].items()}
+        loss, accuracy = last.pop("loss", math.nan), last.pop("accuracy", None)
+        return Evaluation(loss, accuracy, 0, {k.removeprefix(METRIC): v for k, v in last.items()})
+
+    def completed(self, members: Mapping[str, Member]) -> Mapping[str, Member]:
+        """Add what the nodes of these programs do not know."""
+        found = dict(members)
+        for index, name in enumerate(self._names):
+            if name in found:
+                reported = {key: when for key, (_, when) in self._figures.get(index, {}).items()}
+                found[name] = replace(found[name], steps=self.steps[index], reported=reported)
+        return ByName(found)
 
     def on_join(self, index: int, swarm: str, aside: Sequence[str]) -> None:
         """Note a call of `join`; see `Call`.
@@ -153,21 +185,15 @@ class Reports:
                 f"{self._names[index]} joins '{swarm}'; give each a scenario of its own"
             )
 
-    def notes(self, scored: Sequence[int]) -> list[str]:
-        """Say what was set aside, and which of the nodes that count at the end have no score.
+    def notes(self) -> list[str]:
+        """Say what was set aside, and if there are no scores.
 
         Raises:
             ConfigError: no program has joined.
         """
         if self._swarm is None:
             raise ConfigError("the program has not called p2pfl.join by the end of the run")
-        notes = []
-        silent = [self._names[index] for index in scored if index not in self.latest]
-        if not self.latest:
-            notes.append(NO_REPORT)
-        elif silent:
-            who = list_text(silent, _NAMES_SHOWN)
-            notes.append(f"the final scores leave out {who}, without a call of swarm.report")
+        notes = [] if self._figures else [NO_REPORT]
         if self._aside:
             options = ", ".join(sorted(self._aside))
             notes.append(f"the scenario has replaced these options of join: {options}")

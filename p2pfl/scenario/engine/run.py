@@ -14,8 +14,10 @@ from p2pfl.config import NodeConfig
 from p2pfl.scenario.checks import known_mean, worst_tenth
 from p2pfl.scenario.engine.caveats import caveats, caveats_of_run
 from p2pfl.scenario.engine.director import Director
+from p2pfl.scenario.engine.members import members
 from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, topology_links
 from p2pfl.scenario.engine.stage import Stage
+from p2pfl.scenario.evidence import doubts
 from p2pfl.scenario.load import topology_rule
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.spec.selectors import ByName
@@ -123,7 +125,8 @@ class Run:
         ending = {*range(scenario.nodes)} - scenario.without_data - {*scenario.byzantine}
         if ending <= stage.ended.keys():
             return True
-        return not (any(map(stage.is_busy, ending)) or self.director.expects_return())
+        is_busy = any(map(stage.is_busy, ending)) and not stage.is_stuck()
+        return not (is_busy or self.director.expects_return())
 
     async def _play_for_duration(self) -> None:
         stage = self._stage
@@ -180,6 +183,11 @@ class Run:
         stalls = recorder.stalls.copy()
         stalls[list(scenario.byzantine)] = np.nan
         rng = rng_for(scenario.seed, "links")
+        stage = self._stage
+        if stage.may_end:
+            facts["members"] = members(stage.statuses(), recorder, scenario.names)
+        if stage.reports is not None:
+            facts["members"] = stage.reports.completed(facts["members"])
         trace = Trace(
             final_accuracy=known_mean(facts["accuracy"][-1:]),
             scenario=scenario,
@@ -195,9 +203,10 @@ class Run:
             ended_s=ByName({scenario.names[at]: s for at, s in sorted(self._stage.ended.items())}),
             has_ended=self._has_ended,
             may_end=self._stage.may_end,
+            warnings=stage.warnings.texts(),
             **facts,
         )
-        return replace(trace, notes=(*trace.notes, *caveats_of_run(trace)))
+        return replace(trace, notes=(*doubts(trace), *trace.notes, *caveats_of_run(trace)))
 
     async def _wait_for_starting(self, every_s: float) -> None:
         """Extend the run until no node was starting in the samples behind the final figures.

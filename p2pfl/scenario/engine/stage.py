@@ -6,10 +6,13 @@ A stage controls nodes and links, and samples the swarm. `play.py` decides when,
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol, TypeAlias
 
+from p2pfl.scenario.engine.members import Status
+from p2pfl.scenario.engine.node_warnings import NodeWarnings
 from p2pfl.scenario.engine.observe import Sample
+from p2pfl.scenario.engine.program import Reports
 from p2pfl.scenario.spec import FaultEvent, NodeLink
 from p2pfl.sim.faults import Link
 
@@ -25,6 +28,8 @@ class Stage(Protocol):
         page: URL of the swarm's dashboard, if it has one.
         may_end: the nodes have an end of their own, that of a program or of epochs.
         ended: when each node that has come to it did so.
+        warnings: those of the nodes.
+        reports: what its programs have said; None for a task.
     """
 
     sample_s: float = 0.0
@@ -32,6 +37,8 @@ class Stage(Protocol):
     page: str = ""
     may_end: bool = False
     ended: dict[int, float]
+    warnings: NodeWarnings
+    reports: Reports | None = None
 
     # --- nodes ------------------------------------------------------------------------------------
 
@@ -125,6 +132,14 @@ class Stage(Protocol):
     def sample(self) -> Sample:
         """Sample the current state of the swarm."""
         ...
+
+    def statuses(self) -> Mapping[int, Status]:
+        """The last status of each node that has run, by its index; needed only if `may_end`."""
+        ...
+
+    def is_stuck(self) -> bool:
+        """Whether the nodes wait for each other in vain; see `members.are_stuck`."""
+        return False
 
     def cycles(self) -> float:
         """Mean training cycles so far; nodes that never started count as 0."""

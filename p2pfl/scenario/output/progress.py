@@ -22,6 +22,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from p2pfl.scenario.checks import check_expectations, passed
+from p2pfl.scenario.evidence import doubts, failures
 from p2pfl.scenario.output.gains import gains
 from p2pfl.scenario.output.wording import (
     bound_text,
@@ -49,7 +50,7 @@ _STYLES |= {"frozen": "bold red", "starting": "yellow", "waiting": "dim", "away"
 _REDRAW_S, _LINE_EVERY_S = 0.2, 2.0
 _COST_SHARE = 0.01
 """Maximum share of the run's time spent on drawing."""
-_NOTES, _DEATHS, _GAINS = 5, 3, 16
+_NOTES, _DOUBTS, _DEATHS, _GAINS = 5, 8, 3, 16
 _VERDICT = ("bound", "measured", "")
 
 
@@ -307,6 +308,8 @@ def print_result(trace: Trace, console: Console, files: list[Path], again: str) 
         grid.add_row(Text(name), Text(text))
     console.print(grid)
     console.print()
+    for text in doubts(trace)[:_DOUBTS]:
+        console.print(Text(f"warning: {text}", "yellow"), soft_wrap=True)
     ok, held = passed(trace), sum(one.held for one in verdicts)
     head = Text("PASSED", "bold green") if ok else Text("FAILED", "bold red")
     why = f"{held} of {len(verdicts)} expectations held" if verdicts else "nothing was expected"
@@ -314,6 +317,7 @@ def print_result(trace: Trace, console: Console, files: list[Path], again: str) 
         why += f", {count_text(count, 'node')} died"
     if trace.unready:
         why += f"; {len(trace.unready)} of {trace.scenario.nodes} nodes had not finished starting"
+    why += "".join(f", but {text}" for text in failures(trace))
     console.print(head.append(f"  {why}", "default not bold"))
     # never wrapped, so that they can be copied
     for path in files:
@@ -332,6 +336,8 @@ def _details(trace: Trace) -> Iterator[tuple[str, str]]:
     yield "ran", run_size_text(trace)
     if trace.event_hash is not None:
         yield "event hash", f"{trace.event_hash[:16]} of {trace.events or 0:,} events"
-    yield from (("note", note) for note in trace.notes[:_NOTES])
-    if len(trace.notes) > _NOTES:
-        yield "note", f"and {len(trace.notes) - _NOTES} more, in the report"
+    warned = doubts(trace)[:_DOUBTS]
+    notes = [note for note in trace.notes if note not in warned]
+    yield from (("note", note) for note in notes[:_NOTES])
+    if len(notes) > _NOTES:
+        yield "note", f"and {len(notes) - _NOTES} more, in the report"

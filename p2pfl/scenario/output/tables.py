@@ -34,6 +34,7 @@ from p2pfl.scenario.checks import (
     score_curves,
     worst_tenth,
 )
+from p2pfl.scenario.evidence import failures
 from p2pfl.scenario.load import dump
 from p2pfl.scenario.output.gains import both_scores
 from p2pfl.scenario.replay import versions
@@ -155,7 +156,7 @@ def summary(trace: Trace, command: str) -> dict[str, Any]:
 
 
 def _by_node(trace: Trace) -> dict[str, Any]:
-    """The entries that only a run with an end, or with `measure.alone`, has."""
+    """The entries that not every run has."""
     scores = {
         name: {
             side: {key: json_number(value) for key, value in one.items()}
@@ -163,7 +164,12 @@ def _by_node(trace: Trace) -> dict[str, Any]:
         }
         for name, pair in both_scores(trace).items()
     }
-    found = {"ended_s": dict(trace.ended_s), "scores": scores}
+    found = {
+        "ended_s": dict(trace.ended_s),
+        "scores": scores,
+        "failures": failures(trace),
+        "warnings": list(trace.warnings),
+    }
     return {key: value for key, value in found.items() if value}
 
 

@@ -32,6 +32,7 @@ class ProgramProcesses(ProcessStage):
     """
 
     may_end = True
+    reports: Reports
 
     def __init__(self, scenario: Scenario, folder: Path, *others: Any, is_alone: bool) -> None:
         self._values = dump(scenario)
@@ -42,7 +43,7 @@ class ProgramProcesses(ProcessStage):
         self._folder = folder.absolute()  # a program may change its directory
         super().__init__(scenario, self._folder, *others)
         self._is_alone = is_alone
-        self._reports = Reports(scenario.names)
+        self.reports = Reports(scenario.names)
         self._read_bytes: dict[int, int] = {}
         self._begun = self._folder / "begun"
         self._begun.unlink(missing_ok=True)
@@ -86,7 +87,7 @@ class ProgramProcesses(ProcessStage):
         self._file(index, "json").write_text(json.dumps(job), encoding="utf-8")
         self._file(index, "news").write_bytes(b"")
         self._read_bytes[index] = 0
-        self._reports.latest.pop(index, None)
+        self.reports.on_start(index)
         super()._start(index)
 
     async def begin(self, first: Sequence[int], announce: Callable[[str], None]) -> None:
@@ -102,10 +103,9 @@ class ProgramProcesses(ProcessStage):
 
     async def end(self) -> None:
         """Shut all programs down."""
-        scored = [at for at in range(len(self.nodes)) if self.is_up(at) or at in self.ended]
         await super().end()
         if self._has_begun.is_set():
-            self.notes += self._reports.notes(scored)
+            self.notes += self.reports.notes()
 
     def _detect_changes(self) -> None:
         self._read_news()
@@ -116,7 +116,7 @@ class ProgramProcesses(ProcessStage):
         return index in self.ended
 
     def _score(self, index: int) -> Evaluation | None:
-        return self._reports.latest.get(index) if self.is_up(index) or index in self.ended else None
+        return self.reports.score(index) if self.is_up(index) or index in self.ended else None
 
     def _read_news(self) -> None:
         """Take in the whole lines that are new; raise the error that a program has ended with."""
@@ -131,9 +131,14 @@ class ProgramProcesses(ProcessStage):
     def _take(self, index: int, kind: str, *values: Any) -> None:
         match kind:
             case "joined":
-                self._reports.on_join(index, *values)
+                self.reports.on_join(index, *values)
             case "score":
-                self._reports.latest[index] = Evaluation(*values)
+                wall, figures = values
+                self.reports.on_report(index, figures, wall - self._wall_zero)
+            case "steps":
+                self.reports.steps[index] += values[0]
+            case "warning":
+                self._warn(index, *values)
             case "ended" if self.nodes[index].condition is not Condition.STOPPED:
                 wall, status = values
                 if status:

@@ -7,6 +7,7 @@ JSON, each a kind and its values. SIGTERM interrupts the program as Ctrl-C would
 from __future__ import annotations
 
 import json
+import logging
 import signal
 import sys
 import threading
@@ -23,12 +24,15 @@ from p2pfl.learning.torch_threads import set_torch_threads
 from p2pfl.loop.runtime import RUNTIME, Attend, Runner, Runtime, ThreadRunner
 from p2pfl.node.status import describe
 from p2pfl.ports import Evaluation
-from p2pfl.scenario.engine.program import Call, Stopped, score_of
+from p2pfl.scenario.engine.node_warnings import Taker
+from p2pfl.scenario.engine.program import Call, Stopped, figures_of
 from p2pfl.scenario.own_code import run_code
 from p2pfl.scenario.process_engine.faulty_transport import on_faulty_network
 from p2pfl.scenario.process_engine.processes import TICK_S
+from p2pfl.support.spool import tell
 
 _NEVER = threading.Event()
+_STEPS_EVERY_S = 0.1
 
 
 class Rehearsal:
@@ -38,12 +42,14 @@ class Rehearsal:
         self._job = job
         self._call = Call(**job["call"], on_join=self._on_join)
         self._runner: Runner | None = None
-        self._stepped_at = 0.0
+        self._stepped_at = self._told_at = 0.0
+        self._untold_steps = 0
 
     def run(self) -> None:
         """Run the program, and tell how it has ended."""
         job, call = self._job, self._call
         run_code(job["code"])
+        logging.getLogger("p2pfl").addHandler(Taker(self._on_record))
         try:
             with call.generators(job["seed"], job["starts"]).loading(), ExitStack() as exits:
                 RUNTIME.set(
@@ -60,6 +66,7 @@ class Rehearsal:
         except (ConfigError, ProgramError) as error:
             self._tell("failed" if isinstance(error, ProgramError) else "refused", str(error))
             sys.exit(str(error))
+        self._tell_steps()
         self._tell("ended", time.time(), self._runner and describe(self._runner.node))
 
     def _start(self, ready: Prepared, attend: Attend, on_end: Callable[[], None]) -> Runner:
@@ -73,6 +80,9 @@ class Rehearsal:
         return self._runner
 
     def _pace(self, steps: int) -> None:
+        self._untold_steps += steps
+        if time.monotonic() - self._told_at > _STEPS_EVERY_S:
+            self._tell_steps()
         now = time.monotonic()
         self._stepped_at = max(self._stepped_at + steps * self._job["step_s"], now)
         _NEVER.wait(self._stepped_at - now)
@@ -83,8 +93,18 @@ class Rehearsal:
         self._tell("joined", swarm, aside)
 
     def _on_report(self, report: Evaluation) -> None:
-        score = score_of(report)
-        self._tell("score", score.loss, score.accuracy, score.samples, dict(score.metrics))
+        self._tell_steps()
+        self._tell("score", time.time(), figures_of(report))
+
+    def _on_record(self, record: logging.LogRecord) -> None:
+        if record.levelno >= logging.WARNING:
+            self._tell("warning", record.getMessage())
+            if not logging.getLogger().handlers:  # beside this handler, Python prints nothing
+                tell(record.getMessage())
+
+    def _tell_steps(self) -> None:
+        self._tell("steps", self._untold_steps)
+        self._untold_steps, self._told_at = 0, time.monotonic()
 
     def _tell(self, *news: Any) -> None:
         with Path(self._job["news"]).open("a", encoding="utf-8") as file:

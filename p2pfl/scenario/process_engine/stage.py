@@ -14,6 +14,7 @@ from the scenario become notes; unsupported keys are rejected before anything st
 from __future__ import annotations
 
 import asyncio
+import logging
 import sched
 import secrets
 import signal
@@ -37,6 +38,8 @@ from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.churn import scenario_step_times
 from p2pfl.scenario.engine.epochs import partial_seals
+from p2pfl.scenario.engine.members import Status, are_stuck, have_unlike_models
+from p2pfl.scenario.engine.node_warnings import NodeWarnings
 from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, from_journals
 from p2pfl.scenario.engine.run import Run, Show, first_exception
 from p2pfl.scenario.engine.stage import Stage, Undo
@@ -61,6 +64,8 @@ from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.trace import Floats, Presence, Trace
 from p2pfl.sim.faults import Conditions, Link
 from p2pfl.support.system import posix_signal
+
+log = logging.getLogger(__name__)
 
 TIMEOUT_S, STARTING_S = 90.0, 600.0
 """Start-up timeouts without progress: once all nodes reply, and while some are still starting."""
@@ -199,6 +204,7 @@ class ProcessStage(Stage):
         self.deaths: dict[str, str] = {}
         self.notes: list[str] = []
         self.ended = {}
+        self.warnings = NodeWarnings()
         self._final: dict[int, Checkpoint] = {}  # the results of those that have ended
         self.sample_s = SAMPLE_S if scenario.duration.cycles is None else STATUS_S
         self._scenario = scenario
@@ -433,7 +439,7 @@ class ProcessStage(Stage):
                 found == len(nodes) - 1 and self._is_ready(node.status)
                 for node, found in zip(answering, others, strict=True)
             )
-            if ready == len(nodes) or self.ended:
+            if ready == len(nodes) or self.ended or self._cannot_meet(nodes):
                 break
             if (progress := len(answering) + ready + sum(others)) > best:
                 best, progressed_at = progress, time.monotonic()
@@ -457,7 +463,12 @@ class ProcessStage(Stage):
         if self._network is not None:
             self._network.conditions = self._conditions()
             self._publish()
-        announce(f"all {len(nodes)} nodes train and know each other")
+        if not self._cannot_meet(nodes):
+            announce(f"all {len(nodes)} nodes train and know each other")
+
+    def _cannot_meet(self, nodes: Sequence[NodeProcess]) -> bool:
+        statuses = [node.status for node in nodes]
+        return self.may_end and all(statuses) and have_unlike_models(statuses)
 
     def _conditions(self) -> Conditions:
         found = conditions(self._scenario)
@@ -541,6 +552,19 @@ class ProcessStage(Stage):
             pending=float(max((reply["unresolved"] for reply in status if reply), default=np.nan)),
         )
 
+    def statuses(self) -> Mapping[int, Status]:
+        """See `Stage`."""
+        return {index: node.status for index, node in enumerate(self.nodes) if node.status}
+
+    def is_stuck(self) -> bool:
+        """See `Stage`."""
+        statuses = [fresh_status(node) for node in self.nodes if node.is_alive]
+        return all(statuses) and are_stuck(statuses)
+
+    def _warn(self, index: int, text: str) -> None:
+        if self.warnings.add(self.nodes[index].name, text):
+            log.warning("%s: %s", self.nodes[index].name, text)
+
     def _score(self, index: int) -> Evaluation | None:
         status = fresh_status(self.nodes[index])
         loss = np.nan if status.get("test_loss") is None else status["test_loss"]
@@ -573,6 +597,8 @@ class ProcessStage(Stage):
                 self._announce(f"{node.name} exited unexpectedly")
             if status := fresh_status(node):
                 node.up_since = node.up_since or time.monotonic()
+                for text in status["warnings"] if self.reports is None else ():
+                    self._warn(index, text)  # a program tells its own
                 if index in self._recovering and status["state"] == "training":
                     self._announce_recovery(index, status)
 

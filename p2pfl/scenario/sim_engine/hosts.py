@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -11,13 +12,17 @@ import numpy as np
 
 from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.node import Node
+from p2pfl.node.status import describe
 from p2pfl.ports import Checkpoint, Evaluation
+from p2pfl.scenario.engine.members import Status
+from p2pfl.scenario.engine.node_warnings import NodeWarnings
 from p2pfl.scenario.engine.observe import Recorder, Sample, by_name
 from p2pfl.scenario.engine.stage import Stage, Undo
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.trace import Floats
 from p2pfl.sim.faults import Link
 from p2pfl.sim.host import Host, Presence
+from p2pfl.sim.loop import HOST
 from p2pfl.sim.world import World
 
 _STATES = {
@@ -39,6 +44,9 @@ class HostStage(Stage):
 
     def __init__(self, scenario: Scenario, world: World, recorder: Recorder) -> None:
         self.ended = {}
+        self.warnings = NodeWarnings()
+        self._by_context = {host.context: host for host in world.hosts}
+        self._last_nodes: dict[int, Node] = {}  # for the statuses of those that are down
         self._scenario, self._world, self._recorder = scenario, world, recorder
         self._silently = scenario.churn.silent
         self._byzantine = frozenset(scenario.byzantine)
@@ -70,11 +78,13 @@ class HostStage(Stage):
 
     def kill(self, index: int) -> None:
         """Crash a host's process."""
+        self._keep_node(self._world.hosts[index])
         self._world.kill(self._world.hosts[index], silently=self._silently)
 
     def stop(self, index: int) -> None:
         """Begin a graceful shutdown."""
         host = self._world.hosts[index]
+        self._keep_node(host)
         self.stops.create_task(self._world.stop(host), name=f"stop {host.name}")
 
     def wipe(self, index: int) -> None:
@@ -140,15 +150,31 @@ class HostStage(Stage):
         """The label of the host's presence."""
         return "ended" if index in self.ended else _STATES[self._presence(self._world.hosts[index])]
 
+    def statuses(self) -> Mapping[int, Status]:
+        """See `Stage`."""
+        nodes = {h.place: h.node or self._last_nodes.get(h.place) for h in self._world.hosts}
+        return {at: describe(one) for at, one in nodes.items() if one and at not in self._byzantine}
+
+    def speaker(self, record: logging.LogRecord) -> str | None:
+        """The name of the node that logs, if any; None if it was killed, and only unwinds."""
+        if (context := HOST.get()) is None or context not in self._by_context:
+            return ""
+        return None if self._presence(self._by_context[context]) is Presence.DOWN else context.name
+
     def end(self) -> None:
         """End what runs in `stops` and would not end by itself."""
 
     def _presence(self, host: Host) -> Presence:
         return host.presence
 
+    def _keep_node(self, host: Host) -> None:
+        if self.may_end and host.node is not None:
+            self._last_nodes[host.place] = host.node
+
     def _on_end(self, host: Host) -> None:
         """Note that a node has come to its own end."""
         self.ended[host.place] = self.now()
+        self._keep_node(host)
         if host.place not in self._byzantine and host.disk.listing().models:
             self._final[host.place] = host.disk.choose().saved
 

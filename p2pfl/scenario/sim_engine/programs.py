@@ -7,6 +7,7 @@ then on it keeps its last score, and is not started again.
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections import Counter
 from collections.abc import Callable
@@ -27,8 +28,9 @@ from p2pfl.loop.runtime import RUNTIME, Attend, Runner
 from p2pfl.loop.simulated import runtime_of
 from p2pfl.ports import Evaluation, State
 from p2pfl.scenario.engine.epochs import partial_seals
+from p2pfl.scenario.engine.members import are_stuck
 from p2pfl.scenario.engine.observe import Recorder, Sample, named_arrays
-from p2pfl.scenario.engine.program import Call, Reports, Stopped, score_of
+from p2pfl.scenario.engine.program import Call, Reports, Stopped, figures_of
 from p2pfl.scenario.engine.stage import Undo
 from p2pfl.scenario.load import node_settings
 from p2pfl.scenario.sim_engine.hosts import HostStage
@@ -43,13 +45,18 @@ from p2pfl.sim.world import World
 
 @dataclass(slots=True, eq=False)
 class _Running:
-    """A program that has not ended; `pauses` counts those that began while it had no node."""
+    """A program that has not ended; `pauses` counts those that began while it had no node.
+
+    Attributes:
+        restart: starts it again, once it has stopped.
+    """
 
     call: Call
     turns: Turns
     task: asyncio.Task[None] = field(init=False)
     pauses: int = 0
     is_stopping: bool = False
+    restart: Callable[[], object] | None = None
 
 
 class ProgramStage(HostStage):
@@ -62,6 +69,7 @@ class ProgramStage(HostStage):
     """
 
     may_end = True
+    reports: Reports
 
     def __init__(
         self,
@@ -79,7 +87,7 @@ class ProgramStage(HostStage):
         self._is_alone = is_alone
         self._scratch = Path(files.enter_context(TemporaryDirectory(prefix="p2pfl-")))
         self._settings = node_settings(scenario) | {"swarm": SWARM}
-        self._reports = Reports(scenario.names)
+        self.reports = Reports(scenario.names)
         self._running: dict[int, _Running] = {}
         self._starts = Counter[int]()
         self._logs: dict[str, TextIO] = {}
@@ -94,7 +102,10 @@ class ProgramStage(HostStage):
         return index in self._running and not self._running[index].is_stopping
 
     def start(self, index: int, *, wiped: bool = False) -> bool:
-        """Call the program, unless it runs or has returned."""
+        """Call the program, unless it runs or has returned; after a stop, once it has stopped."""
+        if (earlier := self._running.get(index)) and earlier.is_stopping and not earlier.restart:
+            earlier.restart = partial(self.start, index, wiped=wiped)
+            return True
         if index in self._running or index in self.ended:
             return False
         scenario, host = self._scenario, self._world.hosts[index]
@@ -117,7 +128,7 @@ class ProgramStage(HostStage):
             self._log(host.name),
         )
         self._starts[index] += 1
-        self._reports.latest.pop(index, None)
+        self.reports.on_start(index)
         running = self._running[index] = _Running(call, Turns(surroundings.turn))
         running.task = self.stops.create_task(
             self._run(host, running),
@@ -139,7 +150,7 @@ class ProgramStage(HostStage):
         """Interrupt a program, even a frozen one."""
         host, running = self._world.hosts[index], self._running[index]
         running.is_stopping = True
-        running.turns.interruption = Stopped()
+        running.turns.interrupt(Stopped())
         while host.presence is Presence.PAUSED:
             self._world.resume(host)
         self._world.loop.resume(host.context)
@@ -178,6 +189,8 @@ class ProgramStage(HostStage):
         if not running.is_stopping:
             self._results[host.place] = result
             self._on_end(host)
+        elif running.restart is not None:
+            running.restart()
 
     def _main(self, host: Host, running: _Running) -> Any:
         """Run a program in its thread. Once it is killed, nothing that it does counts."""
@@ -189,12 +202,19 @@ class ProgramStage(HostStage):
 
         def on_report(report: Evaluation) -> None:
             if self._running.get(index) is running:
-                self._reports.latest[index] = score_of(report)
+                self.reports.on_report(index, figures_of(report), self.now())
+
+        def on_steps(steps: int) -> None:
+            if self._running.get(index) is running:
+                self.reports.steps[index] += steps
+            runtime.on_steps(steps)
 
         def start(ready: Prepared, attend: Attend, on_end: Callable[[], None]) -> Runner:
             if ready.budget is not None:
                 self._budgets[index] = ready.budget
-            return runtime.start(ready, attend, on_end)
+            runner = runtime.start(ready, attend, on_end)
+            self._last_nodes[index] = runner.node
+            return runner
 
         try:
             with ExitStack() as exits:
@@ -205,6 +225,7 @@ class ProgramStage(HostStage):
                         start=start,
                         configure=running.call.configure,
                         on_report=on_report,
+                        on_steps=on_steps,
                         tell=partial(print, file=sys.stderr),  # in this turn, the program's own
                         is_alone=self._is_alone,
                     )
@@ -217,9 +238,16 @@ class ProgramStage(HostStage):
         if "torch" in sys.modules:  # the order of sums depends on the threads
             self._caller.run(set_torch_threads, 1)
         try:
-            self._reports.on_join(index, swarm, aside)
+            self.reports.on_join(index, swarm, aside)
         except ConfigError as error:
             self._world.loop.failure = error
+
+    def speaker(self, record: logging.LogRecord) -> str | None:
+        """See `HostStage`; a node's own log gets all its warnings, as on a device."""
+        name = super().speaker(record)
+        if name in self._logs and record.levelno >= logging.WARNING:
+            print(record.getMessage(), file=self._logs[name])
+        return name
 
     def _log(self, name: str) -> TextIO | None:
         if self._folder is not None and name not in self._logs:
@@ -232,13 +260,20 @@ class ProgramStage(HostStage):
 
     def sample(self) -> Sample:
         """Take a sample, with the last report of each program that is up or has returned."""
-        latest = self._reports.latest
-        return self._sample({index: latest[index] for index in self._scored() if index in latest})
+        scores = {index: self.reports.score(index) for index in self._scored()}
+        return self._sample({index: score for index, score in scores.items() if score})
+
+    def is_stuck(self) -> bool:
+        """See `Stage`."""
+        nodes = [self._world.hosts[index].node for index in self._running]
+        if None in nodes or len({node.layout.digest for node in nodes if node}) < 2:
+            return False  # a status is too dear for every sample
+        return are_stuck([one for at, one in self.statuses().items() if at in self._running])
 
     def facts(self) -> dict[str, Any]:
         """See `HostStage`."""
         names = self._scenario.names
-        notes = self._reports.notes(self._scored()) + partial_seals(self._final, names)
+        notes = self.reports.notes() + partial_seals(self._final, names)
         if self._budgets:
             notes.append("a private program draws secret noise, so its figures vary between runs")
         models = {host.name: _result_of(host) for host in self._world.hosts}

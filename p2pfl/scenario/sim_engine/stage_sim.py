@@ -9,11 +9,10 @@ and draws no random numbers; the real clock is read only for `wall_s`.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -77,7 +76,7 @@ def simulate(
         Deadlock, Escape: see `p2pfl.sim`.
     """
     began, log = time.monotonic(), EventLog(events, recorded)
-    with one_thread(), _without_warnings(), ExitStack() as files:
+    with one_thread(), ExitStack() as files:
         if scenario.program is None:
             learners = files.enter_context(closing(Learners(scenario)))
             simulation = Simulation(scenario, learners, log, show)
@@ -87,7 +86,8 @@ def simulate(
             stage = partial(ProgramStage, files=files, folder=folder, is_alone=is_alone)
             simulation = Simulation(scenario, stage, log, show)
         try:
-            _run_outside_loop(lambda: simulation.world.play(simulation.script))
+            with simulation.warnings_once():
+                _run_outside_loop(lambda: simulation.world.play(simulation.script))
             log.close()
         except BaseExceptionGroup as group:
             error = first_exception(group)
@@ -97,22 +97,6 @@ def simulate(
             if log.diverged is not None:
                 raise log.diverged from None  # it came through the task groups of a node
     return simulation.trace(time.monotonic() - began)
-
-
-@contextmanager
-def _without_warnings() -> Iterator[None]:
-    """Silence the warnings of simulated nodes, which are many and already in the event log.
-
-    The log level is restored afterwards, for real nodes in the same process.
-    """
-    nodes = logging.getLogger("p2pfl.node")
-    before = nodes.level
-    if logging.getLogger().level == logging.WARNING:
-        nodes.setLevel(logging.ERROR)
-    try:
-        yield
-    finally:
-        nodes.setLevel(before)
 
 
 def _run_outside_loop(play: Callable[[], None]) -> None:
@@ -147,7 +131,9 @@ class Simulation:
         self.scenario, self._log = scenario, log
         self._at_end: dict[str, Any] = {}
         step_s = scenario_step_times(scenario)
-        self.recorder = Recorder(scenario.nodes, lambda: self.world.loop.now_ns, log)
+        self.recorder = Recorder(
+            scenario.nodes, lambda: self.world.loop.now_ns, log, keeps_partners=scenario.may_end
+        )
         is_stepwise = scenario.nodes <= STEPWISE_NODES
         config, create = _node_config(scenario), None
         if not callable(learners):  # loading a model may take threads
@@ -175,6 +161,10 @@ class Simulation:
         else:
             self._stage = SimulatedStage(scenario, self.world, learners, self.recorder)
         self.run = Run(scenario, self._stage, step_s, show and outside()(show))
+
+    def warnings_once(self) -> AbstractContextManager[None]:
+        """A block in which each warning of the nodes is logged once, and kept for the trace."""
+        return self._stage.warnings.from_log(self._stage.speaker)
 
     async def script(self) -> None:
         """Run the scenario; this is the world's main coroutine."""

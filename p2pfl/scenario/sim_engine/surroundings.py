@@ -39,7 +39,7 @@ def _in_programs(name: str, virtual: Callable[..., Any]) -> Callable[..., Any]:
 
 
 _VIRTUAL: dict[str, Callable[..., Any]] = {
-    "sleep": threads.sleep,
+    "sleep": threads.doze,
     "time": lambda: EPOCH_S + _here.clock(),
     "time_ns": lambda: round((EPOCH_S + _here.clock()) * NS),
     **dict.fromkeys(("monotonic", "perf_counter"), lambda: _here.clock()),

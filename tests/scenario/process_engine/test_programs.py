@@ -4,6 +4,7 @@ import pytest
 
 from p2pfl.errors import ConfigError, ProgramError
 from p2pfl.scenario.checks import figures, passed
+from p2pfl.scenario.evidence import failures
 from p2pfl.scenario.load import load
 from p2pfl.scenario.play import play
 from tests.scenario.test_programs import scenario_file
@@ -49,6 +50,15 @@ def test_a_program_keeps_the_scenarios_pace_alone_too(tmp_path):
     trace = run(scenario_file(tmp_path), tmp_path, "nodes=1", "measure.alone=true")
     assert min(trace.ended_s["n1"], trace.scores_alone["n1"]["seconds"]) >= 20 * 0.05
     assert figures(trace)["metrics.inverse"] == 10
+
+
+def test_programs_with_different_models_fail_and_their_warning_is_logged_once(tmp_path, caplog):
+    file = scenario_file(tmp_path)
+    source = UNTIL_MIXED.replace("world_size", "2 + rank").replace("2 + rank, state", "_, state")
+    (tmp_path / "own.py").write_text(source.replace("x.min() < 0.05", "True"))
+    trace = run(file, tmp_path, "duration.seconds=3", "arguments.state_dir=unused")
+    assert "n1 and n2 cannot mix" in failures(trace)[0]
+    assert sum("does not mix with us" in line for line in caplog.messages) == 1
 
 
 @pytest.mark.parametrize(
