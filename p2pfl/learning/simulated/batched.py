@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from itertools import groupby
 from typing import Protocol
@@ -90,6 +90,10 @@ class JobQueue:
         """Forget a job whose result nobody wants any more."""
         if self._done.pop(job, None) is None:
             self._waiting.remove(job)
+
+    def finish_batches(self) -> None:
+        """Wait for the batches that are closed."""
+        wait(self._done.values())
 
     def close(self) -> None:
         """End the thread; what it has not begun is dropped."""
@@ -236,6 +240,11 @@ class BatchedTrainer:
         with user_errors("evaluation", task.path):
             scores = self._stack.scores(weights).tolist()
         return [Evaluation(loss, accuracy, count(test)) for loss, accuracy in scores]
+
+    def finish_batches(self) -> None:
+        """Wait until the thread that trains is idle."""
+        if self._queue is not None:
+            self._queue.finish_batches()
 
     def close(self) -> None:
         """End the thread that trains."""
