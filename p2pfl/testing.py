@@ -9,8 +9,8 @@
         nodes.run(10)
         assert nodes.accuracy > 0.9
 
-Methods only add events to a scenario. It is simulated from the start when a figure is read, so the
-same seed gives the same figures, whenever and however often they are read.
+Methods only note what is to happen. The simulation catches up when a figure is read, and the same
+seed gives the same events, whenever and however often that is.
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ from p2pfl.scenario.engine.program import NO_REPORT
 from p2pfl.scenario.evidence import doubts, failures, unlike_models
 from p2pfl.scenario.load import resolve_paths
 from p2pfl.scenario.own_code import validated
-from p2pfl.scenario.play import play
-from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.play import play, with_comparisons
+from p2pfl.scenario.sim_engine.ongoing import Action, Ongoing
+from p2pfl.scenario.spec import Churn, ChurnEvent, FaultEvent, Faults, Scenario
 from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.scenario.spec.selectors import ByName
@@ -100,6 +101,10 @@ class Swarm:
         defaults = {"name": "test", "measure": {"samples": 20}}
         own = {"task": spec, "nodes": nodes, "seed": seed}
         self._values: dict[str, Any] = {**defaults, **deepcopy(tables), **own}
+        self._planned = deepcopy({key: tables[key] for key in ("churn", "faults") if key in tables})
+        self._actions: list[tuple[float, str, dict[str, Any]]] = []  # as `_add` got them
+        self._ongoing: Ongoing | None = None
+        self._actions_played = 0
         self._played: dict[str, Any] = {}
         self._faults: list[dict[str, Any]] = []
         self._killed: list[str] = []
@@ -151,6 +156,8 @@ class Swarm:
         self._check_open()
         for event in self._faults:
             event["until"] = self.seconds
+        if self._faults:
+            self._actions.append((self.seconds, "heal", {}))
         if self._killed:
             self._add("churn", {"start": self._killed})
         self._faults, self._killed = [], []
@@ -158,6 +165,7 @@ class Swarm:
     def _add(self, table: str, event: dict[str, Any]) -> dict[str, Any]:
         self._check_open()
         event["at"] = self.seconds
+        self._actions.append((self.seconds, table, dict(event)))
         self._values.setdefault(table, {}).setdefault("events", []).append(event)
         return event
 
@@ -236,7 +244,7 @@ class Swarm:
         if self._trace is None or self._played != values:
             self._unread.detach()
             self._played, self._trace = deepcopy(values), None
-            self._trace = play(self._scenario(values))
+            self._trace = self._play(values)
             for note in (*failures(self._trace), *self._trace.notes):
                 if note not in self._logged:
                     self._logged.add(note)
@@ -247,6 +255,29 @@ class Swarm:
             if not one.held:
                 raise AssertionError(f"{one.name} is {one.value}, expected {one.bound}: {self!r}")
         return self._trace
+
+    def _play(self, values: Mapping[str, Any]) -> Trace:
+        scenario = self._scenario(values)
+        if "duration" in self._values:
+            return play(scenario)
+        if self._ongoing is None or not self._ongoing.is_open:
+            planned = {"churn": Churn, "faults": Faults}
+            tables = {key: kind(**self._planned.get(key, {})) for key, kind in planned.items()}
+            self._ongoing, self._actions_played = Ongoing(scenario.model_copy(update=tables)), 0
+            self._abandon = weakref.finalize(self, setattr, self._ongoing, "is_abandoned", True)
+        kinds: dict[str, Any] = {"churn": ChurnEvent, "faults": FaultEvent, "heal": lambda: None}
+        new, self._actions_played = self._actions[self._actions_played :], len(self._actions)
+        actions = [Action(at, kinds[kind](**event)) for at, kind, event in new]
+        trace = self._ongoing.play_on(scenario, actions)
+        if self._runs_to_end:
+            self._close()
+        return with_comparisons(trace)
+
+    def _close(self) -> None:
+        if self._ongoing is not None:
+            self._abandon.detach()
+            self._ongoing.close()
+            self._ongoing = None
 
     def _scored(self) -> Trace:
         if NO_REPORT in self.trace.notes:
@@ -309,6 +340,7 @@ def swarm(request: pytest.FixtureRequest) -> Callable[..., Swarm]:
                 _unchecked[test].remove(nodes)
                 nodes._check_unread()
         finally:
+            nodes._close()
             request.node.user_properties += [(_WARNING, text) for text in nodes._warnings()]
 
     test = request.node.nodeid

@@ -49,23 +49,30 @@ def play(
         NetworkError: real nodes did not find each other.
         ProgramError: the program raised.
     """
-    from p2pfl.scenario.sim_engine.baseline import with_baselines  # the stages import this module
-
     run_code(scenario.code)
     if engine != "virtual":
         require_posix("a run with real processes")
         folder = folder or Path("run")
+    return with_comparisons(_run(scenario, engine, folder, show, events), folder)
+
+
+def with_comparisons(trace: Trace, folder: Path | None = None) -> Trace:
+    """Return a trace with the baselines that its scenario asks for; raises as `play`."""
+    from p2pfl.scenario.sim_engine.baseline import with_baselines  # the stages import this module
 
     def run_alone(only: Scenario, name: str) -> Trace:
         try:
-            return _run(only, engine, folder and folder / "alone" / name, is_alone=True)
+            return _run(only, trace.engine, folder and folder / "alone" / name, is_alone=True)
         except ProgramError as error:
             raise ProgramError(f"in its run for measure.alone, {error}") from error.__cause__
 
-    trace = _run(scenario, engine, folder, show, events)
-    if scenario.measure.alone and trace.may_end:
-        trace = with_runs_alone(trace, run_alone)
-    return with_baselines(trace)
+    measure = trace.scenario.measure
+    if not (measure.alone or measure.pooled or measure.fedavg):
+        return trace
+    with one_thread(), late_imports():
+        if measure.alone and trace.may_end:
+            trace = with_runs_alone(trace, run_alone)
+        return with_baselines(trace)
 
 
 def _run(

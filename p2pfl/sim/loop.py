@@ -124,6 +124,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.now_ns, self.now_s = 0, 0.0
         self._due: deque[_Handle] = deque()
         self._timers: list[tuple[int, int, _Handle]] = []
+        self._when_idle: list[tuple[int, int, _Handle]] = []
         self._serial = 0
         self._tasks_made = 0
         self.failure: BaseException | None = None
@@ -187,12 +188,20 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self.cancelled = 0
         return handle
 
+    def call_when_idle(self, when: float, callback: Callable[[], Any]) -> None:
+        """Schedule a callback at `when` seconds, once nothing else is left to run at that time."""
+        self._serial += 1
+        handle = _Handle(self, _ns(when), callback, (), None)
+        heapq.heappush(self._when_idle, (handle.when_ns, self._serial, handle))
+
     def _run_once(self) -> None:
-        due, timers = self._due, self._timers
+        due, timers, idle = self._due, self._timers, self._when_idle
         if not due:
             while timers and timers[0][2].is_cancelled:
                 heapq.heappop(timers)
                 self.cancelled -= 1
+            if idle and (not timers or idle[0][0] < timers[0][0]):
+                heapq.heappush(timers, heapq.heappop(idle))
             if timers:
                 self.now_ns = max(self.now_ns, timers[0][0])
                 self.now_s = self.now_ns / NS

@@ -21,10 +21,10 @@ import hashlib
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -170,12 +170,32 @@ class World:
             Escape: simulated code accessed the real world.
             Exception: any unexpected exception in a node.
         """
+        gc.collect()  # frees the previous world
         with (
             asyncio.Runner(loop_factory=lambda: self.loop) as runner,
             _relaxed_gc(),
             isolated(self.loop),
         ):
             return runner.run(self._play(script))
+
+    def begin(self, script: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
+        """In place of `play`: make the task of a script that runs only within `play_until`."""
+        gc.collect()
+        return self.loop.create_task(self._play(script))
+
+    def play_until(self, reached: asyncio.Future[Any]) -> None:
+        """Run until a future is done; raises as `play`.
+
+        It makes no task, whose number would change the order in which others are cancelled.
+        """
+        with _relaxed_gc(), isolated(self.loop):
+            self.loop.run_until_complete(reached)
+
+    def close(self, script: asyncio.Task[Any]) -> None:
+        """End a script that has begun, and kill the remaining hosts."""
+        with asyncio.Runner(loop_factory=lambda: self.loop), suppress(asyncio.CancelledError):
+            if script.cancel():
+                self.play_until(script)
 
     async def _play(self, script: Callable[[], Awaitable[T]]) -> T:
         async with asyncio.TaskGroup() as self._tasks:
@@ -418,7 +438,6 @@ class World:
 def _relaxed_gc() -> Iterator[None]:
     """Collect garbage rarely, because rescanning millions of long-lived objects is slow."""
     before = gc.get_threshold()
-    gc.collect()  # frees the previous world
     gc.set_threshold(100_000, 20, 50)
     try:
         yield

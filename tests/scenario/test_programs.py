@@ -89,6 +89,24 @@ def test_a_cut_keeps_programs_apart_until_it_heals(swarm):  # noqa: F811
     assert nodes.accuracy == 1
 
 
+def test_a_reading_does_not_begin_anew_and_changes_no_event():
+    def played(is_read):
+        calls = []
+        nodes = Swarm(lambda *at: (calls.append(at), pull(*at, 60)), nodes=3, compute=EXACT)
+        for action in ("cut", "heal", "pause", "kill", "heal"):
+            nodes.run(0.3)
+            assert not is_read or nodes.trace.presence[-1, 0]
+            getattr(nodes, action)(*["n2"] * (action != "heal"))
+            if is_read:
+                assert ("n2" in nodes.peers) == (action != "kill") or action == "heal"
+                assert nodes.trace.seconds == pytest.approx(nodes.seconds)
+                assert len(nodes.trace.times) <= 21
+        nodes.run()
+        return nodes.trace.event_hash, nodes.ended_s, nodes.trace.marks, calls
+
+    assert played(is_read=True) == played(is_read=False)
+
+
 def test_a_killed_program_is_called_again_and_goes_on_from_its_checkpoint():
     nodes = Swarm(pull, nodes=2, compute=EXACT, node={"checkpoint_every_s": 0.2})
     nodes.run(0.8)

@@ -57,7 +57,8 @@ class Director:
         self._is_random = scenario.churn.mode in ("on-off", "diurnal")
         self._planned = Counter[int]()  # the actions of churn that each node has before it
         self._starts_left = sum(event.start is not None for event in scenario.churn.events)
-        self._pauses_left = 0
+        self._pauses_left = self._unplanned_left = 0
+        self._lasting: list[tuple[int, Undo]] = []  # unplanned faults, by their place in `marks`
 
     def connect(self) -> None:
         """Apply the scenario's per-node and per-link network settings."""
@@ -107,7 +108,30 @@ class Director:
     def expects_return(self) -> bool:
         """Whether a node that is away may still be started or resumed."""
         is_churned = any(self._is_random or self._planned[index] for index in self._churned)
-        return is_churned or self._starts_left > 0 or self._pauses_left > 0
+        return is_churned or any((self._starts_left, self._pauses_left, self._unplanned_left))
+
+    def expect(self, at: float, event: ChurnEvent | FaultEvent | None) -> Callable[[], None]:
+        """Return what applies an event that was not planned; the caller calls it at its time.
+
+        Args:
+            event: None ends the faults among the earlier such events.
+        """
+
+        def apply() -> None:
+            self._unplanned_left -= 1
+            if isinstance(event, ChurnEvent):
+                self._starts_left += event.start is not None
+                self._apply_event(event)
+            elif event is not None:
+                self._lasting.append((len(self.marks), self._inject(event)))
+            else:
+                for place, undo in self._lasting:
+                    self.marks[place] = replace(self.marks[place], until=at)
+                    undo()
+                self._lasting.clear()
+
+        self._unplanned_left += 1
+        return apply
 
     def start_first(self) -> list[int]:
         """Start the initial nodes and return their indices."""
@@ -175,8 +199,8 @@ class Director:
         mark = Mark(event.at, None, f"{self._names_text(affected)} {text}", tuple(affected), kind)
         self._mark(self._with_miss(mark, missed, is_void=not affected))
 
-    def _inject(self, event: FaultEvent) -> None:
-        """Inject a fault and schedule its repair."""
+    def _inject(self, event: FaultEvent) -> Undo:
+        """Inject a fault, and schedule its repair if it has an end."""
         kind = FAULTS[event.kind]
         stage = self._stage
         among = self._all_nodes if kind.who in ("two", "islands") else self._alive()
@@ -203,6 +227,7 @@ class Director:
         if event.until is not None and event.until < NEVER_S:
             self._pauses_left += event.kind == "pause"
             stage.at(event.until, partial(self._repair, event, undo, text))
+        return undo
 
     def _repair(self, event: FaultEvent, undo: Undo, text: str) -> None:
         self._pauses_left -= event.kind == "pause"

@@ -150,9 +150,11 @@ class Recorder:
         self._since[index] = self._now_ns()
 
     def end(self) -> None:
-        """End the run; the time since each node's last cycle counts as a stall."""
+        """Count the time since each node's last cycle as a stall; the run may still go on."""
+        since = self._since.copy()
         for index in range(len(self.stalls)):
             self._end_pause(index, self._now_ns())
+        self._since = since
 
     def _end_pause(self, index: int, now: int) -> None:
         since = self._since[index]

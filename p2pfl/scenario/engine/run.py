@@ -52,6 +52,7 @@ class Run:
         show: progress callback.
 
     Attributes:
+        scenario: as the trace will state it.
         samples: in time order.
         director: applies churn and faults.
         notes: deviations from the scenario.
@@ -63,7 +64,7 @@ class Run:
         self.samples: list[Sample] = []
         self.notes = caveats(scenario)
         self.director = Director(scenario, stage, self.announce)
-        self._scenario = scenario
+        self.scenario = scenario
         self._stage = stage
         self._show = show
         duration = scenario.duration
@@ -85,32 +86,51 @@ class Run:
             await self._play_to_end()
         else:
             await self._play_for_duration()
-        measure = self._scenario.measure
+        measure = self.scenario.measure
         if measure.pooled or measure.fedavg:
             self.announce("training the baselines, for comparison ...")
         elif measure.alone:
             self.announce("training each node alone, for comparison ...")
 
+    async def begin(self, horizon_s: float) -> None:
+        """Plan the scenario's events, with random churn until then, and start the first nodes."""
+        self.director.connect()
+        self.director.plan(horizon_s)
+        await self._stage.begin(self.director.start_first(), self.announce)
+        self._has_begun = True
+
+    def first_interval_s(self, limit_s: float, samples: int) -> float:
+        """The time between the first samples; if the nodes may end early, it doubles later."""
+        shortest_s = max(self._stage.sample_s, _FIRST_SAMPLE_S)
+        if math.isinf(limit_s):
+            return shortest_s
+        halvings = max(math.floor(math.log2(limit_s / samples / shortest_s)), 0)
+        return limit_s / samples / 2.0 ** (halvings * self._stage.may_end)
+
+    def take_sample(self) -> None:
+        """Add a sample to the trace."""
+        self.samples.append(self._sample())
+
+    def check_end(self) -> bool:
+        """Return whether nodes with an end of their own are done, and note that for the trace."""
+        is_over = self._stage.may_end and self._is_over()
+        self._has_ended = is_over and bool(self._stage.ended)
+        return is_over
+
     async def _play_to_end(self) -> None:
         """Sample a run of unknown length: whenever the samples are used up, keep every other."""
-        stage, duration = self._stage, self._scenario.duration
-        samples = self._scenario.measure.samples
-        every_s = max(stage.sample_s, _FIRST_SAMPLE_S)
+        stage, duration = self._stage, self.scenario.duration
+        samples = self.scenario.measure.samples
         limit_s = duration.seconds or math.inf
         if duration.seconds:  # a run that lasts has the same samples as one of a task
             samples = min(samples, max(int(limit_s / (stage.sample_s or 1e-9)), 2))
-            halvings = max(math.floor(math.log2(limit_s / samples / every_s)), 0)
-            every_s = limit_s / samples / 2**halvings
-        self.director.connect()
-        self.director.plan(math.inf)
-        await stage.begin(self.director.start_first(), self.announce)
-        self._has_begun = True
+        every_s = self.first_interval_s(limit_s, samples)
+        await self.begin(math.inf)
         while True:
             due_s = max(len(self.samples) * every_s, stage.now() + stage.sample_s / 2)
             await self._sleep_until(min(due_s, limit_s))
-            self.samples.append(self._sample())
-            if self._is_over():
-                self._has_ended = bool(stage.ended)
+            self.take_sample()
+            if self.check_end():
                 return
             if due_s >= limit_s * (1 - 1e-9) or stage.cycles() >= (duration.cycles or math.inf):
                 break
@@ -121,7 +141,7 @@ class Run:
 
     def _is_over(self) -> bool:
         """Whether all nodes have ended, but for those that are gone for good."""
-        stage, scenario = self._stage, self._scenario
+        stage, scenario = self._stage, self.scenario
         ending = {*range(scenario.nodes)} - scenario.without_data - {*scenario.byzantine}
         if ending <= stage.ended.keys():
             return True
@@ -130,22 +150,19 @@ class Run:
 
     async def _play_for_duration(self) -> None:
         stage = self._stage
-        samples = self._scenario.measure.samples
-        wanted = self._scenario.duration.cycles
+        samples = self.scenario.measure.samples
+        wanted = self.scenario.duration.cycles
         horizon_s = self._seconds
         if wanted is not None:
             horizon_s *= OVERRUN_FACTOR
         if stage.sample_s:
             samples = min(samples, max(int(self._seconds / stage.sample_s), 1))
-        self.director.connect()
-        self.director.plan(horizon_s)
-        await stage.begin(self.director.start_first(), self.announce)
-        self._has_begun = True
+        await self.begin(horizon_s)
         every_s = self._seconds / samples
         number = 0
         while True:
             await self._sleep_until(number * every_s)
-            self.samples.append(self._sample())
+            self.take_sample()
             number = max(number + 1, math.ceil(stage.now() / every_s - 1e-6))
             if wanted is None:
                 if number > samples:
@@ -158,7 +175,7 @@ class Run:
                 break
         await self._wait_for_starting(every_s)
         await self._wait_for_steps(every_s)
-        asked = self._scenario.measure.samples
+        asked = self.scenario.measure.samples
         if max(samples, len(self.samples) - 1) < asked and wanted is None:
             self.notes.append(
                 f"{len(self.samples)} samples instead of {asked}: real nodes are sampled every "
@@ -173,7 +190,7 @@ class Run:
             ids: the nodes' ids by index, as far as they are known.
             facts: the fields of `Trace` that only the stage knows.
         """
-        scenario = self._scenario
+        scenario = self.scenario
         for name in (one.name for one in fields(Sample)):
             values = [getattr(sample, name) for sample in self.samples]
             if name == "metrics":
@@ -216,7 +233,7 @@ class Run:
         """
         stage = self._stage
         planned_s = self._stage.now()
-        share = 2 * self._scenario.measure.last_share
+        share = 2 * self.scenario.measure.last_share
 
         def unsettled() -> list[str]:
             return [
@@ -229,12 +246,12 @@ class Run:
             self.announce(f"waiting for {names} to catch up")
             while stage.starting() or unsettled():
                 await self._sleep_until(stage.now() + every_s)
-                self.samples.append(self._sample())
+                self.take_sample()
             self.notes.append(f"ran {stage.now() - planned_s:.0f} s longer, waiting for {names}")
 
     async def _wait_for_steps(self, every_s: float) -> None:
         """Extend the run until `duration.settle_steps` are taken, or training has stopped."""
-        wanted = self._scenario.duration.settle_steps
+        wanted = self.scenario.duration.settle_steps
         best = self._settled_steps()
         if wanted is None or best >= wanted:
             return
@@ -243,7 +260,7 @@ class Run:
         self.announce(f"training on until every model has {wanted:,} undisturbed steps")
         while best < wanted and stage.now() - gained_at < SETTLE_PATIENCE_S:
             await self._sleep_until(stage.now() + every_s)
-            self.samples.append(self._sample())
+            self.take_sample()
             if (steps := self._settled_steps()) > best:
                 best = steps
                 gained_at = stage.now()
@@ -290,14 +307,14 @@ class Run:
         last = self._last or self._stage.sample()
         is_known = bool(np.isfinite(last.accuracy).any())
         cycles = stage.cycles()
-        wanted = self._scenario.duration.cycles
+        wanted = self.scenario.duration.cycles
         done = stage.now() / self._seconds if wanted is None else cycles / wanted
         if stage.may_end and self._has_begun:
-            ended = len(stage.ended) / self._scenario.nodes
+            ended = len(stage.ended) / self.scenario.nodes
             done = self._done = max(self._done, done, ended, stage.progress())
         nodes: list[NodeProgress] = []
-        if self._scenario.nodes <= NODES_SHOWN:
-            rows = zip(self._scenario.names, last.accuracy, last.age, strict=True)
+        if self.scenario.nodes <= NODES_SHOWN:
+            rows = zip(self.scenario.names, last.accuracy, last.age, strict=True)
             nodes = [
                 NodeProgress(
                     name,

@@ -163,6 +163,11 @@ class HostStage(Stage):
 
     def end(self) -> None:
         """End what runs in `stops` and would not end by itself."""
+        for host in self._world.hosts:
+            self._keep_node(host)
+
+    def finish_work(self) -> None:
+        """Wait for what other threads compute, before the process gets its BLAS threads back."""
 
     def _presence(self, host: Host) -> Presence:
         return host.presence

@@ -242,6 +242,11 @@ class Learners:
         found = [self._trigger.evaluate(model).accuracy for model in models]
         return float(np.mean([0.0 if one is None else one for one in found])) if found else np.nan
 
+    def finish_batches(self) -> None:
+        """Wait until the training thread is idle."""
+        if self._trainer is not None:
+            self._trainer.finish_batches()
+
     def close(self) -> None:
         """Stop the training thread."""
         if self._trainer is not None:

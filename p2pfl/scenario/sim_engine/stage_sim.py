@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, closing, suppress
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -77,17 +77,10 @@ def simulate(
     """
     began, log = time.monotonic(), EventLog(events, recorded)
     with one_thread(), ExitStack() as files:
-        if scenario.program is None:
-            learners = files.enter_context(closing(Learners(scenario)))
-            simulation = Simulation(scenario, learners, log, show)
-        else:
-            from p2pfl.scenario.sim_engine.programs import ProgramStage  # tasks need no `join`
-
-            stage = partial(ProgramStage, files=files, folder=folder, is_alone=is_alone)
-            simulation = Simulation(scenario, stage, log, show)
+        simulation = open_simulation(scenario, files, log, show, folder, is_alone=is_alone)
         try:
             with simulation.warnings_once():
-                _run_outside_loop(lambda: simulation.world.play(simulation.script))
+                run_outside_loop(lambda: simulation.world.play(simulation.script))
             log.close()
         except BaseExceptionGroup as group:
             error = first_exception(group)
@@ -99,7 +92,25 @@ def simulate(
     return simulation.trace(time.monotonic() - began)
 
 
-def _run_outside_loop(play: Callable[[], None]) -> None:
+def open_simulation(
+    scenario: Scenario,
+    files: ExitStack,
+    log: EventLog,
+    show: Show | None = None,
+    folder: Path | None = None,
+    *,
+    is_alone: bool = False,
+) -> Simulation:
+    """Load a scenario's task or prepare for its program; `files` closes what that opens."""
+    if scenario.program is None:
+        return Simulation(scenario, files.enter_context(closing(Learners(scenario))), log, show)
+    from p2pfl.scenario.sim_engine.programs import ProgramStage  # tasks need no `join`
+
+    stage = partial(ProgramStage, files=files, folder=folder, is_alone=is_alone)
+    return Simulation(scenario, stage, log, show)
+
+
+def run_outside_loop(play: Callable[[], None]) -> None:
     """Call `play`, in a separate thread if an event loop is already running (a notebook)."""
     running = None
     with suppress(RuntimeError):
@@ -155,27 +166,37 @@ class Simulation:
             is_stepwise=is_stepwise,
         )
         self.world.network.is_keyed = scenario.adversary.keyed
-        self._stage: HostStage
+        self.stage: HostStage
         if callable(learners):
-            self._stage = learners(scenario, self.world, self.recorder)
+            self.stage = learners(scenario, self.world, self.recorder)
         else:
-            self._stage = SimulatedStage(scenario, self.world, learners, self.recorder)
-        self.run = Run(scenario, self._stage, step_s, show and outside()(show))
+            self.stage = SimulatedStage(scenario, self.world, learners, self.recorder)
+        self.run = Run(scenario, self.stage, step_s, show and outside()(show))
 
     def warnings_once(self) -> AbstractContextManager[None]:
         """A block in which each warning of the nodes is logged once, and kept for the trace."""
-        return self._stage.warnings.from_log(self._stage.speaker)
+        return self.stage.warnings.from_log(self.stage.speaker)
 
     async def script(self) -> None:
         """Run the scenario; this is the world's main coroutine."""
-        async with asyncio.TaskGroup() as self._stage.stops:
+        async with self.staged():
+            await self.run.play()
+            self.take_facts()
+
+    @asynccontextmanager
+    async def staged(self) -> AsyncIterator[None]:
+        """A block in which the stage can start nodes; what is left of them ends with it."""
+        async with asyncio.TaskGroup() as self.stage.stops:
             try:
-                await self.run.play()
-                self._at_end = self._stage.facts()
-                self.run.notes += self._at_end.pop("notes")
-                self.recorder.end()
+                yield
             finally:
-                self._stage.end()
+                self.stage.end()
+
+    def take_facts(self) -> None:
+        """Keep for the trace what only the running nodes can tell."""
+        self._at_end = self.stage.facts()
+        self._at_end["notes"] = (*self.run.notes, *self._at_end["notes"])
+        self.recorder.end()
 
     def trace(self, wall_s: float) -> Trace:
         """Return the trace of the finished run, which took `wall_s` real seconds."""
@@ -188,7 +209,6 @@ class Simulation:
             event_hash=self._log.digest(),
             wall_s=wall_s,
             deaths=dict(self.world.deaths),
-            notes=tuple(self.run.notes),
             **self._at_end,
         )
 
@@ -274,6 +294,10 @@ class SimulatedStage(HostStage):
             "records_read": self._curious and self._curious.records_read,
             "epsilon": max((budget.spent for budget in learners.budgets.values()), default=None),
         }
+
+    def finish_work(self) -> None:
+        """See `HostStage`."""
+        self._learners.finish_batches()
 
     def latest_accuracy(self) -> float | None:
         """Mean accuracy of the own models of the honest nodes that are up."""
