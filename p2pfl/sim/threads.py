@@ -41,7 +41,7 @@ class Turns:
     """
 
     def __init__(self, turn: Callable[[], AbstractContextManager[object]] = nullcontext) -> None:
-        self._interruption: BaseException | None = None
+        self._handler: Callable[[], object] | None = None
         self._woken: asyncio.Event | None = None
         self._turn = turn
         self._in_turn = ExitStack()
@@ -86,30 +86,34 @@ class Turns:
         self._in_turn.enter_context(self._turn())
         return outcome.result()
 
-    def interrupt(self, interruption: BaseException) -> None:
-        """Have this raised in the thread, once: in its `doze`, or in place of its next wait."""
-        self._interruption = interruption
+    def interrupt(self, handler: Callable[[], object]) -> None:
+        """Have the thread call this, as for a signal: in its `doze`, or before its next wait."""
+        self._handler = handler
         if self._woken is not None:
             self._woken.set()
 
     def doze(self, seconds: float) -> None:
         """See the function `doze`."""
 
-        async def until_woken() -> None:
-            self._woken = asyncio.Event()
-            timer = asyncio.get_running_loop().call_later(seconds, self._woken.set)
+        async def until_woken(seconds: float) -> float:
+            loop, self._woken = asyncio.get_running_loop(), asyncio.Event()
+            timer = loop.call_later(seconds, self._woken.set)
             try:
                 await self._woken.wait()
             finally:
                 timer.cancel()
+            return timer.when() - loop.time()
 
-        self.wait(until_woken)
-        self._check_interruption()
+        while True:
+            seconds = self.wait(partial(until_woken, seconds))
+            self._check_interruption()
+            if seconds <= 0:
+                return
 
     def _check_interruption(self) -> None:
-        interruption, self._interruption = self._interruption, None
-        if interruption is not None:
-            raise interruption
+        handler, self._handler = self._handler, None
+        if handler is not None:
+            handler()
 
     def _next_request(self, thread: threading.Thread) -> Callable[[], Awaitable[Any]] | None:
         try:
@@ -158,7 +162,7 @@ def sleep(seconds: float) -> None:
 
 
 def doze(seconds: float) -> None:
-    """As `sleep`, but an interruption ends it at once, as a signal ends `time.sleep`."""
+    """As `sleep`, but an interruption is handled at once, as a signal is in `time.sleep`."""
     _own_turns().doze(seconds)
 
 

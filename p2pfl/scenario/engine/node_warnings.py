@@ -53,11 +53,11 @@ class NodeWarnings:
             if (node := speaker(record)) is None:
                 return
             text = record.getMessage()
-            is_new = record.levelno >= logging.WARNING and self.add(node, text)
-            if is_new or is_verbose or record.levelno < logging.WARNING:
+            is_warning = record.levelno >= logging.WARNING
+            if not is_warning or self.add(node, text) or is_verbose:
                 record = copy(record)
                 record.msg, record.args = f"{node}: {text}" if node else text, None
-                for handler in handlers:
+                for handler in handlers if is_warning else root.handlers:
                     if propagates and record.levelno >= handler.level:
                         handler.handle(record)
 

@@ -166,6 +166,9 @@ class HostStage(Stage):
         for host in self._world.hosts:
             self._keep_node(host)
 
+    def on_resume(self) -> None:
+        """Note that a halted simulation goes on, after other code has run."""
+
     def finish_work(self) -> None:
         """Wait for what other threads compute, before the process gets its BLAS threads back."""
 

@@ -86,6 +86,7 @@ class Ongoing:
         """
         began = time.monotonic()
         self._reached = self._world.loop.create_future()
+        self._simulation.stage.on_resume()
         self._requests.put_nowait((scenario, actions))
         try:
             with self._playing():

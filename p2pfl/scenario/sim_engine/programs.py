@@ -34,11 +34,14 @@ from p2pfl.scenario.engine.program import Call, Reports, Stopped, figures_of
 from p2pfl.scenario.engine.stage import Undo
 from p2pfl.scenario.load import node_settings
 from p2pfl.scenario.sim_engine.hosts import HostStage
+from p2pfl.scenario.sim_engine.shared import SharedFiles, SharedVariables, own_copy, users_modules
+from p2pfl.scenario.sim_engine.stand_ins import StandIns, aliases_in
 from p2pfl.scenario.sim_engine.surroundings import Surroundings
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.spec.scenario import SWARM
 from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.sim.host import Host, Presence
+from p2pfl.sim.isolation import outside
 from p2pfl.sim.threads import Turns
 from p2pfl.sim.world import World
 
@@ -53,6 +56,7 @@ class _Running:
 
     call: Call
     turns: Turns
+    stand_ins: StandIns
     task: asyncio.Task[None] = field(init=False)
     pauses: int = 0
     is_stopping: bool = False
@@ -93,6 +97,12 @@ class ProgramStage(HostStage):
         self._logs: dict[str, TextIO] = {}
         self._results: dict[int, Any] = {}
         self._budgets: dict[int, BudgetFile] = {}
+        self._shared_files = SharedFiles()
+        self._shared = SharedVariables(scenario.program, scenario.nodes)
+        namespaces = {
+            id(one): one for one in [*map(vars, users_modules()), *self._shared.namespaces]
+        }
+        self._aliases = aliases_in(namespaces.values())
         self._caller = copy_context()  # knows how to give torch its threads back
 
     # --- nodes ------------------------------------------------------------------------------------
@@ -113,7 +123,7 @@ class ProgramStage(HostStage):
         if wiped:
             self.wipe(index)
         call = Call(
-            scenario.program,
+            outside()(own_copy)(scenario.program),
             index,
             scenario.nodes,
             deepcopy(dict(scenario.arguments)),
@@ -121,15 +131,17 @@ class ProgramStage(HostStage):
             str(self._scratch / f"{host.name}.privacy"),
             partial(self._on_join, index),
         )
+        on_file = partial(self._shared_files.on_file, host.name)
+        stand_ins = StandIns(self._world.clock(host), on_file, self._aliases)
         surroundings = Surroundings(
             call.generators(scenario.seed, self._starts[index]),
-            self._world.clock(host),
+            stand_ins,
             scenario.program_file or sys.argv[0],
             self._log(host.name),
         )
         self._starts[index] += 1
         self.reports.on_start(index)
-        running = self._running[index] = _Running(call, Turns(surroundings.turn))
+        running = self._running[index] = _Running(call, Turns(surroundings.turn), stand_ins)
         running.task = self.stops.create_task(
             self._run(host, running),
             name=f"program of {host.name}",
@@ -150,7 +162,7 @@ class ProgramStage(HostStage):
         """Interrupt a program, even a frozen one."""
         host, running = self._world.hosts[index], self._running[index]
         running.is_stopping = True
-        running.turns.interrupt(Stopped())
+        running.turns.interrupt(running.stand_ins.terminate)
         while host.presence is Presence.PAUSED:
             self._world.resume(host)
         self._world.loop.resume(host.context)
@@ -174,6 +186,10 @@ class ProgramStage(HostStage):
         """Kill the programs that are left."""
         for index in list(self._running):
             self.kill(index)
+
+    def on_resume(self) -> None:
+        """See `HostStage`; what a test has changed meanwhile is not the programs' doing."""
+        self._shared.remember()
 
     def _presence(self, host: Host) -> Presence:
         if host.place in self._running:
@@ -217,7 +233,7 @@ class ProgramStage(HostStage):
             return runner
 
         try:
-            with ExitStack() as exits:
+            with running.stand_ins.at_exit, ExitStack() as exits:
                 runtime = runtime_of(self._world, host, exits, kill)
                 RUNTIME.set(
                     replace(
@@ -272,6 +288,7 @@ class ProgramStage(HostStage):
 
     def facts(self) -> dict[str, Any]:
         """See `HostStage`."""
+        self._shared.check()
         names = self._scenario.names
         notes = self.reports.notes() + partial_seals(self._final, names)
         if self._budgets:

@@ -1,87 +1,230 @@
 """What a process has of its own, for simulated programs that share one.
 
-Only one of them runs at a time. During its turn, the global generators, `sys.argv` and the output
-are its own, and the module `time` gives its code virtual time. Installed packages keep the real
-clock, because they wait for real things, such as a loader's workers.
+Only one of them runs at a time. For its turn, its values of all `_SETTINGS`, its own modules, its
+generators and the functions of `stand_ins.py` are put in place; then the process gets its own back.
+What cannot be swapped is watched by `shared.py`.
+
+A process for each program would cost an import of torch at every start, and its node would have to
+move along, since a loop and its node share their memory.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
-import threading
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any, TextIO
+from contextlib import contextmanager, suppress
+from functools import lru_cache
+from types import ModuleType
+from typing import Any, NamedTuple, TextIO
 
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task.modules import is_installed
-from p2pfl.sim import threads
-from p2pfl.sim.loop import NS
-from p2pfl.sim.world import EPOCH_S
-
-_here = threading.local()
-"""Holds the `clock` and the `pid` of a program's thread; a forked worker inherits both."""
-
-
-def _in_programs(name: str, virtual: Callable[..., Any]) -> Callable[..., Any]:
-    """Stand in for a function of `time`; a module that imports it by name may keep it for good."""
-    real = getattr(time, name)
-
-    def function(*args: Any) -> Any:
-        is_program = getattr(_here, "pid", None) == os.getpid()
-        if is_program and not is_installed(sys._getframe(1).f_code.co_filename):
-            return virtual(*args)
-        return real(*args)
-
-    return function
-
-
-_VIRTUAL: dict[str, Callable[..., Any]] = {
-    "sleep": threads.doze,
-    "time": lambda: EPOCH_S + _here.clock(),
-    "time_ns": lambda: round((EPOCH_S + _here.clock()) * NS),
-    **dict.fromkeys(("monotonic", "perf_counter"), lambda: _here.clock()),
-    **dict.fromkeys(("monotonic_ns", "perf_counter_ns"), lambda: round(_here.clock() * NS)),
-}
-_OF_TIME = {name: _in_programs(name, virtual) for name, virtual in _VIRTUAL.items()}
+from p2pfl.scenario.sim_engine.shared import file_of
+from p2pfl.scenario.sim_engine.stand_ins import StandIns
 
 
 class Surroundings:
-    """Those of one program.
+    """Those of one start of a program; they begin as the process has them now.
 
     Args:
-        clock: that of its host.
         script: its `sys.argv[0]`.
-        output: takes what it prints; None leaves that to the process.
+        output: takes what it prints and logs; None leaves that to the process.
     """
 
     def __init__(
-        self, generators: Generators, clock: Callable[[], float], script: str, output: TextIO | None
+        self, generators: Generators, stand_ins: StandIns, script: str, output: TextIO | None
     ) -> None:
         self._generators = generators
-        self._clock = clock
-        self._of_sys: dict[str, Any] = {
-            "argv": [script],
-            "stdout": output or sys.stdout,
-            "stderr": output or sys.stderr,
-        }
+        self._stand_ins = stand_ins
+        self._modules = _OwnModules()
+        self._values = _read() | {"argv": [script]}
+        if output is not None:
+            root = _Logger((), logging.getLogger().level, True)
+            self._values |= {"stdout": output, "stderr": output, "loggers": {"root": root}}
 
     @contextmanager
     def turn(self) -> Iterator[None]:
         """Put them in place for a block of the program's thread."""
-        _here.clock, _here.pid = self._clock, os.getpid()
-        of_time, of_sys = _swap(time, _OF_TIME), _swap(sys, self._of_sys)
+        outer = _read()
+        _write(self._values, outer)
         try:
-            with self._generators.loading():
+            with self._modules.in_use(), self._stand_ins.in_use(), self._generators.loading():
                 yield
         finally:
-            _swap(time, of_time)
-            self._of_sys = _swap(sys, of_sys)
+            self._values = _read()
+            _write(outer, self._values)
 
 
-def _swap(module: object, values: dict[str, Any]) -> dict[str, Any]:
-    before = {name: getattr(module, name) for name in values}
-    vars(module).update(values)
-    return before
+def _read() -> dict[str, Any]:
+    return {name: read() for name, (read, _) in _SETTINGS.items()}
+
+
+def _write(wanted: dict[str, Any], present: dict[str, Any]) -> None:
+    for name, (_, write) in _SETTINGS.items():
+        if wanted[name] != present[name] or name == "argv":  # equal lists are not one list
+            write(wanted[name])
+
+
+# --- settings -------------------------------------------------------------------------------------
+
+
+def _of_sys(name: str) -> tuple[Callable[[], Any], Callable[[Any], None]]:
+    return lambda: getattr(sys, name), lambda value: setattr(sys, name, value)
+
+
+def _directory() -> str | None:
+    with suppress(OSError):  # it was deleted
+        return os.getcwd()  # noqa: PTH109 (a Path is too slow for every turn)
+    return None
+
+
+def _change_directory(path: str | None) -> None:
+    with suppress(OSError):
+        os.chdir(path or "")
+
+
+def _environment() -> dict[Any, Any]:
+    return dict(os.environ._data)  # type: ignore[attr-defined] # decoding it would take longer
+
+
+def _set_environment(encoded: dict[Any, Any]) -> None:
+    wanted = {os.fsdecode(name): os.fsdecode(value) for name, value in encoded.items()}
+    for name in os.environ.keys() - wanted.keys():
+        del os.environ[name]
+    os.environ.update(wanted.items() - os.environ.items())
+
+
+def _set_search_path(entries: list[str]) -> None:
+    """Keep what an installed package has added on its import, since that happens only once."""
+    sys.path[:] = entries + [
+        one for one in sys.path if one not in entries and is_installed(str(one))
+    ]
+
+
+class _Logger(NamedTuple):
+    handlers: tuple[logging.Handler, ...]
+    level: int
+    propagate: bool
+
+
+_UNSET = _Logger((), logging.NOTSET, True)
+
+
+def _all_loggers() -> list[logging.Logger]:
+    known = list(logging.root.manager.loggerDict.values())
+    return [one for one in known if isinstance(one, logging.Logger)]
+
+
+@lru_cache(maxsize=1)
+def _users_loggers(count: int) -> list[logging.Logger]:
+    """The root, and all but those of installed packages; they are sought when `count` changes."""
+    files = {one: file_of(sys.modules.get(one.name.partition(".")[0])) for one in _all_loggers()}
+    return [logging.root, *(one for one, file in files.items() if not is_installed(file))]
+
+
+def _loggers() -> dict[str, _Logger]:
+    return {
+        one.name: _Logger(tuple(one.handlers), one.level, one.propagate)
+        for one in _users_loggers(len(logging.root.manager.loggerDict))
+        if one.handlers or one.level or not one.propagate
+    }
+
+
+def _set_loggers(wanted: dict[str, _Logger]) -> None:
+    for logger in _users_loggers(len(logging.root.manager.loggerDict)):
+        handlers, level, logger.propagate = wanted.get(logger.name, _UNSET)
+        logger.handlers = list(handlers)
+        if logger.level != level:
+            logger.setLevel(level)
+
+
+def _disabled_loggers() -> set[str]:
+    """`logging.config` disables all that exist, and so ours."""
+    if not logging.getLogger("p2pfl").disabled:
+        return set()
+    return {one.name for one in _all_loggers() if one.disabled}
+
+
+def _disable_loggers(names: set[str]) -> None:
+    for logger in _all_loggers():
+        logger.disabled = logger.name in names
+
+
+def _default_dtype() -> Any:
+    """None stands for torch's own, also before torch is imported."""
+    torch: Any = sys.modules.get("torch")
+    dtype = torch.get_default_dtype() if hasattr(torch, "set_default_dtype") else None
+    return None if dtype is None or dtype is torch.float32 else dtype
+
+
+def _set_default_dtype(dtype: Any) -> None:
+    sys.modules["torch"].set_default_dtype(dtype or sys.modules["torch"].float32)
+
+
+_SETTINGS: dict[str, tuple[Callable[[], Any], Callable[[Any], None]]] = {
+    **{name: _of_sys(name) for name in ("argv", "stdout", "stderr")},
+    "directory": (_directory, _change_directory),
+    "environment": (_environment, _set_environment),
+    "search path": (lambda: list(sys.path), _set_search_path),
+    "loggers": (_loggers, _set_loggers),
+    "disabled loggers": (_disabled_loggers, _disable_loggers),
+    "disabled level": (lambda: logging.root.manager.disable, logging.disable),
+    "default dtype": (_default_dtype, _set_default_dtype),
+}
+"""How to read and to write each. All are read four times a step, so that must take microseconds."""
+
+
+# --- modules --------------------------------------------------------------------------------------
+
+
+class _OwnModules:
+    """The user's modules that one program has imported; only its turns have them in `sys.modules`.
+
+    Compiled packages cannot be imported twice, and stay shared like installed ones.
+    """
+
+    def __init__(self) -> None:
+        self._own: dict[str, ModuleType] = {}
+        self._outer: dict[str, ModuleType] = {}
+        self._outer_mark: object = None
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        if _modules_mark() != self._outer_mark:
+            self._outer = dict(sys.modules)
+        sys.modules.update(self._own)
+        before = _modules_mark()
+        try:
+            yield
+        finally:
+            has_imported = _modules_mark() != before
+            if has_imported:
+                self._own |= self._imported()
+            for name in self._own:
+                if name in self._outer:
+                    sys.modules[name] = self._outer[name]
+                else:
+                    sys.modules.pop(name, None)
+            self._outer_mark = None if has_imported else _modules_mark()
+
+    def _imported(self) -> dict[str, ModuleType]:
+        new = {k: v for k, v in sys.modules.copy().items() if self._outer.get(k) is not v}
+        files = {name: file for name, module in new.items() if (file := file_of(module))}
+        users = {name for name, file in files.items() if not is_installed(file)}
+        compiled = {_package(name) for name in users if not files[name].endswith(".py")}
+        packages = ({*map(_package, users)} - compiled) & new.keys()
+        # a script whose name is taken is a module below p2pfl
+        scripts = {name for name in users if _package(name) == "p2pfl"}
+        return {k: module for k, module in new.items() if _package(k) in packages or k in scripts}
+
+
+def _modules_mark() -> object:
+    """Changes with every import, which adds its module at the end."""
+    last = next(reversed(sys.modules))
+    return len(sys.modules), last, sys.modules[last]
+
+
+def _package(module: str) -> str:
+    return module.partition(".")[0]
