@@ -1,6 +1,6 @@
-"""Does the simulator give what real processes give? Three scenarios on both engines.
+"""Does the simulator give what real processes give? Four scenarios on both engines.
 
-    python benchmarks/engines.py [pair] [speeds] [thin]
+    python benchmarks/engines.py [pair] [speeds] [thin] [shared]
 
 The torch task `digits` runs for some epochs, so that all runs do the same work. Steps and cycles
 are slow, so that the machine's own speed hardly matters. "At once" is the simulator as it runs
@@ -9,6 +9,7 @@ large swarms, without cues. A cell has the mean of the seeds, with the lowest an
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -31,6 +32,19 @@ from p2pfl.learning.task import find_task
 digits = find_task("digits")
 model, train_data, test_data = digits.model, digits.train_data, digits.test_data
 learning_rate, batch_size, epochs = digits.rate, 16, 8
+"""
+LOCKSTEP = """
+import torch, p2pfl
+
+def train(rank, world_size):
+    model = torch.nn.Linear(500, 100)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    with p2pfl.join("engines", model, optimizer, members=world_size, steps=40) as swarm:
+        for _ in range(40):
+            optimizer.zero_grad()
+            model(torch.randn(8, 500)).square().mean().backward()
+            optimizer.step()
+            swarm.step()
 """
 RUNNERS = {
     "processes": ("processes", 0),
@@ -82,5 +96,21 @@ def thin() -> list[dict[str, str]]:
     return compare(nodes=3, compute={"step_s": STEP_S}, network=network)
 
 
+def shared() -> list[dict[str, str]]:
+    """Three nodes in lockstep, whose rounds wait for the line that they share."""
+    rows = []
+    for rate, engine in product((50_000, 200_000), ("processes", "virtual")):
+        progress(f"{engine} at {rate} bytes/s")
+        with TemporaryDirectory() as folder:
+            Path(folder, "rounds.py").write_text(LOCKSTEP)
+            tables = {"compute": {"step_s": STEP_S}, "network": {"shared_bytes_per_s": rate}}
+            scenario = Scenario(nodes=3, program=f"{folder}/rounds.py:train", **tables)
+            trace = play(scenario, engine=engine, folder=Path(folder, "run"))
+        cells = {"seconds": figures(trace)["end_s"], "MB sent": trace.shared_bytes / 1e6}
+        cells["line in use"] = figures(trace)["line_busy"]
+        rows.append({"": f"{engine}, {rate:,} B/s"} | {k: f"{v:.3g}" for k, v in cells.items()})
+    return rows
+
+
 if __name__ == "__main__":
-    run_parts(__doc__, [pair, speeds, thin], ("numpy", "torch"))
+    run_parts(__doc__, [pair, speeds, thin, shared], ("numpy", "torch"))

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.scenario.bottleneck import line_busy
 from p2pfl.scenario.evidence import failures
 from p2pfl.scenario.spec import Bound
 from p2pfl.scenario.spec.measures import BASELINES, METRIC
@@ -74,6 +75,8 @@ def figures(trace: Trace) -> dict[str, float | None]:
         "consensus_distance": known_mean(trace.distance[last]),
         "optimum_distance": known_mean(trace.optimum[last]),
         "stall_s": _max(trace.stalls),
+        "end_s": max(trace.ended_s.values()) if trace.has_ended else None,
+        "line_busy": line_busy(trace),
         "bytes_per_node_per_s": known_mean(trace.sent[-1:] / seconds),
         "messages_per_cycle": known_mean(messages / cycles) if cycles else None,
         "pending": known_mean(trace.pending[-1:]),

@@ -64,7 +64,8 @@ class Member:
 
     Attributes:
         layout, parameters: the digest of its model's names and shapes, and its number of values.
-        steps: over all its starts.
+        steps, stepping_s: over all its starts, and the seconds that the scenario gives them.
+        is_limited_by_line: it says that its updates were cut to fit the line.
         partners: the names of those that it has mixed with, or has sealed a model with.
         reported: by figure, as in `Scores`; since its last start.
     """
@@ -73,7 +74,9 @@ class Member:
     parameters: int
     steps: int
     partners: frozenset[str]
+    stepping_s: float = 0.0
     is_private: bool = False
+    is_limited_by_line: bool = False
     reported: Mapping[str, Reported] = field(default_factory=dict)
 
 
@@ -126,6 +129,7 @@ class Trace:
             is down, and keeps its last score.
         results: what those programs returned; in the simulator only.
         members: by name, the nodes that have run, if `may_end`.
+        shared_bytes: all that was sent over `network.shared_bytes_per_s`.
         warnings: those of the nodes, each once.
         wall_s: real seconds that the run took.
         notes: deviations from the scenario.
@@ -178,6 +182,7 @@ class Trace:
     ended_s: Mapping[str, float] = field(default_factory=dict)
     results: Mapping[str, Any] = field(default_factory=dict)
     members: Mapping[str, Member] = field(default_factory=dict)
+    shared_bytes: float = 0.0
     warnings: tuple[str, ...] = ()
 
     @property

@@ -19,6 +19,7 @@ class Conditions:
         latency_sigma: of its lognormal spread from message to message.
         loss_probability, duplicate_probability, reorder_probability, corrupt_probability: of each
             message; only requests are duplicated.
+        shared_bytes_per_s: the rate of a medium that all messages share; None is no limit.
         fifo: messages of one host to another do not overtake each other.
         sees: maximum number of hosts that discovery reports to a joining node; None for all.
     """
@@ -29,6 +30,7 @@ class Conditions:
     duplicate_probability: float = 0.0
     reorder_probability: float = 0.0
     corrupt_probability: float = 0.0
+    shared_bytes_per_s: float | None = None
     fifo: bool = True
     sees: int | None = None
 

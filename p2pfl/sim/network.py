@@ -166,6 +166,7 @@ class Network:
         hosts: the latest transport at each address.
         links: overrides of `conditions`.
         messages: sent so far.
+        shared_bytes: those that were put on the shared medium.
         is_keyed: senders are authenticated, as with mutual TLS.
     """
 
@@ -174,7 +175,7 @@ class Network:
         self.conditions = conditions or Conditions()
         self.links = Links()
         self._bandwidth = Bandwidth()
-        self.messages = 0
+        self.messages = self.shared_bytes = 0
         self.is_keyed = True
         self.hosts: dict[str, MemoryTransport] = {}
         self._listening: dict[str, asyncio.Queue[PeerAnnouncement]] = {}
@@ -392,10 +393,13 @@ class Network:
         keeps_order = conditions.fifo and not is_late and bool(conditions.latency_sigma or late)
         pair = (source.address, target.address) if keeps_order else None
         call = (source if nbytes else None, pair, int(latency_s * NS), target, deliver, args)
-        if nbytes and (source.up_bytes_per_s or target.down_bytes_per_s):
+        shared = conditions.shared_bytes_per_s
+        if nbytes and (source.up_bytes_per_s or target.down_bytes_per_s or shared):
+            self.shared_bytes += nbytes if shared else 0
             lines = (
                 (f"up {source.address}", source.up_bytes_per_s),
                 (f"down {target.address}", target.down_bytes_per_s),
+                ("shared", shared),
             )
             self._bandwidth.begin(nbytes, lines, partial(self._propagate, *call))
         else:

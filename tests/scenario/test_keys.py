@@ -28,6 +28,7 @@ CHANGES = {
         compute.step_s=0.01 compute.distribution=lognormal compute.jitter=0.5
         network.latency_s=0.01 network.latency_sigma=1 network.loss_probability=0.3
         network.up_bytes_per_s=1e4 network.down_bytes_per_s=1e4 network.sees=1
+        network.shared_bytes_per_s=1e4
         network.outbound_only=n1 network.sites=[['n1','n2']] network.nodes=[{who=1,latency_s=0.1}]
         network.links=[{from='n1',to='all',blocked=true}] churn.absent=1
         churn.events=[{at=0.2,kill=1}] faults.events=[{at=0.1,partition=0.5}]

@@ -78,7 +78,8 @@ def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
         yield "churn", "amnesia", 'with churn.state = "lost"'
     if not (network.latency_s or network.nodes or network.links):
         yield "network", "latency_sigma", "without latency"
-    has_lines = network.up_bytes_per_s or network.down_bytes_per_s or network.nodes
+    rates = network.up_bytes_per_s, network.down_bytes_per_s, network.shared_bytes_per_s
+    has_lines = any(rates) or network.nodes
     if not (network.latency_sigma or has_lines or scenario.faults != Faults()):
         yield "network", "fifo", "while all messages take equally long"
     if not scenario.byzantine:

@@ -9,8 +9,9 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from p2pfl.scenario.engine.observe import Recorder
+from p2pfl.scenario.engine.program import Reports
 from p2pfl.scenario.spec.selectors import ByName
-from p2pfl.scenario.trace import Member
+from p2pfl.scenario.trace import Floats, Member
 
 Status: TypeAlias = Mapping[str, Any]
 
@@ -19,18 +20,28 @@ _STUCK_S = 10.0
 
 
 def members(
-    statuses: Mapping[int, Status], recorder: Recorder, names: Sequence[str]
+    statuses: Mapping[int, Status],
+    recorder: Recorder,
+    reports: Reports | None,
+    names: Sequence[str],
+    step_s: Floats,
 ) -> Mapping[str, Member]:
     """Describe the nodes that have a status, which is given by their index."""
     found = {}
     for index, status in sorted(statuses.items()):
         mixed_with = {names[other] for other in recorder.partners(index)}
+        steps = max(int(recorder.steps[index]), status["own_steps"])
+        steps = reports.steps[index] if reports else steps
+        progress = status.get("progress") or {}
         found[names[index]] = Member(
             layout=status["layout"],
             parameters=status["parameters"],
-            steps=max(int(recorder.steps[index]), status["own_steps"]),
+            steps=steps,
+            stepping_s=steps * float(step_s[index]),
             partners=frozenset(_partners(status, mixed_with) & {*names} - {names[index]}),
             is_private=status.get("privacy") is not None,
+            is_limited_by_line=progress.get("limited_by") == "line",
+            reported=reports.reported(index) if reports else {},
         )
     return ByName(found)
 

@@ -11,7 +11,7 @@ import math
 import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +22,7 @@ from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task.modules import run_file
 from p2pfl.ports import Evaluation
 from p2pfl.scenario.spec.measures import METRIC
-from p2pfl.scenario.spec.selectors import ByName
-from p2pfl.scenario.trace import Member, Reported
+from p2pfl.scenario.trace import Reported
 from p2pfl.sim.world import rng_for
 
 NO_REPORT = "the program has not called swarm.report(accuracy=..., loss=...), so it has no scores"
@@ -162,14 +161,9 @@ class Reports:
         loss, accuracy = last.pop("loss", math.nan), last.pop("accuracy", None)
         return Evaluation(loss, accuracy, 0, {k.removeprefix(METRIC): v for k, v in last.items()})
 
-    def completed(self, members: Mapping[str, Member]) -> Mapping[str, Member]:
-        """Add what the nodes of these programs do not know."""
-        found = dict(members)
-        for index, name in enumerate(self._names):
-            if name in found:
-                reported = {key: when for key, (_, when) in self._figures.get(index, {}).items()}
-                found[name] = replace(found[name], steps=self.steps[index], reported=reported)
-        return ByName(found)
+    def reported(self, index: int) -> dict[str, Reported]:
+        """When a program reported each of those figures."""
+        return {name: when for name, (_, when) in self._figures.get(index, {}).items()}
 
     def on_join(self, index: int, swarm: str, aside: Sequence[str]) -> None:
         """Note a call of `join`; see `Call`.

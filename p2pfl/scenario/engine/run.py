@@ -66,6 +66,7 @@ class Run:
         self.director = Director(scenario, stage, self.announce)
         self.scenario = scenario
         self._stage = stage
+        self._step_s = step_s
         self._show = show
         duration = scenario.duration
         self._seconds = duration.seconds or expected_s(duration.cycles or 1, scenario.node, step_s)
@@ -202,9 +203,9 @@ class Run:
         rng = rng_for(scenario.seed, "links")
         stage = self._stage
         if stage.may_end:
-            facts["members"] = members(stage.statuses(), recorder, scenario.names)
-        if stage.reports is not None:
-            facts["members"] = stage.reports.completed(facts["members"])
+            facts["members"] = members(
+                stage.statuses(), recorder, stage.reports, scenario.names, self._step_s
+            )
         trace = Trace(
             final_accuracy=known_mean(facts["accuracy"][-1:]),
             scenario=scenario,

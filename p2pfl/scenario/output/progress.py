@@ -21,6 +21,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
 
+from p2pfl.scenario.bottleneck import bottleneck
 from p2pfl.scenario.checks import check_expectations, passed
 from p2pfl.scenario.evidence import doubts, failures
 from p2pfl.scenario.output.gains import gains
@@ -308,6 +309,8 @@ def print_result(trace: Trace, console: Console, files: list[Path], again: str) 
         grid.add_row(Text(name), Text(text))
     console.print(grid)
     console.print()
+    if limit := bottleneck(trace):
+        console.print(Text(f"{limit.text[0].upper()}{limit.text[1:]}."), soft_wrap=True)
     for text in doubts(trace)[:_DOUBTS]:
         console.print(Text(f"warning: {text}", "yellow"), soft_wrap=True)
     ok, held = passed(trace), sum(one.held for one in verdicts)

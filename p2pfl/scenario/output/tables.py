@@ -23,6 +23,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.scenario.bottleneck import bottleneck
 from p2pfl.scenario.checks import (
     baseline_series,
     check_expectations,
@@ -167,6 +168,7 @@ def _by_node(trace: Trace) -> dict[str, Any]:
     found = {
         "ended_s": dict(trace.ended_s),
         "scores": scores,
+        "limited_by": (limit := bottleneck(trace)) and limit.name,
         "failures": failures(trace),
         "warnings": list(trace.warnings),
     }

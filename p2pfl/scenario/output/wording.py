@@ -28,6 +28,8 @@ _TITLES = {
     "consensus_distance": "mean consensus distance",
     "optimum_distance": "distance from the optimum",
     "stall_s": "longest stall",
+    "end_s": "time to the end",
+    "line_busy": "share of the line in use",
     "bytes_per_node_per_s": "sent per node",
     "pending": "unresolved exchanges",
     "recovery_s": "accuracy back after a fault",

@@ -110,6 +110,7 @@ def needs_network(scenario: Scenario) -> bool:
         or network.loss_probability
         or network.up_bytes_per_s
         or network.down_bytes_per_s
+        or network.shared_bytes_per_s
         or network.nodes
         or network.links
         or faults.duplicate_probability

@@ -37,7 +37,7 @@ DELIVERY_TIMEOUT_S = 30.0
 
 HOST = "127.0.0.1"
 PIECE_BYTES_MIN = 512
-_PIECE_S, _POLL_S = 0.05, 0.02
+_PIECE_S, _POLL_S = 0.02, 0.02
 _PORTS = range(20_000, 32_000)
 """Below the ephemeral range, so that no outgoing connection takes a port before its node does."""
 
@@ -50,9 +50,9 @@ def _layout(nodes: int) -> np.dtype[Any]:
     link = np.dtype([("latency_s", "f8"), ("loss_probability", "f8"), ("is_held", "?")])
     line = np.dtype([("port", "i4"), ("bytes_per_s", "f8", (2,)), ("busy_until", "f8", (2,))])
     defaults = [(key, "f8") for key in _GLOBAL]
-    return np.dtype(
-        [*defaults, ("fifo", "?"), ("lines", line, (nodes,)), ("links", link, (nodes, nodes))]
-    )
+    medium = [("medium", line), ("medium_bytes", "f8", (nodes,))]  # each counts in its own place
+    tables = [("lines", line, (nodes,)), ("links", link, (nodes, nodes))]
+    return np.dtype([*defaults, ("fifo", "?"), *medium, *tables])
 
 
 class FaultyNetwork:
@@ -82,15 +82,24 @@ class FaultyNetwork:
 
     def publish_speeds(self, conditions: Conditions) -> None:
         """Publish the latencies and rates, but no loss or cut, so that all nodes can meet."""
-        self.conditions = Conditions(latency_s=conditions.latency_s)
+        self.conditions = Conditions(
+            latency_s=conditions.latency_s, shared_bytes_per_s=conditions.shared_bytes_per_s
+        )
         self.publish()
         self._shared["links"]["loss_probability"] = 0.0
+
+    def take_shared_bytes(self) -> float:
+        """Return the bytes that the shared medium has carried since the last call."""
+        total = float(self._shared["medium_bytes"].sum())
+        self._shared["medium_bytes"] = 0.0
+        return total
 
     def publish(self) -> None:
         """Write the current conditions to the shared memory."""
         shared, defaults, lines = self._shared, self.conditions, self.lines
         for key in (*_GLOBAL, "fifo"):
             shared[key] = getattr(defaults, key)
+        shared["medium"]["bytes_per_s"] = defaults.shared_bytes_per_s or np.nan
         shared["lines"]["bytes_per_s"][:, 0] = lines["up_bytes_per_s"]
         shared["lines"]["bytes_per_s"][:, 1] = lines["down_bytes_per_s"]
         for a, source in enumerate(self._addresses):
@@ -218,20 +227,23 @@ class FaultyTransport:
             raise PeerTimeout(f"the connection broke off: {error}") from None
 
     async def _wait_for_bandwidth(self, nbytes: int, source: int, target: int) -> None:
-        """Wait for `nbytes` to pass both ends' bandwidth limits, shared with other messages."""
-        lines = self._shared["lines"]
-        ends = [(lines[source], 0), (lines[target], 1)]  # up, down
+        """Wait for `nbytes` to pass both ends' lines and the medium, beside other messages."""
+        lines, medium = self._shared["lines"], self._shared["medium"]
+        if not np.isnan(medium["bytes_per_s"][0]):
+            self._shared["medium_bytes"][self._indices[self.address]] += nbytes
+        ends = [(lines[source], 0), (lines[target], 1), (medium, 0)]  # up, down, either way
         ends = [(line, side) for line, side in ends if not np.isnan(line["bytes_per_s"][side])]
         if not ends:
             return
         slowest = min(line["bytes_per_s"][side] for line, side in ends)
         piece = max(PIECE_BYTES_MIN, int(_PIECE_S * slowest))
+        due = time.monotonic()  # a piece follows the last one, however late this process wakes
         for begin in range(0, nbytes, piece):
-            now = time.monotonic()
             for line, side in ends:
                 takes_s = min(piece, nbytes - begin) / line["bytes_per_s"][side]
-                line["busy_until"][side] = max(line["busy_until"][side], now) + takes_s
-            await asyncio.sleep(max(line["busy_until"][side] for line, side in ends) - now)
+                line["busy_until"][side] = max(line["busy_until"][side], due) + takes_s
+            due = max(line["busy_until"][side] for line, side in ends)
+            await asyncio.sleep(due - time.monotonic())
 
     def _happens(self, key: str) -> bool:
         return bool(self._rng.random() < self._shared[key])

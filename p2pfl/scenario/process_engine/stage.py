@@ -137,6 +137,7 @@ async def run_processes(
         wall_s=time.monotonic() - began,
         deaths=stage.deaths,
         unready=unready,
+        shared_bytes=stage.shared_bytes,
         models=final_models((node.state_dir for node in stage.nodes), sealed=stage.may_end),
         latest_accuracy=known_mean(np.array(own, np.float64)),
         epsilon=max(node.status.get("epsilon_spent") or 0 for node in stage.nodes) or None,
@@ -187,6 +188,7 @@ class ProcessStage(Stage):
         nodes: by index.
         deaths: exit reports of nodes that exited unexpectedly, by name.
         notes: deviations from the scenario.
+        shared_bytes: as in `Trace`, once it has ended.
     """
 
     refresh_s = SAMPLE_S
@@ -203,6 +205,7 @@ class ProcessStage(Stage):
     ) -> None:
         self.deaths: dict[str, str] = {}
         self.notes: list[str] = []
+        self.shared_bytes = 0.0
         self.ended = {}
         self.warnings = NodeWarnings()
         self._final: dict[int, Checkpoint] = {}  # the results of those that have ended
@@ -462,6 +465,7 @@ class ProcessStage(Stage):
         self._has_begun.set()
         if self._network is not None:
             self._network.conditions = self._conditions()
+            self._network.take_shared_bytes()
             self._publish()
         if not self._cannot_meet(nodes):
             announce(f"all {len(nodes)} nodes train and know each other")
@@ -514,6 +518,7 @@ class ProcessStage(Stage):
     async def end(self) -> None:
         """Stop polling and shut all nodes down."""
         self._end = self.now()
+        self.shared_bytes = self._network.take_shared_bytes() if self._network else 0.0
         for loop in self._loops:
             loop.cancel()
         for index, node in enumerate(self.nodes):
@@ -597,7 +602,7 @@ class ProcessStage(Stage):
                 self._announce(f"{node.name} exited unexpectedly")
             if status := fresh_status(node):
                 node.up_since = node.up_since or time.monotonic()
-                for text in status["warnings"] if self.reports is None else ():
+                for text in status.get("warnings", ()) if self.reports is None else ():
                     self._warn(index, text)  # a program tells its own
                 if index in self._recovering and status["state"] == "training":
                     self._announce_recovery(index, status)

@@ -196,6 +196,7 @@ class Simulation:
         """Keep for the trace what only the running nodes can tell."""
         self._at_end = self.stage.facts()
         self._at_end["notes"] = (*self.run.notes, *self._at_end["notes"])
+        self._at_end["shared_bytes"] = self.world.network.shared_bytes
         self.recorder.end()
 
     def trace(self, wall_s: float) -> Trace:
@@ -233,6 +234,7 @@ def conditions(scenario: Scenario) -> Conditions:
         duplicate_probability=faults.duplicate_probability,
         reorder_probability=faults.reorder_probability,
         corrupt_probability=faults.corrupt_probability,
+        shared_bytes_per_s=network.shared_bytes_per_s,
         fifo=network.fifo,
         sees=network.sees,
     )

@@ -117,6 +117,8 @@ class Expect(Table):
         "quadratic: distance of the mean model from the mean of the optima"
     )
     stall_s: Bound | None = _figure("longest pause between two cycles of a node that was up")
+    end_s: Bound | None = _figure("program, epochs: when the last node ended")
+    line_busy: Bound | None = _figure("network.shared_bytes_per_s: share of it that was used")
     bytes_per_node_per_s: Bound | None = _figure("sent, message bodies")
     messages_per_cycle: Bound | None = _figure("requests and replies sent")
     pending: Bound | None = _figure("most exchanges a node left unresolved at the end")

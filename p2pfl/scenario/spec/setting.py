@@ -215,6 +215,9 @@ class NetworkSpec(Table):
     down_bytes_per_s: Positive | None = Field(
         None, description="bandwidth for receiving; None: no limit"
     )
+    shared_bytes_per_s: Positive | None = Field(
+        None, description="bandwidth that all messages share, as on one Wi-Fi; None: no limit"
+    )
     fifo: bool = Field(True, description="messages between two nodes do not overtake each other")
     sees: Count | None = Field(
         None, description="maximum peers that a node finds by discovery; None: all"

@@ -205,6 +205,15 @@ async def test_a_nodes_bandwidth_is_shared_by_all_senders(world: World) -> None:
 
 
 @virtual
+async def test_all_directions_share_the_medium_as_in_the_simulator(world: World) -> None:
+    world.configure(shared_bytes_per_s=100_000.0)
+    sizes = {("n1", "n2"): 10_000, ("n2", "n1"): 20_000, ("n3", "n2"): 40_000}
+    took = await asyncio.gather(*(world.timed(*way, values) for way, values in sizes.items()))
+    assert took == pytest.approx([2.4, 4.0, 5.6], abs=0.06), "8 bytes a value, in equal shares"
+    assert world.network.take_shared_bytes() == pytest.approx(560_000, rel=0.01)
+
+
+@virtual
 async def test_a_short_message_overtakes_a_long_one(world: World) -> None:
     world.network.lines["down_bytes_per_s"][2] = 100_000.0
     world.network.publish()
