@@ -13,10 +13,10 @@ from p2pfl.support.units import list_text
 
 
 class Bottleneck(NamedTuple):
-    """What has set the time, and a sentence with the figures."""
+    """What has set the time, and the same in words, with the figures."""
 
     name: Literal["line", "processors", "neither"]
-    text: str
+    sentence: str
 
 
 def line_busy(trace: Trace) -> float | None:
@@ -34,7 +34,7 @@ def bottleneck(trace: Trace) -> Bottleneck | None:
     if cut := [name for name, one in trace.members.items() if one.is_limited_by_line]:
         shares += f"; it made {list_text(cut)} send smaller updates"
     if stepping >= 0.5:
-        return Bottleneck("processors", f"the processors set the time: {shares}")
+        return Bottleneck("processors", f"The processors set the time: {shares}.")
     if line >= max(stepping, (1 - stepping) / 2):
-        return Bottleneck("line", f"the line set the time: {shares}")
-    return Bottleneck("neither", f"pauses or latency set the time: {shares}")
+        return Bottleneck("line", f"The line set the time: {shares}.")
+    return Bottleneck("neither", f"Pauses or latency set the time: {shares}.")

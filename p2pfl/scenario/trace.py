@@ -67,6 +67,9 @@ class Member:
         steps, stepping_s: over all its starts, and the seconds that the scenario gives them.
         is_limited_by_line: it says that its updates were cut to fit the line.
         partners: the names of those that it has mixed with, or has sealed a model with.
+        epochs, progress: those that it has asked for, and the share of them that was done.
+        sealed, trainers, shortfall: the id of the model that has ended its run, who has trained
+            that, and why the end is partial; empty where there is none.
         reported: by figure, as in `Scores`; since its last start.
     """
 
@@ -77,6 +80,11 @@ class Member:
     stepping_s: float = 0.0
     is_private: bool = False
     is_limited_by_line: bool = False
+    epochs: int = 0
+    progress: float = 0.0
+    sealed: str = ""
+    trainers: frozenset[str] = frozenset()
+    shortfall: str = ""
     reported: Mapping[str, Reported] = field(default_factory=dict)
 
 
@@ -105,6 +113,7 @@ class Trace:
             class; empty where there is no trigger.
         suspended: (T,) mean share of the byzantine nodes that an honest node has suspended or
             banned; empty without byzantine nodes.
+        progress: (T,) how much of a run by epochs is done, from 0 to 1; empty unless `may_end`.
         staleness: (len(STALENESS_EDGES),) int64, answered exchanges by staleness.
         outcomes: initiated exchanges by outcome.
         stalls: (n,) longest pause between two cycles while up, in seconds.
@@ -165,6 +174,7 @@ class Trace:
     byzantine: tuple[int, ...] = ()
     backdoor: Floats = field(default_factory=lambda: np.zeros(0))
     suspended: Floats = field(default_factory=lambda: np.zeros(0))
+    progress: Floats = field(default_factory=lambda: np.zeros(0))
     alone: float = math.nan
     baselines: Mapping[str, Floats] = field(default_factory=dict)
     baseline_losses: Mapping[str, Floats] = field(default_factory=dict)

@@ -13,14 +13,17 @@ from typing import Any
 import numpy as np
 import pytest
 
+import p2pfl
 from p2pfl.config.configuring import from_mapping
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.output.report import recording, write_report
+from p2pfl.scenario.play import play
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Mark, Trace
 from tests.page.node import EVIL
 from tests.page.test_page import ASSETS, WRONG
 from tests.page.visit import CONTRASTS, visit
+from tests.scenario.test_programs import EXACT
 from tests.scenario.traces import empty, made, made_marks, made_scenario, without_accuracy
 
 COMMAND = "p2pfl run made-up --seed 0"
@@ -161,3 +164,32 @@ def test_each_nodes_score_alone_is_drawn_beside_that_in_the_swarm(browser, tmp_p
         assert "better in the swarm than alone for 5 of 5 nodes" in page.text_content("#gains")
         ring, dot = (page.locator("#gains circle").nth(at).bounding_box() for at in (0, 1))
         assert ring["x"] + 100 < dot["x"]
+
+
+def test_the_report_of_a_program_tells_its_end_members_faults_and_output(browser, tmp_path) -> None:
+    def train(rank, world_size):
+        print(f"10%\r\x1b[1m{EVIL} of rank {rank}")  # noqa: T201
+        with p2pfl.join("own", np.zeros(2), quiet=True) as swarm:
+            for epoch in swarm.epochs(4, range(10), wait_for=world_size):
+                for _ in epoch:
+                    swarm.mix(np.ones(2))
+                swarm.report(accuracy=0.5)
+
+    pause = {"events": [{"at": 1, "until": 1.2, "pause": "n2"}]}
+    scenario = Scenario(
+        nodes=2, program=train, compute=EXACT, faults=pause, measure={"alone": True}
+    )
+    trace = play(scenario, folder=tmp_path)
+    with opened(browser, trace, tmp_path, viewport={"width": 360, "height": 740}) as page:
+        outcome = page.inner_text("#outcome")
+        for part in ("Passed", "2 of 2 nodes ended", "epoch 4 of 4", "trained by n1, n2"):
+            assert part in outcome
+        assert "2of 2; 2 ended" in page.text_content("#glance")
+        assert f"{trace.members['n2'].steps}" in page.inner_text("#contributions tr >> nth=2")
+        assert re.search(r"1 to 1.2 s.*n2 frozen.*n2 went on", page.text_content("#faults"))
+        assert page.text_content("#outputs pre >> nth=1").startswith(f"{EVIL} of rank 1")
+        heads = page.locator("#gains th").all_text_contents()
+        assert len(heads) == len(set(heads))
+        assert page.locator("img").count() == 0
+        assert page.evaluate("document.documentElement.scrollWidth") <= 360
+        assert page.evaluate(CONTRASTS)[1] == []

@@ -40,7 +40,7 @@ def test_a_thin_line_sets_the_time_of_all_that_is_sent():
 def test_the_processors_set_the_time_of_steps_that_do_not_wait():
     trace = ended(partial(gossips, steps=20), network={"shared_bytes_per_s": 1e6}).trace
     assert figures(trace)["line_busy"] == pytest.approx(trace.sent[-1].sum() / 1e6 / trace.seconds)
-    assert bottleneck(trace).text.startswith("the processors set the time")
+    assert bottleneck(trace).sentence.startswith("The processors set the time")
 
 
 def test_a_pause_is_blamed_on_neither():

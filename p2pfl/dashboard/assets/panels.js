@@ -81,8 +81,11 @@ export class Panels {
     const { bytes_in_per_s: received = 0, bytes_out_per_s: sent, exchanges_per_s: often } = view.rates ?? {};
     // the mean of a run stands among its results; these are of one moment
     const when = run ? ` at ${this.swarm.clock(now)}` : "";
+    const ended = run ? [...nodes.values()].filter(({ state }) => state === "ended").length : 0;
+    const ofAll = run && `of ${write.count(run.nodes)}${ended ? `; ${write.count(ended)} ended` : ""}`;
     setFacts(byId("glance"), [
-      ["nodes", write.count(up), run ? `of ${write.count(run.nodes)}` : [...lonely, ...besides].join(", ")],
+      ["nodes", write.count(up + ended), run ? ofAll : [...lonely, ...besides].join(", ")],
+      ...(run?.epochs ? [[`epoch${when}`, view.epoch]] : []),
       [run ? `accuracy${when}` : "mean accuracy", write.ratio(mean)],
       ...(this.swarm.has_tenths ? [[`worst tenth${when}`, write.ratio(worst)]] : []),
       [`consensus distance${when}`, write.number(distance)],

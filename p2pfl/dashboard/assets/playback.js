@@ -11,6 +11,17 @@ const UP = "1";
 // nodes are sorted by their ids
 const idOf = (place) => String(place).padStart(6, "0");
 
+function showCard(id, title, ...parts) {
+  byId(id).append(el("h2", {}, title), ...parts);
+  byId(id).hidden = false;
+}
+
+function wideTable(label, head, rows) {
+  const line = (tag, cells) => el("tr", {}, ...cells.map((cell) => el(tag, {}, cell)));
+  const table = el("table", {}, el("thead", {}, line("th", head)), el("tbody", {}, ...rows.map((row) => line("td", row))));
+  return el("div", { class: "wide", tabindex: 0, role: "region", "aria-label": label }, table);
+}
+
 // Each node's score alone, as a ring, and in the swarm, as a dot.
 function showGains({ verdict, head, axis, rows }) {
   const row = ({ cells, places }) => {
@@ -21,13 +32,23 @@ function showGains({ verdict, head, axis, rows }) {
       x2 && svg("circle", { cx: x2, cy: 9, r: 4 }),
     ];
     const picture = svg("svg", { "aria-hidden": true }, ...marks.filter(Boolean));
-    return el("tr", {}, ...[...cells, picture].map((cell) => el("td", {}, cell)));
+    return [...cells, picture];
   };
-  const titles = [...head, `○ alone and ● in the swarm, ${axis}`].map((text) => el("th", {}, text));
-  const table = el("table", {}, el("thead", {}, el("tr", {}, ...titles)), el("tbody", {}, ...rows.map(row)));
-  const wide = el("div", { class: "wide", tabindex: 0, role: "region", "aria-label": "Table of scores" }, table);
-  byId("gains").append(el("h2", {}, "Does the swarm help each node?"), el("p", { class: "soft" }, verdict), wide);
-  byId("gains").hidden = false;
+  const table = wideTable("Table of scores", [...head, `○ alone and ● in the swarm, ${axis}`], rows.map(row));
+  showCard("gains", "Does the swarm help each node?", el("p", { class: "soft" }, verdict), table);
+}
+
+// Of a program or a run by epochs: its outcome, its members, its faults, and what each node printed.
+function showAccount({ verdict, outcome, tables, outputs }) {
+  showCard("outcome", verdict, el("p", {}, outcome.join(" ")));
+  for (const { id, title, head, rows } of tables) {
+    showCard(id, title, wideTable(`Table of ${id}`, head, rows));
+  }
+  const output = ({ name, file, about, text }) => {
+    const summary = el("summary", {}, el("strong", {}, name), ` ${about} `, el("span", { class: "soft" }, text.split("\n").at(-1)));
+    return el("details", {}, summary, el("pre", { tabindex: 0 }, text), el("a", { href: file }, file));
+  };
+  if (outputs.length) showCard("outputs", "What did each node print?", ...outputs.map(output));
 }
 
 export class Playback {
@@ -51,6 +72,7 @@ export class Playback {
     for (const [id, text] of Object.entries(run.texts)) setText(byId(id), text);
     for (const [id, facts] of Object.entries(run.facts)) setFacts(byId(id), facts);
     if (run.gains) showGains(run.gains);
+    if (run.account) showAccount(run.account);
     this.show(times.length - 1);
   }
 
@@ -89,7 +111,7 @@ export class Playback {
     const joined = run.links.filter((ends) => ends.every((place) => run.states[sample]?.[place] === UP));
     swarm.links = new Map(joined.map(([a, b]) => [`${a} ${b}`, { a: idOf(a), b: idOf(b), at }]));
     const [, , , sent] = run.rates.findLast(([time]) => time <= at) ?? [];
-    swarm.view = { ...run.view, at, rates: { bytes_out_per_s: sent } };
+    swarm.view = { ...run.view, at, epoch: run.epochs?.[sample], rates: { bytes_out_per_s: sent } };
     this.sample = sample;
     const moment = swarm.moment(at, run.seconds * AROUND);
     Object.assign(this.slider, { value: sample, ariaValueText: moment });

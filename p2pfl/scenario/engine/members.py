@@ -33,6 +33,7 @@ def members(
         steps = max(int(recorder.steps[index]), status["own_steps"])
         steps = reports.steps[index] if reports else steps
         progress = status.get("progress") or {}
+        final = _final_result(status)
         found[names[index]] = Member(
             layout=status["layout"],
             parameters=status["parameters"],
@@ -41,19 +42,30 @@ def members(
             partners=frozenset(_partners(status, mixed_with) & {*names} - {names[index]}),
             is_private=status.get("privacy") is not None,
             is_limited_by_line=progress.get("limited_by") == "line",
+            epochs=progress.get("epochs", 0),
+            progress=progress.get("share", 0.0),
+            sealed=final.get("id", ""),
+            trainers=frozenset(final.get("trained_by", ())),
+            shortfall=final.get("shortfall", ""),
             reported=reports.reported(index) if reports else {},
         )
     return ByName(found)
 
 
+def _final_result(status: Status) -> Status:
+    """What the status tells of the seal that has ended its run; empty without one."""
+    progress = status.get("progress") or {}
+    result = progress.get("result") or {}
+    return result if progress.get("state") == "ended" and result.get("is_final") else {}
+
+
 def _partners(status: Status, mixed_with: set[str]) -> set[str]:
     """Epochs and a lockstep need no exchanges: their seal tells, and before it whom they met."""
     progress = status.get("progress") or {}
-    result = progress.get("result") or {}
     if not (progress.get("epochs") or progress.get("members")):
         return mixed_with
-    if progress["state"] == "ended" and result.get("is_final"):
-        return {*result["trained_by"]}
+    if final := _final_result(status):
+        return {*final["trained_by"]}
     return mixed_with | {one["name"] for one in status["members"] if one["is_met"]}
 
 

@@ -41,7 +41,8 @@ _LINKS_MAX, _LINKED_MAX = 4000, 1000
 class Sample:
     """The state of a swarm at one time; each field is a row of the `Trace` array of that name.
 
-    `backdoor` is None without a backdoor attack, `suspended` without byzantine nodes.
+    `backdoor` is None without a backdoor attack, `suspended` without byzantine nodes, and
+    `progress` for nodes without an end of their own.
     """
 
     times: float
@@ -60,6 +61,7 @@ class Sample:
     optimum: float = math.nan
     backdoor: float | None = None
     suspended: float | None = None
+    progress: float | None = None
 
 
 def by_name(rows: Sequence[Mapping[str, Any]], missing: Any = math.nan) -> dict[str, Floats]:

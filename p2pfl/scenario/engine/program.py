@@ -120,6 +120,11 @@ class Call:
         return function
 
 
+def restart_line(seconds: float) -> str:
+    """Separates two starts in a program's log."""
+    return f"--- started again at {seconds:.1f} s ---\n"
+
+
 def figures_of(report: Evaluation) -> dict[str, float]:
     """The figures of a report, named as in `Scores`; NaN becomes infinity, as it means unknown."""
     found = {METRIC + name: value for name, value in report.metrics.items()}

@@ -110,7 +110,11 @@ class Run:
 
     def take_sample(self) -> None:
         """Add a sample to the trace."""
-        self.samples.append(self._sample())
+        sample = self._sample()
+        if self._stage.may_end:  # nodes that are down know of no progress
+            before = [one.progress or 0.0 for one in self.samples[-1:]]
+            sample = replace(sample, progress=max([self._stage.progress(), *before]))
+        self.samples.append(sample)
 
     def check_end(self) -> bool:
         """Return whether nodes with an end of their own are done, and note that for the trace."""
@@ -206,6 +210,8 @@ class Run:
             facts["members"] = members(
                 stage.statuses(), recorder, stage.reports, scenario.names, self._step_s
             )
+            last = max((one.progress for one in facts["members"].values()), default=0.0)
+            facts["progress"][-1:] = np.maximum(facts["progress"][-1:], last)
         trace = Trace(
             final_accuracy=known_mean(facts["accuracy"][-1:]),
             scenario=scenario,

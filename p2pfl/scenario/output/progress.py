@@ -310,7 +310,7 @@ def print_result(trace: Trace, console: Console, files: list[Path], again: str) 
     console.print(grid)
     console.print()
     if limit := bottleneck(trace):
-        console.print(Text(f"{limit.text[0].upper()}{limit.text[1:]}."), soft_wrap=True)
+        console.print(Text(limit.sentence), soft_wrap=True)
     for text in doubts(trace)[:_DOUBTS]:
         console.print(Text(f"warning: {text}", "yellow"), soft_wrap=True)
     ok, held = passed(trace), sum(one.held for one in verdicts)

@@ -26,6 +26,8 @@ from numpy.typing import NDArray
 import p2pfl
 from p2pfl.dashboard.view import FIELDS, FORMAT
 from p2pfl.scenario.checks import check_expectations
+from p2pfl.scenario.evidence import doubts
+from p2pfl.scenario.output.account import account, epochs_by_sample
 from p2pfl.scenario.output.gains import gains
 from p2pfl.scenario.output.tables import series, summary
 from p2pfl.scenario.output.wording import (
@@ -61,7 +63,7 @@ _MODULES = (
 
 
 def write_report(trace: Trace, path: Path, *, command: str) -> None:
-    """Write the report of a run.
+    """Write the report of a run, with the ends of the nodes' logs that lie beside it.
 
     Args:
         command: the command that reproduces the run.
@@ -69,7 +71,7 @@ def write_report(trace: Trace, path: Path, *, command: str) -> None:
     Raises:
         OSError: it cannot be written.
     """
-    path.write_text(page(recording(trace, command)), encoding="utf-8")
+    path.write_text(page(recording(trace, command, path.parent)), encoding="utf-8")
 
 
 def page(recorded: dict[str, Any]) -> str:
@@ -109,7 +111,7 @@ def _hash(text: str) -> str:
 # --- the embedded data ----------------------------------------------------------------------------
 
 
-def recording(trace: Trace, command: str) -> dict[str, Any]:
+def recording(trace: Trace, command: str, folder: Path | None = None) -> dict[str, Any]:
     """Everything that the page shows of a run, as plain JSON values."""
     scenario, names = trace.scenario, trace.names
     indices = _evenly(scenario.nodes, NODES)
@@ -124,6 +126,7 @@ def recording(trace: Trace, command: str) -> dict[str, Any]:
         "bytes_out": trace.sent,
     }
     result = summary(trace, command)
+    doubted, epochs = doubts(trace), epochs_by_sample(trace)
     idle = {"task" if scenario.program else "arguments"}
     whole = scenario.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=idle)
     return {
@@ -136,9 +139,11 @@ def recording(trace: Trace, command: str) -> dict[str, Any]:
             ],
             "staleness": {"edges": STALENESS_EDGES, "counts": trace.staleness.tolist()},
             "warnings": [
-                f"{node} exited unexpectedly: {report}" for node, report in trace.deaths.items()
+                *(f"{node} exited unexpectedly: {report}" for node, report in trace.deaths.items()),
+                *doubted,
+                *trace.warnings,
             ],
-            "notes": list(trace.notes),
+            "notes": [note for note in trace.notes if note not in doubted],
         },
         "seconds": trace.seconds,
         "nodes": scenario.nodes,
@@ -153,6 +158,8 @@ def recording(trace: Trace, command: str) -> dict[str, Any]:
         "links": [links[at] for at in _evenly(len(links), LINKS)],
         **_curves(trace),
         "gains": _gains(trace),
+        "account": account(trace, folder),
+        "epochs": [epochs[at] for at in samples] if epochs else None,
         "marks": [
             {"id": at, "at": float(f"{mark.at:.4g}"), "until": mark.until, "detail": mark.text}
             for at, mark in enumerate(trace.marks[:MARKS])
@@ -212,13 +219,19 @@ def _gains(trace: Trace) -> dict[str, Any] | None:
     low, high = known.min(initial=0.0), known.max(initial=0.0)
     return {
         "verdict": compared.verdict,
-        "head": compared.head,
+        "head": _whole_titles(compared.head),
         "axis": f"from {low:.3g} to {high:.3g}",
         "rows": [
             {"cells": row.cells, "places": _rounded((pair - low) / (high - low or 1), 3)}
             for row, pair in zip(compared.rows, scores, strict=True)
         ],
     }
+
+
+def _whole_titles(head: Sequence[str]) -> list[str]:
+    """Name the figure in each "in the swarm", for which a terminal has no room."""
+    before = ["", *(one.removesuffix(" alone") for one in head)]
+    return [f"{a} {b}" if b == "in the swarm" else b for a, b in zip(before, head, strict=False)]
 
 
 def _rate(times: Floats, total: Floats, window_s: float) -> Floats:

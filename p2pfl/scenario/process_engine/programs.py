@@ -14,7 +14,7 @@ from typing import Any
 
 from p2pfl.errors import ConfigError, ProgramError
 from p2pfl.ports import Evaluation
-from p2pfl.scenario.engine.program import Reports
+from p2pfl.scenario.engine.program import Reports, restart_line
 from p2pfl.scenario.load import dump
 from p2pfl.scenario.process_engine.config import program_settings
 from p2pfl.scenario.process_engine.guard import Guard
@@ -88,6 +88,9 @@ class ProgramProcesses(ProcessStage):
         self._file(index, "news").write_bytes(b"")
         self._read_bytes[index] = 0
         self.reports.on_start(index)
+        if node.starts:
+            with node.log.open("a", encoding="utf-8") as log:
+                log.write(restart_line(self.now()))
         super()._start(index)
 
     async def begin(self, first: Sequence[int], announce: Callable[[str], None]) -> None:

@@ -30,7 +30,7 @@ from p2pfl.ports import Evaluation, State
 from p2pfl.scenario.engine.epochs import partial_seals
 from p2pfl.scenario.engine.members import are_stuck
 from p2pfl.scenario.engine.observe import Recorder, Sample, named_arrays
-from p2pfl.scenario.engine.program import Call, Reports, Stopped, figures_of
+from p2pfl.scenario.engine.program import Call, Reports, Stopped, figures_of, restart_line
 from p2pfl.scenario.engine.stage import Undo
 from p2pfl.scenario.load import node_settings
 from p2pfl.scenario.sim_engine.hosts import HostStage
@@ -139,6 +139,8 @@ class ProgramStage(HostStage):
             scenario.program_file or sys.argv[0],
             self._log(host.name),
         )
+        if self._starts[index] and host.name in self._logs:
+            self._logs[host.name].write(restart_line(self.now()))
         self._starts[index] += 1
         self.reports.on_start(index)
         running = self._running[index] = _Running(call, Turns(surroundings.turn), stand_ins)
