@@ -51,6 +51,8 @@ log = logging.getLogger(__name__)
 
 _Work: TypeAlias = str | Path | Mapping[str, Any] | Callable[..., Any]
 
+_PLANNED = {"churn": Churn, "faults": Faults}
+"""The tables to which actions add events."""
 _UNREAD = "nothing was simulated, since no figure was read"
 _unchecked: dict[str, list[Swarm]] = {}
 """The swarms of the fixture, by the id of their test."""
@@ -101,7 +103,7 @@ class Swarm:
         defaults = {"name": "test", "measure": {"samples": 20}}
         own = {"task": spec, "nodes": nodes, "seed": seed}
         self._values: dict[str, Any] = {**defaults, **deepcopy(tables), **own}
-        self._planned = deepcopy({key: tables[key] for key in ("churn", "faults") if key in tables})
+        self._planned: dict[str, Any] = {key: deepcopy(tables.get(key, {})) for key in _PLANNED}
         self._actions: list[tuple[float, str, dict[str, Any]]] = []  # as `_add` got them
         self._ongoing: Ongoing | None = None
         self._actions_played = 0
@@ -261,8 +263,7 @@ class Swarm:
         if "duration" in self._values:
             return play(scenario)
         if self._ongoing is None or not self._ongoing.is_open:
-            planned = {"churn": Churn, "faults": Faults}
-            tables = {key: kind(**self._planned.get(key, {})) for key, kind in planned.items()}
+            tables = {key: kind(**self._planned[key]) for key, kind in _PLANNED.items()}
             self._ongoing, self._actions_played = Ongoing(scenario.model_copy(update=tables)), 0
             self._abandon = weakref.finalize(self, setattr, self._ongoing, "is_abandoned", True)
         kinds: dict[str, Any] = {"churn": ChurnEvent, "faults": FaultEvent, "heal": lambda: None}

@@ -16,7 +16,8 @@ from p2pfl.scenario.trace import Floats, Presence, Trace
 from p2pfl.support.units import list_text
 
 _NAMES_SHOWN = 4
-_SEPARATING = ("kill", "stop", "pause", "partition", "one_way", "hold")
+_CUTS = ("partition", "one_way", "hold")
+_ABSENCES = ("kill", "stop", "pause")
 
 
 def failures(trace: Trace) -> list[str]:
@@ -26,7 +27,11 @@ def failures(trace: Trace) -> list[str]:
     if trace.members and not any(one.steps for one in trace.members.values()):
         fix = "; call swarm.step() or swarm.mix() after each" if trace.scenario.program else ""
         return [f"no node has taken a step{fix}"]
-    return [] if _may_separate(trace) else [*_apart(trace)]
+    away = {trace.names[at] for one in trace.marks if one.kind in _ABSENCES for at in one.nodes}
+    if _may_separate(trace) or not trace.members:
+        return []
+    steady = [name for name in _final(trace) if name not in away]
+    return [*_apart(trace, steady)] if len(steady) > 1 else []
 
 
 def doubts(trace: Trace) -> list[str]:
@@ -38,8 +43,8 @@ def doubts(trace: Trace) -> list[str]:
         found.append(f"an event at {last_s:g} s comes after the end, {trace.seconds:.3g} s")
     if churn.mode != "none" and not trace.done:
         found.append(f'churn.mode is "{churn.mode}", but no node came or went during the run')
-    if not failures(trace):
-        found += _apart(trace)
+    if len(trace.members) > 1 and not failures(trace):
+        found += _apart(trace, _final(trace))
     if trace.scenario.program is not None and len(trace.times):
         found += [*_of_scores(trace), *_of_steps(trace)]
     return found
@@ -64,16 +69,14 @@ def _final(trace: Trace) -> list[str]:
     return [name for name, presence in rows if presence == Presence.UP or name in ended]
 
 
-def _apart(trace: Trace) -> Iterator[str]:
-    if len(trace.members) < 2:
-        return
+def _apart(trace: Trace, among: Iterable[str]) -> Iterator[str]:
     group_of = {name: {name} for name in trace.names}
     for name, member in trace.members.items():
         for partner in member.partners:
             if group_of[partner] is not group_of[name]:
                 joint = group_of[name] | group_of[partner]
                 group_of |= dict.fromkeys(joint, joint)
-    final = [name for name in _final(trace) if name in trace.members]
+    final = [name for name in among if name in trace.members]
     groups = sorted({tuple(sorted(group_of[name])) for name in final}, key=lambda g: (len(g), g))
     if alone := [group[0] for group in groups if len(group) == 1]:
         yield (
@@ -85,11 +88,11 @@ def _apart(trace: Trace) -> Iterator[str]:
 
 
 def _may_separate(trace: Trace) -> bool:
-    """Whether the scenario itself may have kept nodes from each other."""
+    """Whether the scenario itself may have kept nodes apart, even those that it never took down."""
     scenario, network = trace.scenario, trace.scenario.network
     is_blocked = any(link.blocked for link in network.links) or bool(scenario.sites)
     has_churn = scenario.churn.mode != "none" or scenario.churn.absent is not None
-    has_fault = any(mark.kind in _SEPARATING and not mark.is_void for mark in trace.marks)
+    has_fault = any(mark.kind in _CUTS and not mark.is_void for mark in trace.marks)
     return is_blocked or has_churn or has_fault
 
 

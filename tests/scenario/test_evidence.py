@@ -17,7 +17,7 @@ import p2pfl
 from p2pfl.scenario.checks import figures, passed
 from p2pfl.scenario.evidence import doubts, failures
 from p2pfl.scenario.output.progress import print_result
-from p2pfl.scenario.trace import Member
+from p2pfl.scenario.trace import Mark, Member
 from p2pfl.testing import Swarm
 from tests.scenario.test_programs import EXACT, ended, pull
 from tests.scenario.traces import made, made_scenario
@@ -79,6 +79,7 @@ def test_two_groups_that_never_meet_are_no_swarm():
     pairs = {"n1": member("n2"), "n2": member(), "n3": member("n4"), "n4": member("n3")}
     trace = made(4, churn=0, marks=(), scenario=made_scenario(4, churn={}), members=pairs)
     assert failures(trace) == ["n1, n2 did not mix with n3, n4, directly or by others"]
+    assert failures(replace(trace, marks=(Mark(1, 2, "n1 frozen", (0,), "pause"),)))
     assert not failures(replace(trace, members=pairs | {"n2": member("n3")}))
 
 

@@ -113,7 +113,7 @@ class Stage(Protocol):
         """Seconds since the run began."""
         ...
 
-    def at(self, seconds: float, do: Callable[[], None]) -> object:
+    def at(self, seconds: float, do: Callable[[], object]) -> object:
         """Schedule a call at a time of the run."""
         ...
 

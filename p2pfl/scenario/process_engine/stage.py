@@ -408,7 +408,7 @@ class ProcessStage(Stage):
         """Real time."""
         return time.monotonic() - self._zero
 
-    def at(self, seconds: float, do: Callable[[], None]) -> object:
+    def at(self, seconds: float, do: Callable[[], object]) -> object:
         """Schedule a call; calls due at the same time run in the order of scheduling."""
         return self._scheduler.enterabs(seconds, 0, do)
 

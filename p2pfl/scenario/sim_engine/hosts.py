@@ -129,7 +129,7 @@ class HostStage(Stage):
         """Virtual time."""
         return self._world.loop.time()
 
-    def at(self, seconds: float, do: Callable[[], None]) -> object:
+    def at(self, seconds: float, do: Callable[[], object]) -> object:
         """Schedule a call in virtual time."""
         return self._world.loop.call_at(seconds, do)
 

@@ -53,10 +53,11 @@ class Ongoing:
         ConfigError: as `simulate`.
     """
 
+    is_abandoned = False
+
     def __init__(self, scenario: Scenario) -> None:
         for other in [one for one in _open if one.is_abandoned]:
             other.close()
-        self.is_abandoned = False
         began = time.monotonic()
         with one_thread(), late_imports(), ExitStack() as files:
             self._simulation = open_simulation(scenario, files, EventLog())
