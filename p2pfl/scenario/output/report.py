@@ -140,7 +140,7 @@ def recording(trace: Trace, command: str, folder: Path | None = None) -> dict[st
             "staleness": {"edges": STALENESS_EDGES, "counts": trace.staleness.tolist()},
             "warnings": [
                 *(f"{node} exited unexpectedly: {report}" for node, report in trace.deaths.items()),
-                *doubted,
+                *(note for note in trace.notes if note in doubted),
                 *trace.warnings,
             ],
             "notes": [note for note in trace.notes if note not in doubted],
