@@ -43,7 +43,7 @@ class Pieces:
         cuts = pairwise(np.searchsorted(move.at, self._starts).tolist())
         for array, start, (first, last) in zip(self._arrays, self._starts, cuts, strict=False):
             if first < last:
-                array[move.at[first:last] - start] += move.values[first:last]
+                np.add.at(array, move.at[first:last] - start, move.values[first:last])
 
     def add_dense(self, values: Vector) -> None:
         """Add the beginning of (d,) float32."""
@@ -84,8 +84,8 @@ class Author:
         parts = list(z.beside(common))
         with np.errstate(invalid="ignore", over="ignore"):
             threshold = self._threshold(parts, z.size, count)
-            at, moved = _above(parts, threshold, min(2 * count, VALUES_MAX))
-        largest = check_range(moved, common[at] + moved)
+            at, moved, weights = _above(parts, threshold, min(2 * count, VALUES_MAX))
+        largest = check_range(moved, weights)
         step = max(_STEP * threshold, largest / _MULTIPLE_MAX)
         weighted = max(round(weight * step / UNIT), 1) * UNIT
         multiples = np.rint(moved * (weight / weighted)).astype(np.int64)
@@ -116,20 +116,22 @@ class Author:
 
 def _above(
     parts: list[tuple[int, Vector, Vector]], threshold: float, most: int
-) -> tuple[Integers, Vector]:
-    """Find the movement from a threshold on, and any NaN, in one pass."""
+) -> tuple[Integers, Vector, Vector]:
+    """Find the movement from a threshold on, and any NaN, in one pass; and the weights there."""
     work = np.empty(max(own.size for _, own, _ in parts), np.float32)
-    places, moves = [], []
+    places, moves, weights = [], [], []
     for start, own, common in parts:
-        moved = np.subtract(own, common, out=work[: own.size])
-        found = np.flatnonzero(~(np.abs(moved) < threshold))
+        size = np.subtract(own, common, out=work[: own.size])
+        is_small = np.abs(size, out=size) < np.float32(threshold)
+        found = np.flatnonzero(np.logical_not(is_small, out=is_small))
         places.append(found + start)
-        moves.append(moved[found])
+        weights.append(own[found])
+        moves.append(weights[-1] - common[found])
     at, moved = np.concatenate(places), np.concatenate(moves)
     if at.size > most:
         kept = np.sort(np.argpartition(np.abs(moved), -most)[-most:])
         at, moved = at[kept], moved[kept]
-    return at, moved
+    return at, moved, np.concatenate(weights)
 
 
 def statistics_of(own: Vector, common: Vector, share: float) -> Vector:

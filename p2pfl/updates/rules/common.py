@@ -12,11 +12,13 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters import Vector, chunks
 
 UNIT = 2.0**-22
 WEIGHT_MAX = 2.0**25
 """Up to twice this, a carry is exact too."""
+_AT_ONCE = 1 << 13
+"""So many scattered weights stay in the cache between reading and writing."""
 _EXACT = 2**24 * UNIT
 
 
@@ -49,6 +51,10 @@ class CommonModel:
 
     def add(self, move: Move) -> None:
         """Add values that are multiples of `UNIT`."""
+        for part in chunks(move.at.size, _AT_ONCE):
+            self._add(Move(move.at[part], move.values[part]))
+
+    def _add(self, move: Move) -> None:
         old = on_grid(self.weights[move.at])
         new = old + move.values
         large = np.flatnonzero(np.maximum(np.abs(old), np.abs(new)) >= _EXACT)

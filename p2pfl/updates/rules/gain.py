@@ -43,7 +43,7 @@ class AdamGain:
     def record(self, author: str, move: Move) -> None:
         """Take any member's update."""
         sketch = np.bincount(move.at % _BUCKETS, move.values, _BUCKETS)
-        self._sketches[author] = self._sketches.get(author, 0) + sketch
+        self._sketches.setdefault(author, np.zeros(_BUCKETS))[:] += sketch
 
     def next_gain(self, shares: Mapping[str, float]) -> float:
         """Return the gain of this member's next update."""

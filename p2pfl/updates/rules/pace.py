@@ -9,7 +9,7 @@ from __future__ import annotations
 from p2pfl.core.cycle.pace import SHARE
 from p2pfl.updates.rules.update import VALUES_MAX
 
-_SHARE_MAX, _SHARE_MIN = 0.05, 0.001
+_SHARE_MAX, _SHARE_MIN = 0.02, 0.001
 """Of the model's values."""
 _ROOMY_VALUES = 1 << 14
 """So many cost about as much processor time as the request that carries them."""
@@ -40,7 +40,7 @@ class UpdatePace:
         self._least_s = self._period_s = least_s
         self._size = size
         self._delivered = self._cut = 0
-        self.count = max(self._most // 16, self._least)
+        self.count = max(self._most // 4, self._least)
         self.due = 0.0
 
     @property
