@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 LOWEST := .venv-lowest
 NEWEST := .venv-newest
 NEWEST_PYTHON := 3.15
-WITHOUT_TORCH := $(addprefix tests/,build cli core dashboard join_page lan lockstep node results scenario sim study sums support tables)
+WITHOUT_TORCH := $(addprefix tests/,build cli core dashboard join_page lan lockstep node results scenario sim study sums support tables updates)
 STAMP := $(VENV)/.installed
 # what the demo needs, which is little, and a part of the whole
 DEMO_STAMP := $(VENV)/.installed-demo
@@ -149,7 +149,6 @@ bench: install  ## the figures of docs/benchmarks.md that need no data of yours
 	$(BIN)/python benchmarks/absence.py minilm --seed 101 --seeds 2
 	$(BIN)/python benchmarks/absence.py --returns --seed 100 --seeds 2
 	$(BIN)/python benchmarks/pretrained.py --lockstep --runs swarm late early returns --seed 30
-	$(BIN)/python benchmarks/lora.py
 	$(BIN)/python benchmarks/hostile.py --tls --seconds 2
 
 docs: install  ## the documentation as a site: site/index.html; asks nobody on the network

@@ -35,6 +35,7 @@ __all__ = ["Keeper", "Lock", "LockstepMode", "Member", "PlannedRun", "SealedRun"
 
 _MODULES = {
     "Keeper": "p2pfl.results.keeper",
+    "Lock": "p2pfl.updates.inbox",
     "LockstepMode": "p2pfl.lockstep.mode",
     "Member": "p2pfl.lockstep.member",
     "PlannedRun": "p2pfl.updates.run",

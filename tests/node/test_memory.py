@@ -25,7 +25,8 @@ HERE = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
 @pytest.mark.parametrize("lacking", [1, 120e6, 150e6])
 def test_the_settings_that_a_refusal_names_make_the_node_fit(is_lean, lacking, has_files):
     traits = {"is_loop": True, "has_data": True, "lends_model": True, "training_bytes": 4 * SIZE}
-    learner = SimpleNamespace(layout=SimpleNamespace(size=SIZE), is_lean=is_lean, **traits)
+    layout = SimpleNamespace(size=SIZE)
+    learner = SimpleNamespace(layout=layout, is_lean=is_lean, plan=None, **traits)
     need = needed_bytes(CONFIG, learner, has_files=has_files)
     check_memory(CONFIG, learner, need, "it", has_files=has_files)
     with pytest.raises(OutOfMemoryError, match=f"about {size_text(need)} more") as refusal:

@@ -46,6 +46,8 @@ from p2pfl.core.wire.messages import (
     Revocation,
     RoundSync,
     RoundSynced,
+    SharedUpdates,
+    ShareUpdates,
     Rumour,
     SignedDigest,
     SignedNote,
@@ -98,7 +100,8 @@ VERSIONS = st.lists(st.builds(NoteVersion, NODE, COUNT), max_size=3).map(tuple)
 NOTES = st.lists(st.builds(SignedNote, st.binary(), exactly(0, 96)), max_size=2).map(tuple)
 OFFSET = st.builds(Offset, exactly(32), COUNT)
 WANTS = st.lists(OFFSET, max_size=2).map(tuple)
-PART = st.none() | OFFSET, st.none() | CODES.map(lambda codes: replace(codes, codec="bytes"))
+BLOB = CODES.map(lambda codes: replace(codes, codec="bytes"))
+PART = st.none() | OFFSET, st.none() | BLOB
 BODIES: dict[type, st.SearchStrategy[Body]] = {
     Exchange: st.builds(
         Exchange,
@@ -134,6 +137,8 @@ BODIES: dict[type, st.SearchStrategy[Body]] = {
     Copied: st.builds(Copied, COUNT, VALUES),
     RoundSync: st.builds(RoundSync, VERSIONS, NOTES, WANTS, st.integers(0, 2**22), *PART),
     RoundSynced: st.builds(RoundSynced, VERSIONS, NOTES, WANTS, *PART),
+    ShareUpdates: st.builds(ShareUpdates, st.integers(0, 2**22), BLOB),
+    SharedUpdates: st.builds(SharedUpdates, BLOB),
 }
 RUMOUR = st.builds(
     Rumour,
