@@ -14,13 +14,10 @@ from p2pfl.support.units import count_text, duration_text, list_text
 from p2pfl.updates.member import Member
 from p2pfl.updates.rules.progress import DONE, Work
 from p2pfl.updates.rules.seats import Seat
-from p2pfl.updates.rules.shortfall import shortfall
+from p2pfl.updates.rules.shortfall import in_sight
 from p2pfl.updates.start import next_run_option
 
 log = logging.getLogger(__name__)
-
-_IN_SIGHT = 0.3
-"""From this progress on, a member that would fall short if it went on like that is named."""
 
 
 class Company:
@@ -52,6 +49,7 @@ class Company:
         self._is_resumed = member.progress.own.batches > 0
         self._awaited: object = None
         self._awaited_since = math.inf
+        self._known_since: dict[str, int] = {}
         self._told: set[str] = set()
 
     def observe(self) -> None:
@@ -166,19 +164,20 @@ class Company:
     # --- warnings --------------------------------------------------------------------------------
 
     def warn_of_shortfalls(self) -> None:
-        """Name the members that fall short so far, while the run can still make up for it."""
+        """Name the members that are about to fall short, while the run can still make up for it."""
         progress = self._member.progress
-        if not _IN_SIGHT <= (value := progress.value()) / DONE < 1 or self.waiting:
+        value, members = progress.value(), progress.work
+        if self.waiting or value == DONE or any(one.seat.at_least for one in members.values()):
             return
-        for key, work in progress.work.items():
-            is_asked = any(one.seat.at_least for one in progress.work.values())
-            if key not in self._told and not is_asked and (text := shortfall(work, value)):
+        for key, work in members.items():
+            known_since = self._known_since.setdefault(key, value)
+            if key not in self._told and (text := in_sight(work, value, known_since)):
                 self._told.add(key)
-                cure = "swarm.epochs(at_least=0.5)" if self._node.learner.is_loop else ""
+                cure = "; with at_least=0.5, the schedule waits for such a member"
                 log.warning(
                     "%s, so the model may forget what only it knows, and the run end partial%s",
                     printable(text),
-                    cure and f"; with {cure}, the schedule waits for such a member",
+                    cure if self._node.learner.is_loop else "",
                 )
 
     def _tell_of_old_hosts(self) -> None:

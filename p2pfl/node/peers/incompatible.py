@@ -162,7 +162,8 @@ class Incompatible:
                 "%s runs p2pfl 0.9, and so cannot take part in this run by epochs; upgrade it",
                 named(packet.name, packet.address),
             )
-        return Refused(Reason.VERSION, "its run by epochs needs p2pfl 0.10 or later")
+        # of all reasons, 0.9 warns at once only of this one
+        return Refused(Reason.LAYOUT, "its run by epochs needs a p2pfl after 0.9, so upgrade here")
 
     def unmark(self, addresses: Iterable[str]) -> None:
         """Remove these addresses from the list."""

@@ -204,7 +204,7 @@ class Rpc:
 
     def has_other_settings(self, peer: str) -> bool:
         """Whether a member's weights mean something else, although its layout is ours."""
-        return self.settings.differs(peer)
+        return self.settings.differs(peer) or peer in self.incompatible.outdated
 
     def attach(self, rider: WeightsRider, is_of_other_run: Callable[[str], bool]) -> None:
         """Let a run send its rider with all weights, and keep them from members of other runs."""
@@ -284,7 +284,7 @@ class Rpc:
     def is_apart(self, peer: str) -> bool:
         """Return whether no weights may go to a member or come from it."""
         is_of_other_run = self.is_of_other_run is not None and self.is_of_other_run(peer)
-        return is_of_other_run or self.settings.differs(peer)
+        return is_of_other_run or self.has_other_settings(peer)
 
     def mixing(self, peers: tuple[str, ...]) -> tuple[str, ...]:
         """Return these members without those that are apart."""

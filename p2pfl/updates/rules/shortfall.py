@@ -13,6 +13,8 @@ from p2pfl.updates.rules.progress import DONE, LONG, Work
 from p2pfl.updates.rules.update import Entry
 
 _LITTLE = 10
+_IN_SIGHT = DONE // 5
+"""Of the run; so long must a member have been absent, or too slow, before users are warned."""
 
 
 def absence(work: Work, progress: int) -> tuple[int, int] | None:
@@ -36,6 +38,21 @@ def shortfall(work: Work, progress: int) -> str:
         return f"{name} took only {work.batches:,} of its {work.plan:,} steps"
     if (away := absence(work, progress)) is not None:
         return f"{name} took no step from {away[0] / DONE:.0%} to {away[1] / DONE:.0%} of the run"
+    return ""
+
+
+def in_sight(work: Work, progress: int, known_since: int) -> str:
+    """Say how a member will fall short if it goes on as it does; empty if it will not.
+
+    Args:
+        known_since: the progress at which it was first heard of.
+    """
+    name = work.seat.name
+    away = progress - max(work.reached, known_since)
+    if away > _IN_SIGHT and away * work.plan > 2 * DONE:
+        return f"{name} has taken no step since {work.reached / DONE:.0%} of the run"
+    if progress - known_since > _IN_SIGHT and is_little(work, progress):
+        return f"{name} has taken only {work.batches:,} of its {work.plan:,} steps"
     return ""
 
 

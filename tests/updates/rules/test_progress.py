@@ -13,7 +13,7 @@ from p2pfl.updates.rules.progress import (
     work_of,
 )
 from p2pfl.updates.rules.seats import MEMBERS_MAX, Roster, Seat
-from p2pfl.updates.rules.shortfall import shortfall, taken_up
+from p2pfl.updates.rules.shortfall import in_sight, shortfall, taken_up
 from p2pfl.updates.rules.update import Entry
 
 
@@ -119,6 +119,14 @@ def test_a_member_falls_short_by_little_work_or_a_late_absence(
 ):
     work = Work(seat(1, 100), batches, at(reached), *map(at, idle))
     assert shortfall(work, at(progress)) == sentence
+
+
+def test_only_an_absence_that_goes_on_is_warned_of():
+    away = Work(seat(1, 100), 20, at(0.2))
+    assert in_sight(away, at(0.45), 0) == "n1 has taken no step since 20% of the run"
+    assert not in_sight(away, at(0.35), 0)
+    assert not in_sight(away._replace(reached=at(0.5), idle_until=at(0.5)), at(0.5), 0)
+    assert not in_sight(Work(seat(1, 100)), at(0.5), known_since=at(0.5))
 
 
 def test_a_partial_run_goes_back_to_where_it_lost_a_member():
