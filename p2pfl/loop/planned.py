@@ -248,14 +248,20 @@ class PlannedLoop:
         run, member = self.run, self.run.member
         self._thread.call(run.on_last_step)
         is_last = False
-        while self._settle() and not (member.has_stopped or run.last_words):
-            self._own.close(is_last=is_last or member.is_alone)
+        while not (member.has_stopped or run.last_words):
+            if not self._settle(run.sealer.sealing.terms.wait_s):
+                raise RunError(
+                    "the others' model has not arrived, so this member leaves the run to them; "
+                    "start it again, or raise wait_minutes"
+                )
+            if not member.has_stopped:
+                self._own.close(is_last=is_last or member.is_alone)
             is_last = True
         self.has_ended = True
         self._wait(lambda: run.agreed_model() or run.last_words)
         self._load_agreed()
 
-    def _settle(self, timeout_s: float = math.inf) -> bool:
+    def _settle(self, timeout_s: float) -> bool:
         """Wait until the common model has this member's updates; False if it has not in time."""
         return self._wait(lambda: self.run.member.is_settled, timeout_s)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from typing import NamedTuple
 
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.node.components import Components
@@ -18,6 +19,23 @@ from p2pfl.updates.rules.shortfall import in_sight
 from p2pfl.updates.start import next_run_option
 
 log = logging.getLogger(__name__)
+
+_VOUCHING_S = 10.0
+"""Updates pass a host at once, while the news of who is a member takes some seconds."""
+
+
+class _Wait(NamedTuple):
+    """Something that the run waits for.
+
+    Attributes:
+        text: says why no step may be taken meanwhile; empty if steps go on.
+        mark: changes whenever the wait gets nearer to its end; None if it has no limit here.
+        failure: says what has not happened, if it stays the same for too long.
+    """
+
+    text: str = ""
+    mark: object = None
+    failure: str = ""
 
 
 class Company:
@@ -47,6 +65,7 @@ class Company:
         self._sealing = sealing
         self._completes = completes
         self._is_resumed = member.progress.own.batches > 0
+        self._began_at = node.clock()
         self._awaited: object = None
         self._awaited_since = math.inf
         self._known_since: dict[str, int] = {}
@@ -67,6 +86,11 @@ class Company:
             self.has_begun = len(joined) + 1 >= self._sealing.members
         self._follow_waits()
         self._tell_of_old_hosts()
+
+    def begin_anew(self) -> None:
+        """Take note that the node has gone on to another run."""
+        self.has_begun = self._completes = self._is_resumed = False
+        self._began_at, self._known_since, self._told = self._node.clock(), {}, set()
 
     def unplanned(self) -> set[str]:
         """Return the ids of the trainers that have no seat in this run, nor in another."""
@@ -98,7 +122,11 @@ class Company:
         return is_current and ledger.is_member(seat.node) and not ledger.is_of_other_run(seat.node)
 
     def _has_joined(self, work: Work) -> bool:
-        return work.batches > 0 or (work.has_joined and work.seat.node in self.present)
+        """One that has trained counts while it is away, unless it may merely not be known yet."""
+        is_known = self._is_resumed or self._node.clock() - self._began_at > _VOUCHING_S
+        # one that is only rumoured drops out again before a host vouches for it
+        is_here = work.seat.node in self.present and work.seat.node in self._node.peers.trainers()
+        return (work.has_joined and is_here) or (work.batches > 0 and (is_here or is_known))
 
     def _replace_namesake(self, seats: list[Seat]) -> None:
         """A site that has lost its state directory comes back under its name."""
@@ -112,43 +140,50 @@ class Company:
     # --- waiting ---------------------------------------------------------------------------------
 
     def _follow_waits(self) -> None:
-        """Each wait is for some members to take a step, and so ends `wait_s` after their last."""
         now, wait_s = self._node.clock(), self._sealing.terms.wait_s
-        awaited, self.waiting = self._wait(f"{wait_s / 60:g} min at most")
-        if not awaited or self._awaited != (found := [(one.seat, one.batches) for one in awaited]):
-            self._awaited, self._awaited_since = awaited and found, now
+        self.waiting, mark, failure = self._wait(f"{wait_s / 60:g} min at most")
+        if mark is None or mark != self._awaited:
+            self._awaited, self._awaited_since = mark, now
         elif now - self._awaited_since >= wait_s:
-            is_away = all(one.seat.node not in self.present for one in awaited)
-            what = "stayed away" if is_away else "took no step"
-            self.given_up = f"{_names(awaited)} {what} for {duration_text(wait_s)}"
+            self.given_up = f"{failure} for {duration_text(wait_s)}"
 
-    def _wait(self, at_most: str) -> tuple[list[Work], str]:
-        """Return the members that are waited for, and why no step may be taken meanwhile."""
+    def _wait(self, at_most: str) -> _Wait:
         progress, gossip = self._member.progress, self._member.gossip
         away = [one for one in progress.others.values() if one.seat.node not in self.present]
         if gossip.is_catching_up:
-            share = f", {gossip.download.share:.0%} so far" if gossip.download else ""
-            return [], f"fetching the model of {self._node.peers.peer(gossip.source).name}{share}"
+            share = gossip.download.share if gossip.download else 0.0
+            model = f"the model of {self._node.peers.peer(gossip.source).name}"
+            return _Wait(f"fetching {model}, {share:.0%} so far", share, f"{model} did not arrive")
         if gossip.is_far_behind(self._node.clock()):
-            return [], "catching up with the others' updates"
+            others = list(progress.others.values())
+            return self._wait_for(others, f"catching up with the updates of {_names(others)}")
         if not self.has_begun:
-            return [], self._gathering()
+            return _Wait(self._gathering())  # a loop gives up with an error, and a task waits on
         self._completes &= bool(away)
         if self._completes:
-            return away, (
+            return self._wait_for(
+                away,
                 f"waiting for {_names(away)} to complete run {gossip.run}, {at_most}; "
-                f"{next_run_option(self._node)} begins a new run instead"
+                f"{next_run_option(self._node)} begins a new run instead",
             )
         if progress.value() == DONE:
-            return [], ""
+            return _Wait()
         # or a small site could go through its plan a hundred times
         why = f"{at_most}, since most of the data are there"
         if not progress.has_half(self._member.present):
-            return away, f"paused until {_names(away)} is back, {why}"
+            return self._wait_for(away, f"paused until {_names(away)} is back, {why}")
         if stalled := [progress.others[key] for key in sorted(progress.stalled())]:
-            return stalled, f"paused until {_names(stalled)} trains again, {why}"
+            return self._wait_for(stalled, f"paused until {_names(stalled)} trains again, {why}")
         slowest = progress.held_back_by
-        return [one for one in progress.others.values() if one.seat == slowest], ""
+        return self._wait_for([one for one in progress.others.values() if one.seat == slowest], "")
+
+    def _wait_for(self, members: list[Work], text: str) -> _Wait:
+        """A wait that ends when these members take steps."""
+        is_away = all(one.seat.node not in self.present for one in members)
+        mark = [(one.seat, one.batches) for one in members] or None
+        return _Wait(
+            text, mark, f"{_names(members)} {'stayed away' if is_away else 'took no step'}"
+        )
 
     def _gathering(self) -> str:
         if (short := self._sealing.members - len(self.present)) <= 0:

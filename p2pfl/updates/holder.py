@@ -60,7 +60,7 @@ class Holder:
         self._frozen: Callable[[], Snapshot | None] = lambda: None
         self._compared: Download | None = None
         self._spawn = spawn
-        self._is_wrapping = False
+        self._is_freezing = False
 
     def _room(self) -> Vector:
         return self._node.scratch(4 * self._node.layout.size).view(np.float32)
@@ -92,7 +92,7 @@ class Holder:
         self._woken.notify()
 
     def _before_message(self, sender: str, message: Message) -> None:
-        """A member has nothing to prepare."""
+        """Prepare for a message; a member has nothing to do."""
 
     def _after_message(self, message: Message) -> None:
         self.wake()
@@ -136,10 +136,10 @@ class Holder:
         self._on_replaced(distance)
 
     def _on_added(self, change: Change) -> None:
-        """A host has no further use for it."""
+        """Take note of an update that was added; a host has no further use for it."""
 
     def _on_replaced(self, distance: float) -> None:
-        """Nor for this."""
+        """Take note that the weights were replaced by others at this distance."""
 
     # --- snapshots -------------------------------------------------------------------------------
 
@@ -171,19 +171,19 @@ class Holder:
             self._compared = gossip.download
             if gossip.download is not None:
                 self._spawn(self._compare(gossip.download), name="compare a snapshot")
-        if gossip.needs_gift() and not self._is_wrapping:
-            self._is_wrapping = True
-            self._spawn(self._make_gift(), name="freeze a snapshot")
+        if gossip.needs_snapshot() and not self._is_freezing:
+            self._is_freezing = True
+            self._spawn(self._freeze_for_others(), name="freeze a snapshot")
 
     async def _compare(self, download: Download) -> None:
         await drive(download.comparing(self.gossip.replica.weights))
         self.wake()
 
-    async def _make_gift(self) -> None:
+    async def _freeze_for_others(self) -> None:
         try:
             snapshot = await self.freeze()
             await drive(snapshot.hashing())
         finally:
-            self._is_wrapping = False
-        self.gossip.gift = snapshot
+            self._is_freezing = False
+        self.gossip.offered = snapshot
         self.wake()

@@ -74,7 +74,7 @@ class Host(Holder):
 
     def _begin(self, run: int) -> None:
         gossip = self.gossip
-        gossip.run, gossip.download, gossip.gift = run, None, None
+        gossip.run, gossip.download, gossip.offered = run, None, None
         if gossip.roster.seats:
             gossip.replica, gossip.roster = _no_model(self._node), Roster()
 

@@ -13,12 +13,13 @@ from p2pfl.updates.holder import Holder
 from p2pfl.updates.inbox import Inbox, Lock
 from p2pfl.updates.links import RETRY_S
 from p2pfl.updates.rules.common import Move
+from p2pfl.updates.rules.gossip import Delivery
 from p2pfl.updates.rules.link import Message
 from p2pfl.updates.rules.pace import UpdatePace
 from p2pfl.updates.rules.progress import SwarmProgress, Work, work_of
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster, Seat
-from p2pfl.updates.rules.update import Change, Content, Entry, Update, decode, pack_update
+from p2pfl.updates.rules.update import Change, Content, Entry, Update, pack_update
 
 _REQUEST_SHARE = 0.6
 """Of the requests that a peer allows; the rest is for other messages."""
@@ -101,7 +102,7 @@ class Member(Holder):
     def begin_anew(self, replica: Replica) -> None:
         """Go on with the same weights in another run."""
         self.gossip.replica, self.gossip.roster = replica, Roster([self.seat])
-        self.gossip.download = self.gossip.gift = None
+        self.gossip.download = self.gossip.offered = None
         self.gossip.start += 1
         self.inbox.generation += 1
         self._draft = self._own = None
@@ -151,7 +152,7 @@ class Member(Holder):
         """Open a stream with an empty update, by which all see that this member has their model."""
         work = self._work()[self.seat.key]._replace(batches=0)
         entry = self._next_entry(Draft(self.inbox.generation, 0, work, is_last=False))
-        self._publish(decode(Update(entry, Content()), 0), Content())
+        self._publish(self.gossip.replica.decode(Update(entry, Content())), Content())
 
     # --- the holder's hooks ----------------------------------------------------------------------
 
@@ -218,9 +219,11 @@ class Member(Holder):
         if not self._has_submitted or self._draft is not None:
             return
         if (seconds := now - self._sent_at) >= 0:
+            delivery = gossip.delivery(now)
             is_held_back = gossip.is_throttled or gossip.is_held_back(now)
-            if not gossip.is_delivered(now) or (is_held_back and seconds < _HELD_BACK_MAX_S):
+            if delivery is Delivery.UNDER_WAY or (is_held_back and seconds < _HELD_BACK_MAX_S):
                 return
-            self.pace.on_delivered(seconds, self.links.round_trip_s)
+            may_grow = delivery is Delivery.TO_ALL
+            self.pace.on_delivered(seconds, self.links.round_trip_s, may_grow=may_grow)
         self._sent_at, self._has_submitted, self.is_under_way = math.inf, False, False
         self.on_change()

@@ -158,6 +158,11 @@ class PlannedRun(SealedRun):
         """See `Run`."""
         return bool(self.waiting) or self.is_over
 
+    @property
+    def _is_meeting(self) -> bool:
+        """Whether the members wait for each other's statements."""
+        return self.is_over or not self.has_begun
+
     def _position(self, further: int) -> int:
         return self.progress.value(further) * self.plan.batches // DONE
 
@@ -200,7 +205,7 @@ class PlannedRun(SealedRun):
 
     def on_packet(self, packet: Packet) -> None:
         """All members stand idle at the start and at the end, so no news waits for a tick then."""
-        if not isinstance(packet.body, ShareUpdates | SharedUpdates) and self.halts_training():
+        if not isinstance(packet.body, ShareUpdates | SharedUpdates) and self._is_meeting:
             self._woken.set()
             self.member.links.tick()
 
@@ -266,7 +271,7 @@ class PlannedRun(SealedRun):
         self.status.observe(is_training=not (self.waiting or self._ending))
         if ledger.own != stated:
             self._woken.set()
-        if self.halts_training():
+        if self._is_meeting:
             node.documents.spread_now()
         self._ticked.set()
         self._ticked.clear()
@@ -278,7 +283,10 @@ class PlannedRun(SealedRun):
         """Forget all but the weights, if the node has gone on to the run of the others."""
         gossip, run = self.member.gossip, self._sealing.ledger.own.run
         if gossip.run not in (0, run):
+            if self.progress.own.batches:
+                log.warning("the others are in run %d, so run %d is given up", run, gossip.run)
             gossip.run = run
+            self.company.begin_anew()
             self.member.begin_anew(first_replica(self._node, gossip.replica.weights, Saved(), None))
 
     async def _follow_last_updates(self) -> None:

@@ -176,7 +176,7 @@ class Sharing:
             if self._gain is not None:
                 for change in changes:
                     self._gain.record(change.entry.author, change.move)
-            has_statistics = dense is not None or any(one.statistics.size for one in changes)
+            has_statistics = dense is not None or any(one.entry.is_last for one in changes)
             is_needed = (is_measuring or has_statistics) and self._statistics_size > 0
             with self._weights.lend(with_statistics=is_needed) as (z, statistics):
                 _add(changes, dense, z, statistics)
@@ -257,7 +257,8 @@ class Sharing:
 def _add(changes: list[Change], dense: Vector | None, z: Pieces, statistics: Vector) -> None:
     for change in changes:
         z.add(change.move)
-        if change.statistics.size == statistics.size:
+        # All last updates must lead from the same statistics, so that their sum is the mean.
+        if change.entry.is_last and change.statistics.size == statistics.size:
             statistics += change.statistics
     if dense is not None:
         z.add_dense(dense)

@@ -99,7 +99,8 @@ def first_replica(node: Components, weights: Vector, saved: Saved, ended: Seal |
     if ended is not None and saved.seats and ended.candidate.number >= history.attempt:
         entries = taken_up(_work(saved), history.entries, ended.signers)
         history = History(b"", ended.candidate.number + 1, history.age, entries)
+    statistics = node.layout.size - node.layout.trained_size
     if history.origin and model == saved.model:
-        return Replica(history, weights, np.frombuffer(saved.carry, "<f4"))
+        return Replica(history, weights, np.frombuffer(saved.carry, "<f4"), statistics)
     facts = model, generation_of(history.age), history.attempt, sorted(history.entries)
-    return Replica(history._replace(origin=digest_of(pack(facts))), weights)
+    return Replica(history._replace(origin=digest_of(pack(facts))), weights, None, statistics)

@@ -80,6 +80,29 @@ def test_a_host_passes_updates_on_at_the_pace_of_the_slowest_line(loops, models_
     assert loops.host("host").disk.choose().saved.weights.tobytes() == a.result
 
 
+def test_three_members_behind_a_host_end_a_short_run_together(loops):
+    scripts = [Script(loops.host(name).name, 8, wait_for=3) for name in "abc"]
+    loops.world.loop.call_at(0.1, add_host(loops))
+    play(loops, *scripts)
+    assert have_one_result(*scripts)
+
+
+def test_updates_do_not_grow_while_no_call_gets_through(loops):
+    sizes = []
+
+    async def cut():
+        await asyncio.sleep(0.4)
+        pace = loops.host("a").node.current_run.member.pace
+        loops.world.kill(loops.host("b"))
+        for _ in range(10):
+            sizes.append(pace.count)
+            await asyncio.sleep(0.05)
+
+    loops.host("b").down_bytes_per_s = 50_000
+    play(loops, Walker("a"), Walker("b"), meanwhile=cut)
+    assert max(sizes) == sizes[0] < 4000
+
+
 def test_a_late_member_fetches_the_model_while_the_others_train_on(loops):
     loops.host("a", 0.1), loops.host("b", 0.1)
     loops.host("c", 0.1).down_bytes_per_s = 400_000

@@ -154,7 +154,7 @@ class Provenance:
             is then that of the estimate, and `own_score` that of the node's own model.
         is_churning: written only by p2pfl 0.6, where the missing members were not waited for.
         is_of_gossip_loop: a loop that gossips has trained it, so no seal of it will follow.
-        progress: in a checkpoint of a run by epochs, the members' packed counts in base64.
+        progress: in a checkpoint of a run by epochs, its members and updates; see `saved.py`.
         is_former_best: it was the best before its node's program began anew from its own weights.
     """
 

@@ -13,6 +13,7 @@ may be lost, repeated or overtaken.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from enum import Enum, auto
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import WireError
@@ -24,14 +25,23 @@ from p2pfl.updates.rules.progress import STARTS_PER_INCARNATION
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster
 from p2pfl.updates.rules.snapshot import Download, Snapshot, Span
-from p2pfl.updates.rules.update import BYTES_MAX, Change, Stream, decode, unpack_update
+from p2pfl.updates.rules.update import BYTES_MAX, Change, Stream, unpack_update
 
 _BACKLOG = 2
 """A node that passes a stream on holds its author back once a neighbour lacks more updates."""
 _FAR_BEHIND = 16
-_SOURCE_SILENT_S = 30.0
+"""In updates of one stream."""
+_SOURCE_SILENT_S = 120.0
 _DOWNLOAD_LOG_MODELS = 4
 """A download begins anew once the updates that follow it take so many times its bytes."""
+
+
+class Delivery(Enum):
+    """Which neighbours have an update; those that lack it are silent, or far behind."""
+
+    UNDER_WAY = auto()
+    TO_ALL = auto()
+    TO_SOME = auto()
 
 
 class Gossip:
@@ -47,7 +57,7 @@ class Gossip:
         start: of its own stream.
         links: by the id of the neighbour.
         source: the neighbour whose snapshot it is fetching; else empty.
-        gift: the snapshot that it gives; set it when `needs_gift`.
+        offered: the snapshot that it gives; set it when `needs_snapshot`.
         is_throttled: its own limits ask all neighbours to hold their updates back.
     """
 
@@ -68,7 +78,7 @@ class Gossip:
         self.start = incarnation * STARTS_PER_INCARNATION
         self.links: dict[str, Link] = {}
         self.download: Download | None = None
-        self.gift: Snapshot | None = None
+        self.offered: Snapshot | None = None
         self.is_throttled = False
         self._me = me
         self._incarnation = incarnation
@@ -97,7 +107,7 @@ class Gossip:
     def _is_in_run(self, link: Link) -> bool:
         return link.is_served and link.said.run == self.run > 0
 
-    def _is_kin(self, link: Link) -> bool:
+    def _has_same_origin(self, link: Link) -> bool:
         return self._is_in_run(link) and link.said.origin == self._origin != b""
 
     # --- what to say -----------------------------------------------------------------------------
@@ -111,12 +121,12 @@ class Gossip:
     def has_news_for(self, peer: str, now: float) -> bool:
         """Whether a message to a neighbour is due at once."""
         link = self.links[peer]
-        if link.owed_since is not None or link.told != self._headline(peer, link, now):
+        if link.owed_since is not None or link.told != self._urgent_facts(peer, link, now):
             return True
         wanted = link.said.wanted
-        if not self._is_in_run(link) or wanted is None or self.gift is None:
+        if not self._is_in_run(link) or wanted is None or self.offered is None:
             return False
-        return wanted.name != self.gift.name or wanted.pieces > 0
+        return wanted.name != self.offered.name or wanted.pieces > 0
 
     def message_for(self, peer: str, now: float, most_bytes: int, *, calls: bool) -> Message:
         """Return the next message to a neighbour, which carries about so many bytes at most."""
@@ -125,10 +135,10 @@ class Gossip:
         head = Message(self._incarnation, self._messages, self.start, calls)
         link.told_rank = self.replica.rank if self.replica.origin and not self.download else None
         self.choose_source(now)
-        link.told = headline = self._headline(peer, link, now)
-        if headline is None:
+        link.told = facts = self._urgent_facts(peer, link, now)
+        if facts is None:
             return head
-        _, origin, is_backed_up, roster, wanted, their_roster = headline
+        _, origin, is_backed_up, roster, wanted, their_roster = facts
         message = head._replace(
             run=self.run,
             origin=origin,
@@ -141,9 +151,10 @@ class Gossip:
         )
         return self._loaded(message, peer, most_bytes) if most_bytes else message
 
-    def _headline(
+    def _urgent_facts(
         self, peer: str, link: Link, now: float
     ) -> tuple[int, bytes, bool, bytes, Span | None, bytes] | None:
+        """What a neighbour must hear at once if it changes; None while there is no run for it."""
         if not (self.run and link.is_served):
             return None
         wanted = None
@@ -173,7 +184,7 @@ class Gossip:
         for peer, link in self.links.items():
             stream = key_of(peer), link.said.start
             is_in_log = link.rows.get(stream, NO_ROW).floor <= self._log.counts.get(stream, 0)
-            if is_in_log and self._is_kin(link) and link.is_live(now):
+            if is_in_log and self._has_same_origin(link) and link.is_live(now):
                 found.add(stream)
         return found
 
@@ -188,7 +199,7 @@ class Gossip:
         held = ((stream, link.rows.get(stream, NO_ROW).held) for stream in log.counts)
         return {
             stream: count
-            for stream, count in (held if self._is_kin(link) else ())
+            for stream, count in (held if self._has_same_origin(link) else ())
             if log.can_extend(stream, count) and self._gives(stream, peer, link)
         }
 
@@ -196,13 +207,13 @@ class Gossip:
         link = self.links[peer]
         updates = self._log.after(self._owed(peer, link), most_bytes)
         message = message._replace(updates=tuple(updates))
-        wanted, gift = link.said.wanted, self.gift
-        if wanted is None or gift is None or not self._is_in_run(link):
+        wanted, offered = link.said.wanted, self.offered
+        if wanted is None or offered is None or not self._is_in_run(link):
             return message
-        if wanted.name != gift.name:
-            return message._replace(offer=gift.offer)
+        if wanted.name != offered.name:
+            return message._replace(offer=offered.offer)
         most_bytes = min(most_bytes - sum(map(len, updates)), BYTES_MAX // 2)
-        return message._replace(given=wanted, pieces=gift.read(wanted, most_bytes))
+        return message._replace(given=wanted, pieces=offered.read(wanted, most_bytes))
 
     # --- what it hears ---------------------------------------------------------------------------
 
@@ -251,7 +262,7 @@ class Gossip:
             if self.download is None:
                 entry = self.replica.receive(data)
             elif self.download.log.is_next((update := unpack_update(data)).entry):
-                entry = decode(update, self.replica.weights.size).entry
+                entry = self.replica.decode(update).entry
                 self.download.log.add(entry, data)
             else:
                 entry = None
@@ -265,28 +276,33 @@ class Gossip:
 
     def _note_owed(self, stream: Stream, now: float) -> None:
         for peer, link in self.links.items():
-            if link.owed_since is None and self._is_kin(link) and self._gives(stream, peer, link):
+            if (
+                link.owed_since is None
+                and self._has_same_origin(link)
+                and self._gives(stream, peer, link)
+            ):
                 can_extend = self._log.can_extend(stream, link.rows.get(stream, NO_ROW).held)
                 link.owed_since = now if can_extend else None
 
-    def is_delivered(self, now: float) -> bool:
-        """Whether no neighbour is about to get this node's latest update."""
+    def delivery(self, now: float) -> Delivery:
+        """Say how far this node's latest update has got."""
         held = self._log.counts.get(self.stream, 0)
-        return not any(
-            link.is_awaited(now) and link.rows.get(self.stream, NO_ROW).held < held
-            for link in self.links.values()
-        )
+        links = [link for link in self.links.values() if self._has_same_origin(link)]
+        lacking = [link for link in links if link.rows.get(self.stream, NO_ROW).held < held]
+        if any(link.is_awaited(now) for link in lacking):
+            return Delivery.UNDER_WAY
+        return Delivery.TO_SOME if lacking else Delivery.TO_ALL
 
     def is_held_back(self, now: float) -> bool:
         """Whether a neighbour asks this node to wait with its next update."""
-        return any(link.said.is_backed_up for link in self._live_kin(now))
+        return any(link.said.is_backed_up for link in self._live_links(now))
 
     def is_far_behind(self, now: float) -> bool:
         """Whether so many updates are on their way here that steps would be of an old model."""
         counts = self._log.counts
         return any(
             row.held > counts.get(stream, 0) + _FAR_BEHIND
-            for link in self._live_kin(now)
+            for link in self._live_links(now)
             for stream, row in link.rows.items()
         )
 
@@ -295,34 +311,39 @@ class Gossip:
         counts = self._log.counts
         return not (self.source or self.replica.waiting) and all(
             row.held <= counts.get(stream, 0)
-            for link in self._live_kin(now)
+            for link in self._live_links(now)
             for stream, row in link.rows.items()
         )
 
-    def _live_kin(self, now: float) -> Iterator[Link]:
-        return (one for one in self.links.values() if self._is_kin(one) and one.is_live(now))
+    def _live_links(self, now: float) -> Iterator[Link]:
+        """Those with the same origin."""
+        return (
+            one for one in self.links.values() if self._has_same_origin(one) and one.is_live(now)
+        )
 
     # --- snapshots -------------------------------------------------------------------------------
 
-    def needs_gift(self) -> bool:
+    def needs_snapshot(self) -> bool:
         """Whether a new snapshot is to be frozen; one that nobody wants any more is dropped."""
-        gift, log = self.gift, self.replica.log
+        offered, log = self.offered, self.replica.log
         wanted = [one.said.wanted for one in self.links.values() if self._is_in_run(one)]
         names = {one.name for one in wanted if one is not None}
-        if gift is not None and gift.name not in names:
+        if offered is not None and offered.name not in names:
             # a taker that begins now needs all updates since
-            counts = gift.history.counts
+            counts = offered.history.counts
             is_recent = all(floor <= counts.get(stream, 0) for stream, floor in log.floors.items())
-            if not (names and is_recent and gift.history.origin == self.replica.origin):
-                self.gift = None
-        return bool(names and self.replica.origin) and not (self.gift or self.source)
+            if not (names and is_recent and offered.history.origin == self.replica.origin):
+                self.offered = None
+        return bool(names and self.replica.origin) and not (self.offered or self.source)
 
     def choose_source(self, now: float) -> None:
         """Decide whose snapshot to fetch, if anybody's; call it also when time has passed."""
         if self.download is not None:
             link = self.links.get(self.source)
             most_bytes = _DOWNLOAD_LOG_MODELS * self.replica.weights.nbytes + BYTES_MAX
-            is_offering = link is not None and self._is_kin(link) and link.said.rank is not None
+            is_offering = (
+                link is not None and self._has_same_origin(link) and link.said.rank is not None
+            )
             is_offering &= link is not None and now - link.heard_at < _SOURCE_SILENT_S
             if self.download.is_whole or (is_offering and self.download.log.nbytes < most_bytes):
                 return
@@ -346,11 +367,15 @@ class Gossip:
             if all(floor <= link.rows.get(one, NO_ROW).held for one, floor in log.floors.items()):
                 return True  # it lacks nothing that this node's log cannot give
         # Each compares the same two ranks, although both have grown since they were stated.
-        return link.told_rank is not None and (link.told_rank, self._me) < (said.rank, peer)
+        if link.told_rank is None:
+            return False
+        return (
+            self._me < peer if link.told_rank == said.rank else link.told_rank.yields_to(said.rank)
+        )
 
     def _is_coming(self, stream: Stream, now: float) -> bool:
         held = self._log.counts.get(stream, 0)
-        rows = (link.rows.get(stream, NO_ROW) for link in self._live_kin(now))
+        rows = (link.rows.get(stream, NO_ROW) for link in self._live_links(now))
         is_of_peer = stream != self.stream and stream in self._direct(now)
         return is_of_peer or any(row.floor <= held < row.held for row in rows)
 
@@ -368,7 +393,7 @@ class Gossip:
         """
         download, replica = self.download, self.replica
         assert download is not None
-        self.source, self.gift = "", None
+        self.source, self.offered = "", None
         try:
             if not fits(download.snapshot.weights, download.snapshot.carry):
                 raise WireError("the carry of a snapshot does not fit its weights")

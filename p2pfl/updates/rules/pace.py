@@ -38,7 +38,6 @@ class UpdatePace:
         self._most = min(max(round(_SHARE_MAX * size), _ROOMY_VALUES), VALUES_MAX)
         self._least = min(max(round(_SHARE_MIN * size), _LEAST_VALUES), self._most)
         self._least_s = self._period_s = least_s
-        self._size = size
         self._delivered = self._cut = 0
         self.count = max(self._most // 4, self._least)
         self.due = 0.0
@@ -46,7 +45,7 @@ class UpdatePace:
     @property
     def closing_count(self) -> int:
         """The values of the last two updates, after which the rest is dropped."""
-        return min(max(2 * self.count, round(_SHARE_MAX * self._size)), VALUES_MAX)
+        return min(2 * self.count, VALUES_MAX)
 
     @property
     def is_cut_by_line(self) -> bool:
@@ -62,10 +61,14 @@ class UpdatePace:
         """Record a copy of the model of a member alone."""
         self.due = now + max(cost_s / _ALONE_SHARE, _ALONE_MIN_S)
 
-    def on_delivered(self, seconds: float, round_trip_s: float) -> None:
-        """Record how long an update took; no size would have saved the round trip."""
+    def on_delivered(self, seconds: float, round_trip_s: float, *, may_grow: bool) -> None:
+        """Record how long an update took; no size would have saved the round trip.
+
+        Args:
+            may_grow: all neighbours have it. A call that fails at once says nothing of the line.
+        """
         allowed_s = max(_FILL * self._period_s, round_trip_s / 4)
-        factor = allowed_s / max(seconds - round_trip_s, allowed_s / 2)
+        factor = allowed_s / max(seconds - round_trip_s, allowed_s / (2 if may_grow else 1))
         self.count = min(max(round(self.count * max(factor, 0.5)), self._least), self._most)
         self._delivered += 1
         self._cut += 2 * self.count < self._most

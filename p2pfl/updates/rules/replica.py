@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.generations import generation_of
+from p2pfl.core.generations import generation_of, is_behind
 from p2pfl.core.parameters import Vector, chunks, read_only
 from p2pfl.core.wire.messages import Age, Count, Real
 from p2pfl.errors import WireError
@@ -22,10 +22,12 @@ from p2pfl.updates.rules.common import CommonModel, Move
 from p2pfl.updates.rules.log import UpdateLog
 from p2pfl.updates.rules.records import pack
 from p2pfl.updates.rules.snapshot import History, Snapshot, digest_of
-from p2pfl.updates.rules.update import Change, Entry, decode, unpack_update
+from p2pfl.updates.rules.update import Change, Entry, Update, decode, unpack_update
 
 _LOG_SHARE = 0.5
 """Of the model's bytes. A member that lacks more is hardly slower to fetch the model."""
+_NEWCOMER_AGE = 0.1
+"""Of another model's age; as in gossip, a model with less gives way."""
 
 
 class Rank(NamedTuple):
@@ -36,12 +38,20 @@ class Rank(NamedTuple):
     work: Real
     age: Age
 
+    def yields_to(self, other: Rank) -> bool:
+        """Whether this is the lower. A few steps from new weights do not beat an earlier run."""
+        is_newcomer = is_behind(self.age, other.age, _NEWCOMER_AGE)
+        if self[:2] == other[:2] and (is_newcomer or is_behind(other.age, self.age, _NEWCOMER_AGE)):
+            return is_newcomer
+        return self < other
+
 
 class Replica:
     """The common model at one node.
 
     Args:
         weights: (d,) float32, changed in place from now on.
+        statistics: how many of them are running statistics; a host does not know.
 
     Attributes:
         origin, attempt, age: as in `History`.
@@ -49,8 +59,15 @@ class Replica:
         log: also has those that are `waiting`.
     """
 
-    def __init__(self, history: History, weights: Vector, carry: Vector | None = None) -> None:
+    def __init__(
+        self,
+        history: History,
+        weights: Vector,
+        carry: Vector | None = None,
+        statistics: int | None = None,
+    ) -> None:
         self.weights = weights
+        self._statistics = statistics
         self.waiting = deque[Change]()
         self._begin(history, carry)
 
@@ -81,8 +98,12 @@ class Replica:
         update = unpack_update(data)
         if not self.log.is_next(update.entry):
             return None
-        self.keep(decode(update, self.weights.size), data)
+        self.keep(self.decode(update), data)
         return update.entry
+
+    def decode(self, update: Update) -> Change:
+        """Check an update for this model; raises as `receive`."""
+        return decode(update, self.weights.size, self._statistics)
 
     def keep(self, change: Change, data: bytes) -> None:
         """Take the next update of its stream, both decoded and packed."""

@@ -115,17 +115,18 @@ def pack_update(entry: Entry, content: Content) -> bytes:
     return pack(Update(entry, content))
 
 
-def decode(update: Update, size: int) -> Change:
-    """Check an update for a model of so many values.
+def decode(update: Update, size: int, statistics: int | None = None) -> Change:
+    """Check an update for a model of so many values, and of so many statistics among them.
 
     Raises:
         WireError: it is malformed, or too large; the text names its author.
     """
     try:
-        move, statistics = _move(update.content, size), _statistics(update.content, size)
+        move = _move(update.content, size - (statistics or 0))
+        measured = _statistics(update.content, size, statistics)
     except WireError as error:
         raise WireError(f"update {update.entry.number} of {update.entry.author}: {error}") from None
-    return Change(update.entry, move, statistics, update.content.moments)
+    return Change(update.entry, move, measured, update.content.moments)
 
 
 def _move(content: Content, size: int) -> Move:
@@ -143,8 +144,9 @@ def _move(content: Content, size: int) -> Move:
     return Move(at, values_of(((signed >> 1) + 1) * (1 - 2 * (signed & 1)), content.step))
 
 
-def _statistics(content: Content, size: int) -> Vector:
-    if len(content.statistics) % 4 or len(content.statistics) > 4 * size:
+def _statistics(content: Content, size: int, expected: int | None) -> Vector:
+    count, rest = divmod(len(content.statistics), 4)
+    if rest or count > size or (expected is not None and count not in (0, expected)):
         raise WireError(f"its statistics have {len(content.statistics)} bytes")
     values = np.frombuffer(content.statistics, "<f4")
     if values.size and not (np.abs(values).max() <= 4 * WEIGHT_MAX):

@@ -74,9 +74,9 @@ class Member:
             self.load()
         while self.replica.waiting:
             Pieces([self.z]).add(self.replica.add_next().move)
-        if gossip.needs_gift():
-            gossip.gift = self.freeze()
-            finish(gossip.gift.hashing())
+        if gossip.needs_snapshot():
+            gossip.offered = self.freeze()
+            finish(gossip.offered.hashing())
 
 
 def talk(a, b, now, most_bytes=1 << 16):

@@ -104,6 +104,15 @@ def test_after_a_split_both_sides_count_or_the_one_with_more_work(steps, downloa
     assert sum(a.replica.history.counts.values()) == (3 - sum(downloads)) * steps
 
 
+def test_a_few_steps_from_new_weights_do_not_replace_the_model_of_an_earlier_run():
+    trained, fresh = Member(1, first_weights(1)), Member(2, first_weights(2))
+    trained.replica.age, fresh.replica.age = 3000, 1
+    fresh.step(0)
+    for _ in range(6):
+        talk(trained, fresh, 0)
+    assert np.array_equal(fresh.replica.weights, first_weights(1))
+
+
 def test_a_spoilt_piece_of_a_snapshot_is_refused():
     a, b = Member(1, first_weights(1)), Member(2, first_weights(2))
     a.step(0)
