@@ -86,6 +86,19 @@ def test_each_start_gets_copies_of_the_arguments_that_can_be_copied():
     assert (nodes.results, weights.item()) == ({"n1": 1, "n2": 1}, 0)
 
 
+def test_an_empty_argument_collects_from_all_nodes_and_starts():
+    def train(rank, world_size, seen):
+        seen.append(rank)
+        pull(rank, world_size)
+        sleep(2)
+
+    seen = []
+    churn = {"events": [{"at": 1, "kill": "n2"}, {"at": 1.5, "start": "n2"}]}
+    warnings = ended(train, arguments={"seen": seen}, churn=churn).trace.warnings
+    assert sorted(seen) == [0, 1, 1]
+    assert any("all nodes share `the argument seen`" in one for one in warnings)
+
+
 def test_a_shared_variable_is_named_if_the_program_changes_it(monkeypatch):
     def scale(world_size):
         SETTINGS.rate *= world_size

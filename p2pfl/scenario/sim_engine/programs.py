@@ -123,7 +123,7 @@ class ProgramStage(HostStage):
         if wiped:
             self.wipe(index)
         call = Call(
-            outside()(own_copy)(scenario.program),
+            outside()(own_copy)(scenario.program, self._shared.collectors),
             index,
             scenario.nodes,
             deepcopy(dict(scenario.arguments)),

@@ -12,7 +12,7 @@ import logging
 import os
 import sys
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
@@ -46,17 +46,27 @@ def users_modules() -> list[ModuleType]:
     return [one for one in found if (file := file_of(one)) and not is_installed(file)]
 
 
-def own_copy(program: Any) -> Any:
-    """A `partial` with copies of its arguments, as far as they can be copied."""
+def own_copy(program: Any, collectors: Container[int]) -> Any:
+    """A `partial` with copies of its arguments, but for collectors and what cannot be copied."""
     if not isinstance(program, partial):
         return program
     given = program.args, program.keywords  # together, so that an optimizer keeps its model
+    values = *program.args, *program.keywords.values()
+    kept = {id(one): one for one in values if id(one) in collectors}
     try:
-        args, named = deepcopy(given)
+        args, named = deepcopy(given, kept.copy())
     except Exception:  # the user's classes may raise any
-        values = *program.args, *program.keywords.values()
-        args, named = deepcopy(given, {id(one): one for one in values if not _is_copyable(one)})
+        kept |= {id(one): one for one in values if not _is_copyable(one)}
+        args, named = deepcopy(given, kept)
     return partial(program.func, *args, **named)
+
+
+def _is_collector(value: object) -> bool:
+    """Whether it is a container without values, which a test passes to have it filled."""
+    if not isinstance(value, list | dict | set):
+        return False
+    items = value.values() if isinstance(value, dict) else value
+    return all(one is None or (isinstance(one, list | dict | set) and not one) for one in items)
 
 
 def _is_copyable(value: object) -> bool:
@@ -91,10 +101,12 @@ class SharedVariables:
 
     Attributes:
         namespaces: the globals of the user's functions that it reaches.
+        collectors: the ids of the arguments that were empty before the run.
     """
 
     def __init__(self, program: Any, nodes: int) -> None:
         self.namespaces: list[dict[str, Any]] = []
+        self.collectors: set[int] = set()
         self._nodes = nodes
         self._readers: dict[str, Callable[[], Any]] = {}
         self._seen: set[int] = set()
@@ -102,9 +114,10 @@ class SharedVariables:
         if file := file_of_program(program):
             self._add_neighbours(Path(file).absolute())
         elif isinstance(program, partial):
-            copy = own_copy(program)
-            self._add(getattr(program.func, "__name__", "the program"), lambda: program.func)
             given = dict(enumerate(program.args)) | program.keywords
+            self.collectors = {id(one) for one in given.values() if _is_collector(one)}
+            copy = own_copy(program, self.collectors)
+            self._add(getattr(program.func, "__name__", "the program"), lambda: program.func)
             for name, value in (dict(enumerate(copy.args)) | copy.keywords).items():
                 if value is given[name]:
                     self._add(f"the argument {name}", partial(given.get, name))
