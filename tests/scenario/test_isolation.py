@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 import time
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from time import sleep  # noqa: TID251 (programs import it so)
 from types import SimpleNamespace
@@ -112,6 +112,16 @@ def test_a_shared_variable_is_named_if_the_program_changes_it(monkeypatch):
     rows, own = np.ones(3), [[], []]
     (warning,) = ended(train).trace.warnings
     assert warning.startswith("all nodes share `SETTINGS`, which the program changes")
+
+
+def test_a_default_is_watched_also_in_a_function_that_wraps_a_builtin():
+    @wraps(max)
+    def noted_max(a, b, log=[]):  # noqa: B006 (the fault to be found)
+        log.append(a)
+        return max(a, b)
+
+    (warning,) = ended(lambda rank, size: pull(noted_max(rank, 0), size)).trace.warnings
+    assert warning.startswith("all nodes share `the default of log`")
 
 
 def test_one_model_for_all_nodes_is_refused():

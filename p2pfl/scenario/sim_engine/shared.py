@@ -185,9 +185,12 @@ class SharedVariables:
                 self._add(name, partial(names.get, name), used)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             self._add(name, partial(_contents, cell), used)
-        for name, parameter in inspect.signature(function).parameters.items():
-            if parameter.default is not parameter.empty:
-                self._add(f"the default of {name}", partial(getattr, parameter, "default"), used)
+        # `inspect.signature` fails for many a builtin, and since Python 3.14 evaluates annotations
+        positional = reversed(code.co_varnames[: code.co_argcount])
+        defaults = dict(zip(positional, reversed(function.__defaults__ or ()), strict=False))
+        defaults |= function.__kwdefaults__ or {}
+        for name in defaults:
+            self._add(f"the default of {name}", partial(defaults.get, name), used)
 
     def _state(self, value: Any, depth: int = _DEPTH) -> Any:
         """What differs once a value has changed, as far as is looked."""
@@ -237,7 +240,8 @@ def _functions_of(value: Any) -> Iterator[FunctionType]:
     if isinstance(value, MethodType | partial):
         yield from _functions_of(value.func if isinstance(value, partial) else value.__func__)
     elif isinstance(value, FunctionType):
-        yield from dict.fromkeys((value, inspect.unwrap(value)))
+        both = dict.fromkeys((value, inspect.unwrap(value)))
+        yield from (one for one in both if isinstance(one, FunctionType))
     elif _is_users(kind := value if isinstance(value, type) else type(value)):
         yield from (one for one in vars(kind).values() if isinstance(one, FunctionType))
 
