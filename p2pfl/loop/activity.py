@@ -71,7 +71,7 @@ class Activity:
             self._sees_steps, self._weights = bool(self._in_turn), None
         # a step that a `GradScaler` has skipped leaves no finite gradients, and still counts
         self._is_idle_turn = not self._in_turn and (
-            self._is_call_owed or (self._sees_steps is not False and self._has_gradients())
+            self._is_call_owed or (self._sees_steps is not False and self.has_gradients())
         )
         self._is_call_owed = not is_call
 
@@ -101,6 +101,7 @@ class Activity:
     def _versions(self) -> int:
         return sum(one._version for one in self._contract.parameters())
 
-    def _has_gradients(self) -> bool:
+    def has_gradients(self) -> bool:
+        """Whether they are finite, and not all zero."""
         gradients = (one.grad for one in self._contract.parameters())
         return 0 < sum(float(one.norm()) for one in gradients if one is not None) < math.inf

@@ -89,12 +89,13 @@ class Epochs:
             learner.contract.steps.listeners.append(self)
         self._value = self._steps = self._skipped = 0
         self._trainable_at_start: list[bool] = []
-        self._has_begun = self._was_left = self._has_missed = False
+        self._has_begun = self._was_left = self._has_missed = self._takes_pieces = False
         self._pending = Pending()
         # of the present epoch
         self._epoch: Epoch | None = None
         self._given = self._drawn = self._first_step = self._first_place = 0
-        self._is_exhausted = False
+        self._is_exhausted = self._has_plain_pass = False
+        self._training: Iterator[Any] | None = None
 
     @property
     def progress(self) -> float:
@@ -154,7 +155,8 @@ class Epochs:
         epoch._epochs, epoch._length = self, length
         self._given = self._drawn = 0
         self._first_step, self._first_place = self._steps, self._passes.at
-        self._is_exhausted = False
+        self._is_exhausted = self._has_plain_pass = False
+        self._training = None
         self._schedules.on_epoch(number)
         self._move(is_in_turn=not is_first)
         self._note("trainable", [self._trainable_at_start, self._find_trainable()])
@@ -242,10 +244,19 @@ class Epochs:
     # --- batches ---------------------------------------------------------------------------------
 
     def batches(self, epoch: Epoch) -> Iterator[Any]:
-        """Begin a loop over an epoch. Once it has trained, a further loop is a plain pass."""
-        if epoch is self._epoch and not (self._given and self._steps > self._first_step):
-            return self._training_batches(epoch)
-        return iter(self._loader)
+        """Begin a loop over an epoch. Once it has trained, a further loop is a plain pass.
+
+        For a program that trains on pieces, as with `islice(epoch, 4)`, it goes on instead.
+        """
+        if epoch is not self._epoch:
+            return iter(self._loader)
+        if self._takes_pieces and self._training is not None:
+            return self._training
+        if self._given and self._steps > self._first_step:
+            self._has_plain_pass = True
+            return iter(self._loader)
+        self._training = self._training_batches(epoch)
+        return self._training
 
     def _training_batches(self, epoch: Epoch) -> Iterator[Any]:
         if self._given:  # the earlier loop has only looked at them
@@ -303,6 +314,7 @@ class Epochs:
         self._on_drawn(length)
         pending.drawn, pending.is_in_hand = max(pending.drawn, 1), True
         self._given += 1
+        self._has_plain_pass = False
         if self._activity is not None:
             self._activity.on_batch()
         return batch
@@ -343,6 +355,9 @@ class Epochs:
         assert activity is not None
         if pending.is_in_hand and pending.accumulated and not activity.stepped:
             pending.accumulated = max(self._accumulated() - 1, 0)  # it may have dropped the others
+        has_collected = self._is_exhausted and pending.unused >= self._plan.epoch_batches
+        if has_collected and activity.has_gradients():  # as with `list(epoch)`
+            pending.accumulated = pending.uncounted
         if self._has_begun and not self._schedules.is_counted and not self._loop.has_ended:
             self._schedules.before_first_step(
                 min(self._position, self._plan.batches - 1),
@@ -361,6 +376,12 @@ class Epochs:
 
     def on_steps(self, steps: int) -> None:
         """Count steps of the program's optimizer, which the node has been told of."""
+        if self._has_plain_pass:
+            self._takes_pieces |= not self._is_exhausted
+            self._loop.warn_once(
+                "this program has trained in a further loop over an epoch, which began the loader "
+                "anew and does not count; to take an epoch in pieces, call iter(epoch) only once"
+            )
         counted = self._pending.uncounted if self._is_alone else self._pending.trained
         self._skipped += self._pending.uncounted - counted
         self._count(counted)

@@ -3,6 +3,7 @@
 import io
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 
 import numpy as np
 import pytest
@@ -88,6 +89,31 @@ def test_members_that_step_after_each_epoch_end_together(loops):
     ours, theirs = loops.together(a=program, b=program)
     assert ours == theirs
     assert ours[0] == 1
+
+
+def test_members_that_collect_an_epoch_before_they_train_complete_the_run(loops):
+    def program():
+        trainer = Trainer()
+        with trainer.join() as swarm:
+            for epoch in swarm.epochs(8, range(20), wait_for=2):
+                for batch in sorted(epoch):
+                    trainer.train(batch)
+        return swarm.status()["progress"]["share"]
+
+    assert loops.together(a=program, b=program) == [1, 1]
+
+
+def test_an_epoch_that_is_trained_on_in_pieces_ends(loops, caplog):
+    def program():
+        trainer = Trainer()
+        with trainer.join() as swarm:
+            for epoch in swarm.epochs(2, range(10)):
+                while (piece := list(islice(epoch, 4))) and len(trainer.seen) < 20:
+                    trainer.train(piece[0])
+        return trainer.seen
+
+    assert loops.together(a=program) == [[0, 0, 4, 8, 0, 4, 8]]
+    assert "call iter(epoch) only once" in caplog.text
 
 
 class OnePassAtATime:
