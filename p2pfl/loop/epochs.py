@@ -392,8 +392,9 @@ class Epochs:
         self._loop.after_step()
         if self._skipped >= self._plan.epoch_batches:
             self._loop.warn_once(
-                "this member has skipped an epoch's worth of batches without a step; a batch "
-                "counts only if its backward() leads to one, so the run takes longer"
+                "this member has skipped an epoch's worth of batches, or drawn them ahead of one "
+                "backward(); a batch counts only if a backward() of its own leads to a step, so "
+                "the run takes longer"
             )
         if self._is_exhausted:
             self._end_if_last()

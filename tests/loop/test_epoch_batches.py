@@ -65,7 +65,7 @@ def test_skipped_batches_do_not_use_up_the_run(loops, caplog, skips):
     loops.host("a", 0.1), loops.host("b", 0.1)
     sound, skipping = loops.together(a=member, b=partial(member, skips))
     assert len(sound) + len(skipping) == pytest.approx(160, abs=10)
-    assert caplog.text.count("worth of batches without a step") == 1
+    assert caplog.text.count("worth of batches, or drawn them ahead of one backward()") == 1
 
 
 def test_a_member_that_skips_everything_leaves_the_run_to_the_others(loops):
