@@ -137,6 +137,32 @@ def test_one_model_for_all_nodes_is_refused():
         ended(train)
 
 
+def test_a_list_as_long_as_the_swarm_is_named_if_two_nodes_change_one_item():
+    def train(rank, world_size):
+        for one in params:
+            one += 1
+        own[rank] += 1
+        pull(rank, world_size, steps=1)
+
+    params, own = [np.zeros(2), np.zeros(1)], [np.zeros(2), np.zeros(2)]
+    (warning,) = ended(train).trace.warnings
+    assert warning.startswith("all nodes share `params[0]`, `params[1]`, which")
+
+
+def test_one_model_in_a_pair_is_refused_and_one_for_each_node_is_not():
+    torch = pytest.importorskip("torch")
+
+    def train(rank, world_size, stride):
+        with torch.no_grad():
+            pair[rank * stride].bias += 1
+        pull(rank, world_size, steps=1)
+
+    pair = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
+    assert not ended(partial(train, stride=1)).trace.warnings
+    with pytest.raises(ConfigError, match=r"all nodes share the model `pair\[0\]`"):
+        ended(partial(train, stride=0))
+
+
 def test_a_file_is_named_if_one_node_reads_what_another_has_written(tmp_path):
     def train(rank, world_size, name):
         file = tmp_path / name.format(rank)

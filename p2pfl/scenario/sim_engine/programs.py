@@ -143,7 +143,8 @@ class ProgramStage(HostStage):
             self._logs[host.name].write(restart_line(self.now()))
         self._starts[index] += 1
         self.reports.on_start(index)
-        running = self._running[index] = _Running(call, Turns(surroundings.turn), stand_ins)
+        turns = Turns(partial(self._shared.watching, index, surroundings.turn))
+        running = self._running[index] = _Running(call, turns, stand_ins)
         running.task = self.stops.create_task(
             self._run(host, running),
             name=f"program of {host.name}",

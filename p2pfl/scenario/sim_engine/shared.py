@@ -12,8 +12,9 @@ import logging
 import os
 import sys
 import zlib
-from collections.abc import Callable, Container, Iterator, Mapping
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from copy import deepcopy
 from functools import partial
 from itertools import islice
@@ -32,6 +33,8 @@ log = logging.getLogger(__name__)
 
 _DEPTH, _ITEMS, _VALUES = 3, 100, 4096
 """How far a variable is looked into: levels, items of each, and values of an array."""
+_TURNS, _PERIOD = 16, 17
+"""Which of a node's turns are watched: the first ones, then a period that fits no loop's own."""
 
 
 def file_of(module: object) -> str:
@@ -111,6 +114,10 @@ class SharedVariables:
         self._readers: dict[str, Callable[[], Any]] = {}
         self._seen: set[int] = set()
         self._before: dict[str, Any] = {}
+        self._lists: dict[int, tuple[str, Sequence[Any]]] = {}  # with an item for each node, by id
+        self._first_changer: dict[tuple[int, int], int] = {}  # by a list's id and an item's index
+        self._common_items: dict[str, Any] = {}  # that several nodes have changed, by name
+        self._turns = Counter[int]()
         if file := file_of_program(program):
             self._add_neighbours(Path(file).absolute())
         elif isinstance(program, partial):
@@ -127,7 +134,37 @@ class SharedVariables:
 
     def remember(self) -> None:
         """Take the present values for those that the programs find."""
-        self._before = {name: self._state(read()) for name, read in self._readers.items()}
+        self._lists = {}
+        for name, read in self._readers.items():
+            lists: list[Sequence[Any]] = []
+            self._before[name] = self._state(value := read(), lists=lists)
+            for one in lists:
+                self._lists.setdefault(id(one), (name if one is value else f"{name}...", one))
+
+    @contextmanager
+    def watching(
+        self, node: int, turn: Callable[[], AbstractContextManager[object]]
+    ) -> Iterator[None]:
+        """Enter a node's turn, and note which items it changes in lists with one for each node.
+
+        That tells `models[rank]` from `[weights, bias]` on two nodes.
+        """
+        self._turns[node] += 1
+        is_due = self._turns[node] < _TURNS or self._turns[node] % _PERIOD == 0
+        before = self._item_states() if is_due and self._nodes > 1 else {}
+        with turn():
+            yield
+        for key, state in (self._item_states() if before else {}).items():
+            if state != before.get(key) and self._first_changer.setdefault(key, node) != node:
+                name, items = self._lists[key[0]]
+                self._common_items[f"{name}[{key[1]}]"] = items[key[1]]
+
+    def _item_states(self) -> dict[tuple[int, int], Any]:
+        return {
+            (key, index): self._state(item)
+            for key, (_, items) in self._lists.items()
+            for index, item in enumerate(items[: self._nodes])
+        }
 
     def check(self) -> None:
         """Warn of the variables that have changed since.
@@ -137,6 +174,8 @@ class SharedVariables:
         """
         values = {name: read() for name, read in self._readers.items()}
         changed = [name for name, one in values.items() if self._state(one) != self._before[name]]
+        changed += self._common_items
+        values |= self._common_items
         if not changed or self._nodes == 1:
             return
         for name in changed:
@@ -192,8 +231,8 @@ class SharedVariables:
         for name in defaults:
             self._add(f"the default of {name}", partial(defaults.get, name), used)
 
-    def _state(self, value: Any, depth: int = _DEPTH) -> Any:
-        """What differs once a value has changed, as far as is looked."""
+    def _state(self, value: Any, depth: int = _DEPTH, lists: list[Any] | None = None) -> Any:
+        """What differs once a value has changed; `lists` gets those that are left to `watching`."""
         if isinstance(value, str | bytes | int | float | None):
             return repr(value) if isinstance(value, float) else value  # NaN is unequal to itself
         if isinstance(value, np.ndarray):
@@ -208,8 +247,10 @@ class SharedVariables:
         if (parts := _parts_of(value)) is None or not depth:
             return id(value)
         if isinstance(value, list | tuple) and len({*map(id, value[:_ITEMS])}) == self._nodes:
-            return len(value), id(value)  # as in `models[rank]`, each node has one of its own
-        return len(parts), [self._state(one, depth - 1) for one in islice(parts, _ITEMS)]
+            if lists is not None:
+                lists.append(value)
+            return len(value), id(value)  # as in `models[rank]`, each node may have its own
+        return len(parts), [self._state(one, depth - 1, lists) for one in islice(parts, _ITEMS)]
 
 
 def _is_users(value: ModuleType | type) -> bool:
