@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 import warnings
 import weakref
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
@@ -33,7 +33,7 @@ from p2pfl.ports import State
 from p2pfl.scenario.checks import check_expectations, mean_accuracy, score_curves
 from p2pfl.scenario.engine.director import NEVER_S
 from p2pfl.scenario.engine.program import NO_REPORT
-from p2pfl.scenario.evidence import doubts, failures, unlike_models
+from p2pfl.scenario.evidence import doubts, failures, has_no_step, unlike_models
 from p2pfl.scenario.load import resolve_paths
 from p2pfl.scenario.own_code import validated
 from p2pfl.scenario.play import play, with_comparisons
@@ -91,7 +91,7 @@ class Swarm:
         **tables: Any,
     ) -> None:
         self.seconds = 0.0
-        self._runs_to_end = False
+        self._runs_to_end = self._has_failed = False
         self._program = task if _is_program(task) else None
         if callable(task) and "arguments" in tables:  # they need not be plain values
             self._program = partial(task, **tables.pop("arguments"))
@@ -236,7 +236,8 @@ class Swarm:
         """Everything that was measured until now.
 
         Raises:
-            AssertionError: a node exited unexpectedly, or `expect` was missed; the text says why.
+            AssertionError: a node exited unexpectedly, or `expect` was missed or holds for nodes
+                that have not trained together; the text says why.
             ConfigError: the task cannot be used, or there is no such node.
             ProgramError: a program raised.
         """
@@ -256,6 +257,8 @@ class Swarm:
         for one in check_expectations(self._trace):
             if not one.held:
                 raise AssertionError(f"{one.name} is {one.value}, expected {one.bound}: {self!r}")
+        if self._trace.scenario.expect.bounds():
+            self._raise_failure(self._trace)
         return self._trace
 
     def _play(self, values: Mapping[str, Any]) -> Trace:
@@ -286,12 +289,16 @@ class Swarm:
         return self._judged()
 
     def _judged(self) -> Trace:
-        """The trace, unless the nodes have failed to train one model, and no longer can."""
+        """The trace, unless the nodes have not trained one model; running ones may yet mix."""
         trace = self.trace
-        if trace.has_ended or unlike_models(trace):
-            for why in failures(trace):
-                raise AssertionError(f"{why}: {self!r}")
+        if trace.has_ended or unlike_models(trace) or has_no_step(trace):
+            self._raise_failure(trace)
         return trace
+
+    def _raise_failure(self, trace: Trace) -> None:
+        for why in failures(trace):
+            self._has_failed = True
+            raise AssertionError(f"{why}: {self!r}")
 
     def _scenario(self, values: Mapping[str, Any]) -> Scenario:
         return validated({"program": self._program, **values}, "swarm", allow_code=True)
@@ -300,11 +307,15 @@ class Swarm:
         return {"duration": {} if self._runs_to_end else {"seconds": self.seconds}, **self._values}
 
     def _check_unread(self) -> None:
-        """Simulate what no reading has covered; a test may only want to see that it runs."""
+        """Simulate what no reading has covered, and fail nodes that could not train together."""
         has_run = self.seconds or self._runs_to_end or "duration" in self._values
         is_unread = self._played != self._scenario_values()
         if is_unread and (has_run or self._values.get("expect")):
             self._judged()
+        if (trace := self._trace) is None or self._has_failed:  # the test has expected the error
+            return
+        if unlike_models(trace) or not has_no_step(trace):  # a program may mean only to join
+            self._raise_failure(trace)
 
     def _warnings(self) -> list[str]:
         if self._trace is None:
@@ -348,14 +359,15 @@ def swarm(request: pytest.FixtureRequest) -> Callable[..., Swarm]:
     return create
 
 
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> None:
     """Fail the test itself, and not its teardown, by what it has left unread."""
-    try:
-        yield
-    finally:
-        swarms = _unchecked.pop(item.nodeid, [])
-    for nodes in swarms:
+    for nodes in _unchecked.pop(item.nodeid, []):
         nodes._check_unread()
+
+
+def pytest_runtest_teardown(item: pytest.Item) -> None:
+    """Do not check the swarms of a test that has failed or was skipped."""
+    _unchecked.pop(item.nodeid, None)
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
@@ -373,4 +385,6 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
 
 with suppress(ModuleNotFoundError):  # `Swarm` itself needs no pytest
     swarm = import_module("pytest").fixture(swarm)
-    import_module("pytest").hookimpl(wrapper=True)(pytest_runtest_call)
+    # no wrapper: pluggy 1.0 has only the old kind, in which later versions warn of an exception
+    import_module("pytest").hookimpl(trylast=True)(pytest_runtest_call)
+    import_module("pytest").hookimpl(tryfirst=True)(pytest_runtest_teardown)

@@ -8,11 +8,12 @@ expected. A *doubt* is a warning, since the scenario or the program may mean it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import combinations
 
 import numpy as np
 
 from p2pfl.scenario.spec.measures import METRIC
-from p2pfl.scenario.trace import Floats, Presence, Trace
+from p2pfl.scenario.trace import Floats, Mark, Presence, Trace
 from p2pfl.support.units import list_text
 
 _NAMES_SHOWN = 4
@@ -24,14 +25,14 @@ def failures(trace: Trace) -> list[str]:
     """Say why the nodes of a program, or of a task with epochs, have not trained one model."""
     if unlike := unlike_models(trace):
         return [unlike]
-    if trace.members and not any(one.steps for one in trace.members.values()):
+    if has_no_step(trace):
         fix = "; call swarm.step() or swarm.mix() after each" if trace.scenario.program else ""
         return [f"no node has taken a step{fix}"]
-    away = {trace.names[at] for one in trace.marks if one.kind in _ABSENCES for at in one.nodes}
-    if _may_separate(trace) or not trace.members:
+    if _may_separate(trace) or not trace.members or not any(_apart(trace, _final(trace))):
         return []
-    steady = [name for name in _final(trace) if name not in away]
-    return [*_apart(trace, steady)] if len(steady) > 1 else []
+    final = _final(trace)
+    parts = [[name for name in final if name in part] for part in _parts(trace)]
+    return [why for part in parts if len(part) > 1 for why in _apart(trace, part)]
 
 
 def doubts(trace: Trace) -> list[str]:
@@ -48,6 +49,11 @@ def doubts(trace: Trace) -> list[str]:
     if trace.scenario.program is not None and len(trace.times):
         found += [*_of_scores(trace), *_of_steps(trace)]
     return found
+
+
+def has_no_step(trace: Trace) -> bool:
+    """Whether nodes have joined, and none has taken a step."""
+    return bool(trace.members) and not any(one.steps for one in trace.members.values())
 
 
 def unlike_models(trace: Trace) -> str:
@@ -70,12 +76,8 @@ def _final(trace: Trace) -> list[str]:
 
 
 def _apart(trace: Trace, among: Iterable[str]) -> Iterator[str]:
-    group_of = {name: {name} for name in trace.names}
-    for name, member in trace.members.items():
-        for partner in member.partners:
-            if group_of[partner] is not group_of[name]:
-                joint = group_of[name] | group_of[partner]
-                group_of |= dict.fromkeys(joint, joint)
+    mixed = ((name, partner) for name, one in trace.members.items() for partner in one.partners)
+    group_of = _components(trace.names, mixed)
     final = [name for name in among if name in trace.members]
     groups = sorted({tuple(sorted(group_of[name])) for name in final}, key=lambda g: (len(g), g))
     if alone := [group[0] for group in groups if len(group) == 1]:
@@ -87,13 +89,55 @@ def _apart(trace: Trace, among: Iterable[str]) -> Iterator[str]:
         yield f"{_names(groups[0])} did not mix with {_names(groups[1])}, directly or by others"
 
 
+def _components(names: Iterable[str], pairs: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
+    """For each node, those that the pairs connect it with, and itself."""
+    group_of = {name: {name} for name in names}
+    for a, b in pairs:
+        if group_of[a] is not group_of[b]:
+            joint = group_of[a] | group_of[b]
+            group_of |= dict.fromkeys(joint, joint)
+    return group_of
+
+
+def _parts(trace: Trace) -> list[tuple[str, ...]]:
+    """The groups of nodes that the faults have left time to mix."""
+    names = trace.names
+    links = trace.links or tuple(combinations(range(len(names)), 2))
+    usable = [(names[a], names[b]) for a, b in links if not _is_kept_apart(trace, a, b)]
+    if len(usable) == len(links):
+        return [names]
+    return sorted({tuple(sorted(part)) for part in _components(names, usable).values()})
+
+
+def _is_kept_apart(trace: Trace, a: int, b: int) -> bool:
+    """Whether faults lay between two nodes for most of the time until the first had ended."""
+    end = min(trace.ended_s.get(trace.names[at], trace.seconds) for at in (a, b))
+    spans = [span for mark in trace.marks for span in _spans_apart(trace, mark, {a, b})]
+    apart_s = counted_to = 0.0
+    for since, until in sorted(spans):  # they may overlap
+        apart_s += max(min(until, end) - max(since, counted_to), 0)
+        counted_to = max(counted_to, until)
+    return 2 * apart_s > end
+
+
+def _spans_apart(trace: Trace, mark: Mark, pair: set[int]) -> Iterator[tuple[float, float]]:
+    until = trace.seconds if mark.until is None else mark.until
+    if mark.kind in _CUTS:
+        sides = [side & pair for side in mark.sides if side & pair]
+        if len(sides) > 1 and set().union(*sides) == pair:
+            yield mark.at, until
+    elif mark.kind in _ABSENCES:
+        starts = [one for one in trace.marks if one.kind == "start" and one.at >= mark.at]
+        for node in pair.intersection(mark.nodes):
+            yield mark.at, min([until, *(one.at for one in starts if node in one.nodes)])
+
+
 def _may_separate(trace: Trace) -> bool:
-    """Whether the scenario itself may have kept nodes apart, even those that it never took down."""
+    """Whether the scenario may have kept nodes apart in ways that leave no mark."""
     scenario, network = trace.scenario, trace.scenario.network
     is_blocked = any(link.blocked for link in network.links) or bool(scenario.sites)
     has_churn = scenario.churn.mode != "none" or scenario.churn.absent is not None
-    has_fault = any(mark.kind in _CUTS and not mark.is_void for mark in trace.marks)
-    return is_blocked or has_churn or has_fault
+    return is_blocked or has_churn
 
 
 def _of_scores(trace: Trace) -> Iterator[str]:

@@ -40,6 +40,7 @@ class Mark:
             marks.
         miss: says whom it was meant for and did not hit; empty if it hit all.
         is_void: it hit nobody.
+        sides: the groups of nodes that a fault names; a cut lies between them.
     """
 
     at: float
@@ -49,6 +50,7 @@ class Mark:
     kind: str = ""
     miss: str = ""
     is_void: bool = False
+    sides: tuple[frozenset[int], ...] = ()
 
 
 class Reported(NamedTuple):

@@ -73,6 +73,42 @@ def test_nodes_that_miss_each_other_fail_unless_the_scenario_parts_them():
     cut = ended(scripted, faults={"events": [{"at": 0, "partition": "n1"}]})
     assert cut.accuracy == 1
     assert "n1, n2 did not mix" in doubts(cut.trace)[0]
+    assert failures(
+        ended(late, faults={"events": [{"at": 0, "until": 0.1, "partition": "n1"}]}).trace
+    )
+
+
+def test_an_endless_program_without_a_step_keeps_no_bound_and_has_no_score():
+    def idle(rank, world_size):
+        with p2pfl.join("own", np.zeros(2), quiet=True) as swarm:
+            swarm.report(accuracy=1)
+            time.sleep(100)  # noqa: TID251
+
+    for figure, expect in ("accuracy", {}), ("peers", {"mean_accuracy": ">= 0.9"}):
+        nodes = Swarm(idle, nodes=2, expect=expect)
+        nodes.run(2)
+        with pytest.raises(AssertionError, match="no node has taken a step"):
+            getattr(nodes, figure)
+
+
+def test_a_fault_excuses_only_nodes_that_it_kept_apart_for_most_of_their_run():
+    members = {"n1": member(), "n2": member("n3"), "n3": member()}
+    trace = made(3, churn=0, marks=(), scenario=made_scenario(3, churn={}), members=members)
+    third = trace.seconds / 3
+
+    def cut(node, since, until):
+        sides = frozenset({node}), frozenset({0, 1, 2} - {node})
+        return Mark(since, until, "", (), "partition", sides=sides)
+
+    def fails(*marks):
+        return bool(failures(replace(trace, marks=marks, links=())))
+
+    kill = Mark(0, None, "", (0,), "kill")
+    assert fails(cut(0, 0, third), cut(0, 0, third))
+    assert fails(cut(2, 0, None))
+    assert fails(kill, Mark(third, None, "", (0,), "start"))
+    assert not fails(kill, Mark(2 * third, None, "", (0,), "start"))
+    assert not fails(cut(0, 0, third), Mark(2 * third, None, "", (0,), "pause"))
 
 
 def test_two_groups_that_never_meet_are_no_swarm():
@@ -157,7 +193,7 @@ def test_a_swarm_that_is_never_read_says_so(caplog):
 @pytest.mark.slow
 def test_pytest_runs_what_is_not_read_and_shows_the_warnings_of_a_test_that_passes(tmp_path):
     source = dedent("""
-        import numpy as np, p2pfl
+        import time, numpy as np, p2pfl, pytest
         pytest_plugins = ["p2pfl.testing"]
 
         def test_broken(swarm):
@@ -167,9 +203,31 @@ def test_pytest_runs_what_is_not_read_and_shows_the_warnings_of_a_test_that_pass
             nodes = swarm(lambda *_: p2pfl.join("own", np.ones(1)).mix(np.ones(1)), nodes=1)
             nodes.run(5)
             nodes.kill("n1")
+
+        def train(rank, size, grows=0, late=0, steps=0):
+            time.sleep(late * rank)
+            x = np.ones(1 + grows * rank)
+            with p2pfl.join("own", x) as own:
+                for _ in range(steps):
+                    own.mix(x)
+                time.sleep(1)
+
+        @pytest.mark.parametrize("how", [{"grows": 1}, {"late": 9, "steps": 3}, {}])
+        def test_results(swarm, how):
+            nodes = swarm(train, nodes=2, arguments=how)
+            nodes.run()
+            assert len(nodes.results) == 2
+
+        def test_expected(swarm):
+            nodes = swarm(train, nodes=2, arguments={"grows": 1})
+            nodes.run()
+            with pytest.raises(AssertionError):
+                nodes.consensus_distance
     """)
     (tmp_path / "test_own.py").write_text(source)
     done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True)
     printed = done.stdout.decode()
-    assert "1 failed, 1 passed" in printed
+    assert "3 failed, 3 passed in" in printed
+    assert "::test_results[how0]" in printed.partition("short test summary")[2]
+    assert "::test_results[how1]" in printed.partition("short test summary")[2]
     assert "at 5 s" in printed.partition("warnings of simulated swarms")[2]

@@ -222,7 +222,8 @@ class Director:
         if event.kind == "pause":
             self.done["frozen"] += len(affected)
         undo = INJECTORS[event.kind](stage, event, *groups)
-        mark = Mark(event.at, event.until, text, tuple(affected), event.kind)
+        between = tuple(map(frozenset, groups))
+        mark = Mark(event.at, event.until, text, tuple(affected), event.kind, sides=between)
         self._mark(self._with_miss(mark, missed, is_void=is_void))
         if event.until is not None and event.until < NEVER_S:
             self._pauses_left += event.kind == "pause"
