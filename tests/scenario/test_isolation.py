@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 import time
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from time import sleep  # noqa: TID251 (programs import it so)
 from types import SimpleNamespace
@@ -86,6 +86,19 @@ def test_each_start_gets_copies_of_the_arguments_that_can_be_copied():
     assert (nodes.results, weights.item()) == ({"n1": 1, "n2": 1}, 0)
 
 
+def test_an_empty_argument_collects_from_all_nodes_and_starts():
+    def train(rank, world_size, seen):
+        seen.append(rank)
+        pull(rank, world_size)
+        sleep(2)
+
+    seen = []
+    churn = {"events": [{"at": 1, "kill": "n2"}, {"at": 1.5, "start": "n2"}]}
+    warnings = ended(train, arguments={"seen": seen}, churn=churn).trace.warnings
+    assert sorted(seen) == [0, 1, 1]
+    assert any("all nodes share `the argument seen`" in one for one in warnings)
+
+
 def test_a_shared_variable_is_named_if_the_program_changes_it(monkeypatch):
     def scale(world_size):
         SETTINGS.rate *= world_size
@@ -101,6 +114,16 @@ def test_a_shared_variable_is_named_if_the_program_changes_it(monkeypatch):
     assert warning.startswith("all nodes share `SETTINGS`, which the program changes")
 
 
+def test_a_default_is_watched_also_in_a_function_that_wraps_a_builtin():
+    @wraps(max)
+    def noted_max(a, b, log=[]):  # noqa: B006 (the fault to be found)
+        log.append(a)
+        return max(a, b)
+
+    (warning,) = ended(lambda rank, size: pull(noted_max(rank, 0), size)).trace.warnings
+    assert warning.startswith("all nodes share `the default of log`")
+
+
 def test_one_model_for_all_nodes_is_refused():
     torch = pytest.importorskip("torch")
 
@@ -112,6 +135,32 @@ def test_one_model_for_all_nodes_is_refused():
     model = torch.nn.Linear(1, 1)
     with pytest.raises(ConfigError, match="all nodes share the model `model`"):
         ended(train)
+
+
+def test_a_list_as_long_as_the_swarm_is_named_if_two_nodes_change_one_item():
+    def train(rank, world_size):
+        for one in params:
+            one += 1
+        own[rank] += 1
+        pull(rank, world_size, steps=1)
+
+    params, own = [np.zeros(2), np.zeros(1)], [np.zeros(2), np.zeros(2)]
+    (warning,) = ended(train).trace.warnings
+    assert warning.startswith("all nodes share `params[0]`, `params[1]`, which")
+
+
+def test_one_model_in_a_pair_is_refused_and_one_for_each_node_is_not():
+    torch = pytest.importorskip("torch")
+
+    def train(rank, world_size, stride):
+        with torch.no_grad():
+            pair[rank * stride].bias += 1
+        pull(rank, world_size, steps=1)
+
+    pair = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
+    assert not ended(partial(train, stride=1)).trace.warnings
+    with pytest.raises(ConfigError, match=r"all nodes share the model `pair\[0\]`"):
+        ended(partial(train, stride=0))
 
 
 def test_a_file_is_named_if_one_node_reads_what_another_has_written(tmp_path):

@@ -12,8 +12,9 @@ import logging
 import os
 import sys
 import zlib
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from copy import deepcopy
 from functools import partial
 from itertools import islice
@@ -32,6 +33,8 @@ log = logging.getLogger(__name__)
 
 _DEPTH, _ITEMS, _VALUES = 3, 100, 4096
 """How far a variable is looked into: levels, items of each, and values of an array."""
+_TURNS, _PERIOD = 16, 17
+"""Which of a node's turns are watched: the first ones, then a period that fits no loop's own."""
 
 
 def file_of(module: object) -> str:
@@ -46,17 +49,27 @@ def users_modules() -> list[ModuleType]:
     return [one for one in found if (file := file_of(one)) and not is_installed(file)]
 
 
-def own_copy(program: Any) -> Any:
-    """A `partial` with copies of its arguments, as far as they can be copied."""
+def own_copy(program: Any, collectors: Container[int]) -> Any:
+    """A `partial` with copies of its arguments, but for collectors and what cannot be copied."""
     if not isinstance(program, partial):
         return program
     given = program.args, program.keywords  # together, so that an optimizer keeps its model
+    values = *program.args, *program.keywords.values()
+    kept = {id(one): one for one in values if id(one) in collectors}
     try:
-        args, named = deepcopy(given)
+        args, named = deepcopy(given, kept.copy())
     except Exception:  # the user's classes may raise any
-        values = *program.args, *program.keywords.values()
-        args, named = deepcopy(given, {id(one): one for one in values if not _is_copyable(one)})
+        kept |= {id(one): one for one in values if not _is_copyable(one)}
+        args, named = deepcopy(given, kept)
     return partial(program.func, *args, **named)
+
+
+def _is_collector(value: object) -> bool:
+    """Whether it is a container without values, which a test passes to have it filled."""
+    if not isinstance(value, list | dict | set):
+        return False
+    items = value.values() if isinstance(value, dict) else value
+    return all(one is None or (isinstance(one, list | dict | set) and not one) for one in items)
 
 
 def _is_copyable(value: object) -> bool:
@@ -91,20 +104,27 @@ class SharedVariables:
 
     Attributes:
         namespaces: the globals of the user's functions that it reaches.
+        collectors: the ids of the arguments that were empty before the run.
     """
 
     def __init__(self, program: Any, nodes: int) -> None:
         self.namespaces: list[dict[str, Any]] = []
+        self.collectors: set[int] = set()
         self._nodes = nodes
         self._readers: dict[str, Callable[[], Any]] = {}
         self._seen: set[int] = set()
         self._before: dict[str, Any] = {}
+        self._lists: dict[int, tuple[str, Sequence[Any]]] = {}  # with an item for each node, by id
+        self._first_changer: dict[tuple[int, int], int] = {}  # by a list's id and an item's index
+        self._common_items: dict[str, Any] = {}  # that several nodes have changed, by name
+        self._turns = Counter[int]()
         if file := file_of_program(program):
             self._add_neighbours(Path(file).absolute())
         elif isinstance(program, partial):
-            copy = own_copy(program)
-            self._add(getattr(program.func, "__name__", "the program"), lambda: program.func)
             given = dict(enumerate(program.args)) | program.keywords
+            self.collectors = {id(one) for one in given.values() if _is_collector(one)}
+            copy = own_copy(program, self.collectors)
+            self._add(getattr(program.func, "__name__", "the program"), lambda: program.func)
             for name, value in (dict(enumerate(copy.args)) | copy.keywords).items():
                 if value is given[name]:
                     self._add(f"the argument {name}", partial(given.get, name))
@@ -114,7 +134,37 @@ class SharedVariables:
 
     def remember(self) -> None:
         """Take the present values for those that the programs find."""
-        self._before = {name: self._state(read()) for name, read in self._readers.items()}
+        self._lists = {}
+        for name, read in self._readers.items():
+            lists: list[Sequence[Any]] = []
+            self._before[name] = self._state(value := read(), lists=lists)
+            for one in lists:
+                self._lists.setdefault(id(one), (name if one is value else f"{name}...", one))
+
+    @contextmanager
+    def watching(
+        self, node: int, turn: Callable[[], AbstractContextManager[object]]
+    ) -> Iterator[None]:
+        """Enter a node's turn, and note which items it changes in lists with one for each node.
+
+        That tells `models[rank]` from `[weights, bias]` on two nodes.
+        """
+        self._turns[node] += 1
+        is_due = self._turns[node] < _TURNS or self._turns[node] % _PERIOD == 0
+        before = self._item_states() if is_due and self._nodes > 1 else {}
+        with turn():
+            yield
+        for key, state in (self._item_states() if before else {}).items():
+            if state != before.get(key) and self._first_changer.setdefault(key, node) != node:
+                name, items = self._lists[key[0]]
+                self._common_items[f"{name}[{key[1]}]"] = items[key[1]]
+
+    def _item_states(self) -> dict[tuple[int, int], Any]:
+        return {
+            (key, index): self._state(item)
+            for key, (_, items) in self._lists.items()
+            for index, item in enumerate(items[: self._nodes])
+        }
 
     def check(self) -> None:
         """Warn of the variables that have changed since.
@@ -124,6 +174,8 @@ class SharedVariables:
         """
         values = {name: read() for name, read in self._readers.items()}
         changed = [name for name, one in values.items() if self._state(one) != self._before[name]]
+        changed += self._common_items
+        values |= self._common_items
         if not changed or self._nodes == 1:
             return
         for name in changed:
@@ -172,12 +224,15 @@ class SharedVariables:
                 self._add(name, partial(names.get, name), used)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             self._add(name, partial(_contents, cell), used)
-        for name, parameter in inspect.signature(function).parameters.items():
-            if parameter.default is not parameter.empty:
-                self._add(f"the default of {name}", partial(getattr, parameter, "default"), used)
+        # `inspect.signature` fails for many a builtin, and since Python 3.14 evaluates annotations
+        positional = reversed(code.co_varnames[: code.co_argcount])
+        defaults = dict(zip(positional, reversed(function.__defaults__ or ()), strict=False))
+        defaults |= function.__kwdefaults__ or {}
+        for name in defaults:
+            self._add(f"the default of {name}", partial(defaults.get, name), used)
 
-    def _state(self, value: Any, depth: int = _DEPTH) -> Any:
-        """What differs once a value has changed, as far as is looked."""
+    def _state(self, value: Any, depth: int = _DEPTH, lists: list[Any] | None = None) -> Any:
+        """What differs once a value has changed; `lists` gets those that are left to `watching`."""
         if isinstance(value, str | bytes | int | float | None):
             return repr(value) if isinstance(value, float) else value  # NaN is unequal to itself
         if isinstance(value, np.ndarray):
@@ -192,8 +247,10 @@ class SharedVariables:
         if (parts := _parts_of(value)) is None or not depth:
             return id(value)
         if isinstance(value, list | tuple) and len({*map(id, value[:_ITEMS])}) == self._nodes:
-            return len(value), id(value)  # as in `models[rank]`, each node has one of its own
-        return len(parts), [self._state(one, depth - 1) for one in islice(parts, _ITEMS)]
+            if lists is not None:
+                lists.append(value)
+            return len(value), id(value)  # as in `models[rank]`, each node may have its own
+        return len(parts), [self._state(one, depth - 1, lists) for one in islice(parts, _ITEMS)]
 
 
 def _is_users(value: ModuleType | type) -> bool:
@@ -224,7 +281,8 @@ def _functions_of(value: Any) -> Iterator[FunctionType]:
     if isinstance(value, MethodType | partial):
         yield from _functions_of(value.func if isinstance(value, partial) else value.__func__)
     elif isinstance(value, FunctionType):
-        yield from dict.fromkeys((value, inspect.unwrap(value)))
+        both = dict.fromkeys((value, inspect.unwrap(value)))
+        yield from (one for one in both if isinstance(one, FunctionType))
     elif _is_users(kind := value if isinstance(value, type) else type(value)):
         yield from (one for one in vars(kind).values() if isinstance(one, FunctionType))
 
