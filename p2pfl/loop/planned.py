@@ -177,7 +177,7 @@ class PlannedLoop:
         if ahead / DONE - own.batches / own.plan > _LATE and not run.is_resumed:
             log.warning(
                 "the others began earlier, and %.0f%% of the run is left; with "
-                "swarm.epochs(wait_for=%d) all begin together",
+                "wait_for=%d all begin together",
                 100 * (1 - run.value / DONE),
                 1 + len(run.progress.others),
             )

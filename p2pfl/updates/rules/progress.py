@@ -73,10 +73,12 @@ def work_of(seats: Mapping[str, Seat], entries: Iterable[Entry]) -> dict[str, Wo
             continue
         seat, batches = work[key][:2]
         batches += entry.batches * seat.epoch_batches // (entry.epoch_batches or seat.epoch_batches)
-        reached, idle_from, idle_until = (
+        points = tuple(
             min(point * (entry.epochs or seat.epochs) // seat.epochs, DONE)
             for point in (entry.reached, entry.idle_from, entry.idle_until)
         )
+        # after a crash, a new stream opens with the points of an older checkpoint
+        reached, idle_from, idle_until = max(points, work[key][2:5])
         is_now = entry.author == key and entry.start // STARTS_PER_INCARNATION >= seat.incarnation
         has_stopped = is_now and entry.is_last
         work[key] = Work(seat, batches, reached, idle_from, idle_until, has_stopped, is_now)

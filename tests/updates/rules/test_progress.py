@@ -54,6 +54,14 @@ def test_a_tiny_member_that_began_alone_does_not_move_a_large_one():
     assert member(tiny, large).value() / DONE == pytest.approx(0.9)
 
 
+def test_a_restart_from_an_old_checkpoint_does_not_hide_the_later_steps():
+    one = seat(1, 100)
+    before = Entry(one.key, STARTS_PER_INCARNATION, 9, 1, 100, 60, at(0.6), at(0.1), at(0.5))
+    greeting = Entry(one.key, 2 * STARTS_PER_INCARNATION, 1, 1, 100, 0, at(0.1))
+    work = work_of({one.key: one}, [before, greeting])[one.key]
+    assert work[1:5] == (60, at(0.6), at(0.1), at(0.5))
+
+
 def test_half_of_the_weight_is_enough_to_go_on():
     assert member(Work(seat(1, 10)), Work(seat(2, 10))).has_half(())
     smaller = member(Work(seat(1, 10)), Work(seat(2, 11)))
