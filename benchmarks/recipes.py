@@ -6,7 +6,6 @@
     python benchmarks/recipes.py resnet --more-epochs 5 7     the time to DDP's final score
     python benchmarks/recipes.py wide --runners powersgd epochs --mbit 20
     python benchmarks/recipes.py disjoint --runners epochs alone --against main
-    python benchmarks/recipes.py waker --set gossip.staleness_exponent=0
     python benchmarks/recipes.py resnet transformer --sweep   is the rate the best alone?
 
 epochs        the script joins a swarm, and takes its epochs from `swarm.epochs`
