@@ -10,7 +10,7 @@ from typing import Any, Literal
 from p2pfl import __version__
 from p2pfl.core.parameters.parameters import OPAQUE
 from p2pfl.core.results.provenance import decode_seal
-from p2pfl.core.results.seal import SIGNED_AT, Seal
+from p2pfl.core.results.seal import SIGNED_AT, STEPS, Seal
 from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.lan.storage.model_file import LOOP_STARTS, SavedModel
 from p2pfl.lan.storage.provenance_text import SEAL, time_text
@@ -252,12 +252,13 @@ def _run(seal: Seal, path: Path, now: float) -> Run:
     candidate = seal.candidate
     purpose, contact = author_words(digest_of(seal), path)
     offers = [receipt.fact("calibration") for receipt in seal.receipts]
+    is_by_epochs = any(receipt.fact(STEPS) for receipt in seal.receipts)  # it keeps its last model
     return Run(
         swarm=candidate.swarm,
         number=candidate.run,
         ending=candidate.ending,
         members=candidate.members,
-        is_chosen_by_score=bool(candidate.members) and seal.loss is not None,
+        is_chosen_by_score=bool(candidate.members) and seal.loss is not None and not is_by_epochs,
         sealed_at=_sealed_at(seal, now),
         layout=candidate.layout,
         study=digest_of(seal),

@@ -13,7 +13,7 @@ from p2pfl import join
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.parameters.parameters import OPAQUE
 from p2pfl.core.results.provenance import Sealed, decode_seal
-from p2pfl.core.results.seal import Measure, Unsigned, Why
+from p2pfl.core.results.seal import BYTES_SENT, LIMITED_BY, STEPS, Measure, Unsigned, Why
 from p2pfl.lan.credentials.invitation import study_digest
 from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.lan.storage.checkpoint_file import write
@@ -282,6 +282,15 @@ def test_sites_that_give_no_figures_are_named_with_their_reason(tmp_path, clinic
     assert "epsilon at most 3 and delta 1e-05" in text
     own = sum(one["test_rows"] for one in clinics.stated.values())
     assert json_output("report", file)["overall"]["test_rows"] == own
+
+
+def test_a_run_by_epochs_gives_each_site_its_steps_and_chooses_no_model(tmp_path, clinics):
+    facts = {STEPS: "1200 1000 0.5", BYTES_SENT: "2000000", LIMITED_BY: "line"}
+    stated = {name: one | {"facts": facts} for name, one in clinics.stated.items()}
+    text = page_of(model_of(tmp_path, clinics, stated)).text
+    for cell in "Whose training is in it?", "1,200", "at 50% of the run", "2 MB", "the line":
+        assert cell in text
+    assert "somewhat too good" not in text
 
 
 def test_a_private_swarm_has_a_report_without_scores(tmp_path, clinics):
