@@ -73,7 +73,7 @@ def test_a_late_member_joins_the_schedule_and_is_told_what_is_left(loops, caplog
     play(loops, a, b, starts={"b": 2})
     assert have_one_result(a, b)
     assert b.progress[25] > 0.45
-    assert caplog.text.count("of the run is left; with swarm.epochs(wait_for=2)") == 1
+    assert caplog.text.count("of the run is left; with wait_for=2") == 1
 
 
 def test_members_behind_nats_share_one_progress_through_a_host(loops):
