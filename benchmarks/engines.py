@@ -3,8 +3,8 @@
     python benchmarks/engines.py [pair] [speeds] [thin] [shared]
 
 The torch task `digits` runs for some epochs, so that all runs do the same work. Steps and cycles
-are slow, so that the machine's own speed hardly matters. "At once" is the simulator as it runs
-large swarms, without cues. A cell has the mean of the seeds, with the lowest and the highest.
+are slow, so that the machine's own speed hardly matters. A cell has the mean of the seeds, with the
+lowest and the highest.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 from _report import progress, run_parts
@@ -21,7 +20,6 @@ from _report import progress, run_parts
 from p2pfl.scenario import Scenario
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.play import play
-from p2pfl.scenario.sim_engine import stage_sim
 
 SEEDS = (11, 12, 13)
 STEP_S = 0.05
@@ -46,20 +44,15 @@ def train(rank, world_size):
             optimizer.step()
             swarm.step()
 """
-RUNNERS = {
-    "processes": ("processes", 0),
-    "simulator": ("virtual", stage_sim.STEPWISE_NODES),
-    "at once": ("virtual", 0),
-}
+RUNNERS = {"processes": "processes", "simulator": "virtual"}
 
 
 def measure(runner: str, seed: int, tables: dict[str, Any]) -> dict[str, float]:
-    engine, stepwise = RUNNERS[runner]
-    with TemporaryDirectory() as folder, patch.object(stage_sim, "STEPWISE_NODES", stepwise):
+    with TemporaryDirectory() as folder:
         task = Path(folder, "by_epochs.py")
         task.write_text(TASK)
         scenario = Scenario(task=str(task), seed=seed, node=NODE, **tables)
-        trace = play(scenario, engine=engine, folder=Path(folder, "run"))
+        trace = play(scenario, engine=RUNNERS[runner], folder=Path(folder, "run"))
     found = figures(trace)
     return {
         "accuracy": found["mean_accuracy"],
