@@ -21,6 +21,7 @@ class Case(NamedTuple):
         is_real: processes on loopback, in real time.
         mbit: the rate in Mbit/s of the one line that real processes share; 0 for no limit.
         has_trainer: real processes train with Hugging Face's `Trainer`.
+        has_curve: the first real process keeps copies of its model, and scores them afterwards.
     """
 
     recipe: str
@@ -37,6 +38,7 @@ class Case(NamedTuple):
     is_real: bool = False
     mbit: float = 0
     has_trainer: bool = False
+    has_curve: bool = False
 
     @property
     def devices(self) -> int:

@@ -33,6 +33,7 @@ import p2pfl
 from p2pfl.errors import ConfigError
 
 _POWERSGD_RANK = 4
+_CURVE_POINTS = 12
 
 
 class _Run(NamedTuple):
@@ -54,10 +55,30 @@ class _Device(Script):
         super().__init__(run.case, run.seed, rank, size)
         self._run, self._rank = run, rank
         self.began = 0.0
+        self._taken = 0
+        self._kept: list[tuple[float, list[Tensor]]] = []
 
     def step(self, x: Tensor, y: Tensor, row_weights: Tensor | float = 1.0) -> Tensor:
+        if self.case.has_curve and self._rank == 0:
+            self._keep()
         self.delay(x, y)
         return super().step(x, y, row_weights)
+
+    def _keep(self) -> None:
+        """A copy takes a millisecond, while scoring here would hold up the run."""
+        self._taken += 1
+        if self._taken % max(self.steps // _CURVE_POINTS, 1) == 0:
+            seconds = time.perf_counter() - self.began
+            self._kept.append((seconds, [one.clone() for one in self.values()]))
+
+    def curve(self) -> list[tuple[float, float]]:
+        """Return the seconds and scores of the copies. This overwrites the model."""
+        points = []
+        for seconds, values in self._kept:
+            for one, kept in zip(self.values(), values, strict=True):
+                one.copy_(kept)
+            points.append((seconds, *self.score().values()))
+        return points
 
     def delay(self, x: Tensor, y: Tensor) -> None:
         for _ in range(round(self.case.slowness[self._rank]) - 1):
@@ -151,7 +172,8 @@ def _process(rank: int, run: _Run, outcomes: Any) -> None:
     seconds = time.perf_counter() - device.began
     peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss  # before the scoring
     dist.barrier()
-    outcomes.put((_recipes_swarm.fingerprint(device), device.score(), seconds, peak_bytes))
+    held, score = _recipes_swarm.fingerprint(device), device.score()
+    outcomes.put((held, score, seconds, peak_bytes, device.curve()))
     dist.destroy_process_group()
 
 
@@ -176,14 +198,18 @@ def measure(case: Case, runner: str, seed: int, options: Mapping[str, Any]) -> F
     count = 1 if runner == "alone" else case.devices
     if (cores := len(os.sched_getaffinity(0))) < count:
         raise ConfigError(f"real processes need {count} cores, and this one may use {cores}")
-    Script(case, seed, 0)  # loads the data and torch's modules once, for all processes
+    device = Script(case, seed, 0)  # loads the data and torch's modules once, for all processes
     outcomes = torch.multiprocessing.get_context("fork").SimpleQueue()
     _line.limit(case.mbit)
     before = _line.carried_bytes()
     with TemporaryDirectory() as folder:
         run = _Run(case, runner, seed, options, folder, _free_ports(count))
         torch.multiprocessing.start_processes(_process, (run, outcomes), count, start_method="fork")
-    held, scores, seconds, peaks = zip(*(outcomes.get() for _ in range(count)), strict=True)
+    held, scores, seconds, peaks, curves = zip(*(outcomes.get() for _ in range(count)), strict=True)
     score = _recipes_swarm.mean_score(list(held), dict(zip(held, scores, strict=True)))
     carried = _line.carried_bytes() - before
-    return score | {"seconds": max(seconds), "MB": carried / 1e6, "peak MB": max(peaks) / 1e6}
+    figures = score | {"seconds": max(seconds), "MB": carried / 1e6}
+    if case.has_curve:  # no peak, since the copies would count
+        end = max(seconds), score[device.recipe.score]
+        return figures | {"curve": [*max(curves, key=len), end]}
+    return figures | {"peak MB": max(peaks) / 1e6}

@@ -4,6 +4,7 @@
     python benchmarks/recipes.py                          the usual cases, each with its reference
     python benchmarks/recipes.py resnet --runners ddp ddp-by-speed joined epochs
     python benchmarks/recipes.py resnet --more-epochs 5 7     the time to DDP's final score
+    python benchmarks/recipes.py wide --plot wide.png          a picture of score over time
     python benchmarks/recipes.py wide --runners powersgd epochs --mbit 20
     python benchmarks/recipes.py disjoint --runners epochs alone --against main
     python benchmarks/recipes.py resnet transformer --sweep   is the rate the best alone?
@@ -41,6 +42,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+import _recipes_picture
 import _recipes_processes
 import _recipes_references
 import _recipes_swarm
@@ -169,12 +171,14 @@ def lengthen(case: Case, runs: Runs, options: argparse.Namespace, results: Resul
 
 def measure(
     name: str, options: argparse.Namespace, results: Results, other: Checkout | None
-) -> list[dict[str, Any]]:
-    """Print the table of one case, and return its rows."""
+) -> tuple[Case, Runs]:
+    """Print the table of one case, and return the case as it has run, with its runs."""
     progress(name)
     case, reference = CASES[name]
     if options.mbit is not None:
         case = case._replace(mbit=options.mbit)
+    if options.plot:
+        case = case._replace(has_curve=True)
     if options.quick:
         case = case._replace(epoch_steps=case.epoch_steps // 10)
     if options.sweep:  # whoever tunes a script tests it on data like their own
@@ -194,7 +198,7 @@ def measure(
     )
     print(f"{title}; seeds", *options.seeds)
     print(table(rows), *notes, "", sep="\n", flush=True)
-    return rows
+    return case, runs
 
 
 def parse() -> argparse.Namespace:
@@ -210,6 +214,7 @@ def parse() -> argparse.Namespace:
     add("--mbit", type=float, help="the rate of the line between real processes; 0 frees it")
     add("--against", metavar="COMMIT", help="its `epochs` come first, as the reference")
     add("--more-epochs", **many, type=int, metavar="N", help="to try in place of the usual 3")
+    add("--plot", type=Path, metavar="FILE", help="draw the scores of real processes over time")
     add("--sweep", action="store_true", help="train alone at other rates")
     add("--quick", action="store_true", help="shows that all works; its scores mean little")
     add("--results", type=Path, default=HERE.parent / "runs/recipes.jsonl", help="finished runs")
@@ -221,6 +226,8 @@ def parse() -> argparse.Namespace:
         parser.error("--sweep trains alone, so it takes no --runners, --set or --more-epochs")
     if options.sweep and (options.against or options.mbit is not None):
         parser.error("--sweep trains alone, so it takes no --against or --mbit")
+    if options.plot and (options.sweep or not options.plot.parent.is_dir()):
+        parser.error("--plot needs a file in a folder that exists, and no --sweep")
     if options.mbit and not 0.1 <= options.mbit <= 10_000:
         parser.error(f"--mbit is {options.mbit:g}, expected 0.1 to 10000, or 0 for a free line")
     if options.more_epochs and options.runners[:1] == ["epochs"] and not options.against:
@@ -242,6 +249,10 @@ def check_cases(options: argparse.Namespace) -> None:
         if not case.is_real and (options.mbit is not None or "powersgd" in options.runners):
             real = ", ".join(name for name, (case, _) in CASES.items() if case.is_real)
             raise ConfigError(f"{name} is simulated; --mbit and powersgd need one of {real}")
+        if options.plot and (case.has_trainer or not case.is_real):
+            raise ConfigError(
+                f"--plot needs real processes with a plain loop, which {name} has not"
+            )
         if case.has_trainer and set(options.runners) - set(TRAINER_RUNNERS):
             raise ConfigError(f"{name} has only the runners {', '.join(TRAINER_RUNNERS)}")
 
@@ -265,7 +276,12 @@ def main() -> None:
         if any(case.is_real for case in cases) and not options.sweep:
             _recipes_processes.prepare(cases)
         with checked_out(options.against) if options.against else nullcontext() as other:
-            figures = {name: measure(name, options, results, other) for name in options.cases}
+            measured = {name: measure(name, options, results, other) for name in options.cases}
+    if options.plot:
+        _recipes_picture.draw(measured, options.plot)
+    figures = {
+        name: rows_of(runs, RECIPES[case.recipe].score) for name, (case, runs) in measured.items()
+    }
     finish(figures, as_json=options.json, packages=["torch"])
 
 
