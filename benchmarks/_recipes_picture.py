@@ -58,6 +58,7 @@ def _panel(axes: Axes, case: Case, runs: Runs) -> None:
 def draw(cases: Mapping[str, tuple[Case, Runs]], path: Path) -> None:
     """The dotted line is the first row's final score."""
     figure = Figure(figsize=(max(7, 4.5 * len(cases)), 3.2), layout="constrained")
-    for place, (title, (case, runs)) in enumerate(cases.items(), 1):
+    for place, (name, (case, runs)) in enumerate(cases.items(), 1):
+        title = name if len(cases) > 1 else ""
         _panel(figure.add_subplot(1, len(cases), place, title=title), case, runs)
     figure.savefig(path, dpi=150)
