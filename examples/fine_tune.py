@@ -1,7 +1,7 @@
-"""Two trainers fine-tune MiniLM in lockstep. Each knows two packages of Python, and learns four.
+"""Two trainers fine-tune MiniLM together. Each knows three packages of Python, and learns four.
 
-python examples/fine_tune.py email asyncio       # on one device, or in one terminal
-python examples/fine_tune.py logging unittest    # on another
+python examples/fine_tune.py email asyncio logging       # on one device, or in one terminal
+python examples/fine_tune.py unittest asyncio logging    # on another
 """
 
 import pkgutil
@@ -33,7 +33,7 @@ def sentences(package):
     return sorted({one.__doc__.split("\n")[0] for one in things if callable(one) and one.__doc__})
 
 
-def train(*mine, members=2, steps=60, **options):
+def train(*mine, steps=60, **options):
     set_seed(0)  # the new head is then the same everywhere, and need not be sent
     tokenizer = AutoTokenizer.from_pretrained(BASE)
     labels = dict(enumerate(PACKAGES))
@@ -58,9 +58,9 @@ def train(*mine, members=2, steps=60, **options):
         eval_dataset=test,
         processing_class=tokenizer,
         compute_metrics=lambda got: {"accuracy": (got[0].argmax(1) == got[1]).mean().item()},
-        callbacks=[SwarmCallback("fine-tune", members=members, name=mine[0], **options)],
+        callbacks=[SwarmCallback("fine-tune", name=mine[0], **options)],
     ).train()
 
 
 if __name__ == "__main__":
-    train(*sys.argv[1:] or sys.exit(f"name some of {', '.join(PACKAGES)}"))
+    train(*sys.argv[1:] or sys.exit(f"name some of {', '.join(PACKAGES)}"), wait_for=2)

@@ -1,4 +1,4 @@
-"""Joins a swarm from Lightning's `Trainer`: `callbacks=[SwarmCallback("kitchen")]`."""
+"""Joins a swarm from Lightning's `Trainer`: `SwarmCallback("kitchen", wait_for=2)`."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ _AVERAGING = {"WeightAveraging", "StochasticWeightAveraging"}
 
 
 class SwarmCallback(Callback):
-    """Trains in a swarm; validation, checkpoints and the final model have the mixed weights.
+    """Trains in a swarm; validation, checkpoints and the final model have the swarm's weights.
 
-    A checkpoint that the trainer resumes from wins over the node's. The last checkpoint and the
-    final model are the swarm's result; see `Swarm.result`. With `members=`, the trainers work in
-    lockstep, each for its own number of steps.
+    Give `wait_for` for a run by epochs. Without it the trainers gossip, or with `members=` work in
+    lockstep, each for its own number of steps. The last checkpoint and the final model are the
+    swarm's result; see `Swarm.result`. A checkpoint that the trainer resumes from wins over the
+    node's.
 
     Args:
         swarm, options: as for `p2pfl.join`; with `wait_for` also `at_least` of `Swarm.epochs`.

@@ -63,19 +63,23 @@ def join(
 ) -> Swarm:
     """Start a node in the background, which trains `model` together with the others of a swarm.
 
-        swarm = p2pfl.join("kitchen", model, optimizer)
-        for x, y in loader:
-            ...
-            optimizer.step()
-            swarm.step()
+        with p2pfl.join("kitchen", model, optimizer) as swarm:
+            for epoch in swarm.epochs(10, loader, wait_for=2):
+                for x, y in epoch:
+                    ...
+                    optimizer.step()
+                    swarm.step()
+
+    `Swarm.epochs` gives all members one schedule, one end and one model. A loop without it gossips,
+    which is for training without an end, with privacy or in robust mode.
 
     If this device was in the swarm before, model and optimizer continue from its checkpoint, unless
     the program has loaded other weights of that training, and is in no unfinished run by epochs.
     The node saves and leaves when the program ends, or on `Swarm.close`. A second call with the
     same swarm and name replaces the first node.
 
-    With `members`, the loops train in *lockstep* instead of gossiping: `join` waits until all are
-    there, `Swarm.step` waits at the end of each round, and all end with the same, sealed model.
+    With `members`, the loops train in *lockstep*, for runs that must repeat exactly: `join` waits
+    until all are there, `Swarm.step` waits at the end of each round, and all end with one model.
     A lockstep starts from the weights in `model`, unless `resume` is True.
 
     Args:
@@ -87,8 +91,9 @@ def join(
             `train={"share_moments": False}`.
         shared: (name) -> whether that parameter is sent; by default all trained ones do.
         classes, preprocessing: names and a description that must be equal on all nodes.
-        samples: the rows of the training data, which peers are told. In gossip a member counts by
-            their root, or as `train.weighting` says; with 0 it counts as an average member.
+        samples: the rows of the training data, which peers are told. A member counts by their root,
+            or as `train.weighting` says. With 0, `Swarm.epochs` takes the rows of a `DataLoader`;
+            otherwise the member counts as an average one.
         data, loss: with `privacy={"epsilon": 3}` only: the records and their loss, as in a task
             file; see `Swarm.private_backward`.
         key, join, options: as for `start_node`, without those that concern a task file.

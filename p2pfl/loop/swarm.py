@@ -1,6 +1,7 @@
 """`Swarm`: a training loop's handle to its node, which `loop/joining.py` makes.
 
-It checks the program's calls and hands them to a `GossipLoop`, a `PlannedLoop` or a `LockstepLoop`.
+It checks the program's calls and hands them to a `Loop`. That is a `GossipLoop` until `epochs`
+replaces it with a `PlannedLoop`, or a `LockstepLoop` if `join` was given `members`.
 Once `join` has returned, only the loop's own thread touches the model.
 """
 
@@ -97,7 +98,7 @@ class Swarm:
 
     @property
     def is_over(self) -> bool:
-        """Whether a lockstep or the `epochs` take no further steps; never without either."""
+        """Whether the `epochs` or a lockstep take no further steps; never without either."""
         return self._thread is not None and self._loop.is_over
 
     @property
@@ -264,8 +265,9 @@ class Swarm:
     def sync(self) -> Any:
         """Wait for a few exchanges, and put the mixed weights into the model.
 
-        The model still leans towards this node's data, so evaluate and save it within `mixed`. In
-        a lockstep it gives the model of the last round, and does not wait.
+        The model still leans towards this node's data, so evaluate and save it within `mixed`.
+        With `epochs` there are no exchanges to wait for. In a lockstep it gives the model of the
+        last round, and does not wait either.
 
         Returns:
             The torch module, which goes on from there; or the mixed arrays, to evaluate or save,
@@ -278,10 +280,13 @@ class Swarm:
     def result(self, model: str | None = None) -> Any:
         """As `sync`, but give the swarm's result, for when training is over.
 
-        That is the mean of the members' models, as this node estimates it. Once some have stopped,
-        the others forget what only they knew, and it is the last mean that all have shared. A step
-        after this call is dropped: training goes on from the own model. In a lockstep it waits for
-        the last round, and the loop takes no further steps.
+        With `epochs`, that is the model that all members end with; before the last batch, this call
+        ends the run for all. In a lockstep it waits for the last round, and the loop takes no
+        further steps.
+
+        In gossip it is the mean of the members' models, as this node estimates it. Once some have
+        stopped, the others forget what only they knew, and it is the last mean that all have
+        shared. A step after this call is dropped: training goes on from the own model.
 
         Args:
             model: a name or an id of `p2pfl models`, to choose another; "latest" is the own model.
@@ -296,7 +301,10 @@ class Swarm:
 
     @contextmanager
     def mixed(self, model: str | None = None) -> Iterator[Any]:
-        """A block in which to evaluate or save the swarm's `result`; training goes on after it."""
+        """A block in which to evaluate or save the swarm's model; training goes on after it.
+
+        With `epochs` that is the common model so far, and otherwise the `result`.
+        """
         self._started_loop()
         try:
             with memory_errors(), self._checked() as loop:
@@ -341,7 +349,7 @@ class Swarm:
     def close(self, *, sync: bool = True) -> None:
         """Save a checkpoint and leave the swarm; the model gets its `result`, unless not `sync`.
 
-        In a lockstep or with `epochs` it first waits for the sealed model. It does not after
+        With `epochs` or in a lockstep it first waits for the sealed model. It does not after
         Ctrl-C, or if an exception has ended the loop before its last step.
         """
         error = new_error(self._harmless_errors)

@@ -1,4 +1,4 @@
-"""Whatever the table of docs/modes.md rules out is refused with a sentence that says why."""
+"""Whatever the tables of docs/modes.md rule out is refused with a sentence that says why."""
 
 import asyncio
 import re
@@ -23,6 +23,16 @@ from tests.tables.test_nodes import train
 
 PAGE = (ROOT / "docs/modes.md").read_text(encoding="utf-8")
 TABLES, TASK, SUMS, GOSSIP, LOCKSTEP, EPOCHS = range(6)
+CASES = {
+    "a run by epochs": [EPOCHS],
+    "gossip": [GOSSIP],
+    "lockstep": [LOCKSTEP],
+    "secure sums": [SUMS],
+    "a loop or a trainer": [GOSSIP, LOCKSTEP, EPOCHS],
+    "a task file": [TASK],
+    "tables, images or texts": [TABLES, SUMS],
+}
+"""For each heading of a column: the runs that its cells are tried with."""
 THREE = ["north", "south", "west"]
 STUDIES = {
     TABLES: {},
@@ -33,13 +43,18 @@ ON_LOOPBACK = "--bind", "127.0.0.1", "--no-mdns"
 
 
 def ruled_out():
-    """The row and column of each cell that says "no" or has an exception."""
+    """The row and the cases of each cell that says "no" or has an exception."""
     section = PAGE.split("## What combines")[1].split("\n## ")[0]
-    _header, _rule, *rows = (line for line in section.splitlines() if line.startswith("|"))
-    for row in rows:
-        name, *cells = (cell.strip() for cell in row.strip("|").split("|"))
-        name = re.sub(r"\]\(.*?\)|[\[`]", "", name)
-        yield from ((name, at) for at, cell in enumerate(cells) if re.match("no|.*except", cell))
+    for table in re.findall(r"(?:^\|.*\n)+", section, re.M):
+        lines = ([cell.strip() for cell in row.split("|")[1:-1]] for row in table.splitlines())
+        (_, *headings), _rule, *rows = lines
+        for name, *cells in rows:
+            name = re.sub(r"\]\(.*?\)|[\[`]", "", name)
+            for heading, cell in zip(headings, cells, strict=True):
+                is_of_study = heading == "gossip" and cell.endswith("in a study")
+                cases = [TABLES, TASK] if is_of_study else CASES[heading]
+                if re.match("no|.*except", cell):
+                    yield from ((name, case) for case in cases)
 
 
 def error_of(attempt, *arguments, **options):
