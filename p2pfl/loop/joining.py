@@ -92,8 +92,8 @@ def join(
         shared: (name) -> whether that parameter is sent; by default all trained ones do.
         classes, preprocessing: names and a description that must be equal on all nodes.
         samples: the rows of the training data, which peers are told. A member counts by their root,
-            or as `train.weighting` says. With 0, `Swarm.epochs` takes the rows of a `DataLoader`;
-            otherwise the member counts as an average one.
+            or as `train.weighting` says. With 0 it counts as an average member, unless
+            `Swarm.epochs` finds the rows in its loader.
         data, loss: with `privacy={"epsilon": 3}` only: the records and their loss, as in a task
             file; see `Swarm.private_backward`.
         key, join, options: as for `start_node`, without those that concern a task file.

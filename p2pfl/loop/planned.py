@@ -1,4 +1,7 @@
-"""The loop's side of a run by epochs: it waits only at the start, in a pause and for the seal."""
+"""The loop's side of a run by epochs: it waits only at the start, in a pause and for the seal.
+
+Such a run is called *planned*, since each member has a plan: the batches that it would take alone.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `Swarm` asks of the loop that it hands over to, which gossips or keeps a lockstep."""
+"""What `Swarm` asks of the loop that it hands over to: by epochs, in gossip or in lockstep."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """The way in which a node trains with the others: by gossip, or in lockstep.
 
-A node chooses its mode once, when it is built. Nothing else in the node asks which one it has.
+A node chooses between them once, when it is built. A run by epochs is no `Mode`: it is attached to
+a node that gossips, and takes over its weights (`Node.begin_planned_run`).
 """
 
 from __future__ import annotations

@@ -34,10 +34,10 @@ _VALUES_PER_TURN = 1 << 18
 
 
 class Holder:
-    """What a member and a host have in common.
+    """The base class of `Member`, and of a host, which passes updates on without training.
 
     Attributes:
-        gossip: the decisions.
+        gossip: decides what to send and to fetch; its `replica` has the common model.
         on_change: is called when the model, the roster or a download has changed.
     """
 

@@ -1,5 +1,9 @@
 """What the thread that trains does between two steps: it adds the others' updates, and makes one.
 
+z is the weights that this thread trains. An update is made of z minus the common model
+(`rules/author.py`), and goes to the node's thread as a `Draft`. *Statistics* are the running ones
+of norm layers, and *moments* are Adam's second moments; both travel with some updates.
+
 It waits for no peer. A member alone makes no updates, so its weights stay those of the plain
 script; it only gives the node a copy now and then.
 """
@@ -162,6 +166,7 @@ class Sharing:
         return self._draft(is_last=is_last)._replace(weights=weights)
 
     def _swap(self, is_updating: bool, *, is_closing: bool, is_last: bool) -> Draft | None:
+        """Add the others' updates to z, and return this member's next one if `is_updating`."""
         member, inbox, draft = self._member, self._member.inbox, None
         work = member.progress.work
         shares = shares_of(work, POWERS.get(self._node.masses.rule, 1.0))
@@ -255,6 +260,7 @@ class Sharing:
 
 
 def _add(changes: list[Change], dense: Vector | None, z: Pieces, statistics: Vector) -> None:
+    """Add what the `Inbox` held to the weights that train."""
     for change in changes:
         z.add(change.move)
         # All last updates must lead from the same statistics, so that their sum is the mean.

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import re
 import runpy
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from pydantic import BaseModel
@@ -82,6 +84,27 @@ def test_tests_that_a_document_names_exist(document: str) -> None:
         kinds = (ast.FunctionDef, ast.AsyncFunctionDef)
         defined = {node.name for node in ast.walk(tree) if isinstance(node, kinds)}
         assert name in defined, f"{document} names {name}, which is not in {path}"
+
+
+def defined_in(path: Path) -> Iterator[str]:
+    """The functions and classes of a module, and their methods as `Class.method`."""
+    kinds = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+    for node in ast.parse(path.read_text(encoding="utf-8")).body:
+        if isinstance(node, kinds):
+            yield node.name
+            yield from (f"{node.name}.{one.name}" for one in node.body if isinstance(one, kinds))
+
+
+def test_each_stop_of_the_tour_names_only_what_its_files_define() -> None:
+    tour = (ROOT / "docs/node.md").read_text("utf-8").partition("## The way through the code")[2]
+    stops = re.findall(r"^\d+\. .*(?:\n   .*)*", tour, re.M)
+    assert stops
+    for stop in stops:
+        files = re.findall(r"\]\(\.\./([\w/]+\.py)\)", stop)
+        defined = {name for file in files for name in defined_in(ROOT / file)}
+        named = set(re.findall(r"`([\w.]+)`", stop))
+        assert named, stop
+        assert named <= defined, f"{named - defined} is not in {files}"
 
 
 def test_sections_that_the_code_cites_exist() -> None:

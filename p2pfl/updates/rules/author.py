@@ -63,7 +63,7 @@ class Author:
 
     def __init__(self, rng: np.random.Generator) -> None:
         self._rng = rng
-        self._in_full: Move | None = None
+        self._in_full: Move | None = None  # cuts the last update in z down to its weighted size
 
     def forget(self) -> None:
         """Take note that z was set to the common model."""

@@ -1,12 +1,15 @@
 """How updates reach all members: what one node says to a neighbour, and does with its words.
 
-    seats      go to every neighbour whose roster differs
+    seats      (the members' names and plans) go to every neighbour whose list of them differs
     updates    go to those with the same origin: from their author, or from anybody who has them
                if the neighbour does not hear the author
     snapshot   is fetched by a node that no log can bring up to date, or that has another origin;
                if that holds for both of two nodes, by the one with the lower rank
 
-So one mechanism serves the start, late members, sleepers, splits, topologies and hosts. Any message
+A *stream* is one author's numbered updates, and an *origin* names the weights to which updates are
+added. Nothing is averaged here, unlike in the gossip of whole models (`core/exchange/`).
+
+One mechanism serves the start, late members, sleepers, splits, topologies and hosts. Any message
 may be lost, repeated or overtaken.
 """
 
