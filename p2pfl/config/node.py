@@ -77,7 +77,7 @@ class NodeConfig(Frozen):
     seal: bool = Field(
         True,
         description="seal models with the other sites, so that all have the same result; "
-        "training loops do only with members= or swarm.epochs",
+        "training loops do only with swarm.epochs or members=",
     )
     train: TrainConfig = TrainConfig()
     gossip: GossipConfig = GossipConfig()

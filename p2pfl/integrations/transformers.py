@@ -65,7 +65,7 @@ class SwarmCallback(TrainerCallback):
         if args.world_size > 1:
             raise ConfigError(f"world size is {args.world_size}, expected 1: run a node per GPU")
         if self._wait_for is not None:
-            parts = self._name, self._options, self._wait_for
+            parts = self._name, {"processor": _processor(given)} | self._options, self._wait_for
             self._epochs = TransformersEpochs(*parts, args, state, given)
             self.swarm = self._epochs.run.swarm
             return

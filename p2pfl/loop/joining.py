@@ -106,8 +106,8 @@ def join(
         steps: the optimizer steps that this loop will take in the lockstep, from now on.
         round_steps: those of a round; by default 5, and 10 for two members from 200 steps on.
         add_updates: False averages them; by default only those of Adam and its kin are added.
-        processor: the tokenizer or processor of a lockstep's model of transformers; it is stored
-            for `p2pfl export --pretrained`, and never sent.
+        processor: the tokenizer or processor of a model of transformers. A run by epochs and a
+            lockstep store it for `p2pfl export --pretrained`, and it is never sent.
         quiet: do not print the node's address, what it shares, and who comes and goes.
 
     Raises:
@@ -182,6 +182,7 @@ def join(
 
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
         weights.compare_outputs()
+        names = [entry.name for entry in weights.layout.entries]
         if share is not None:  # the optimizer of a finite run is for its trainer to save
             learner = LoopLearner(weights, None, samples, timing)
             learner.contract = Contract(
@@ -191,11 +192,12 @@ def join(
             learner.training_bytes = sum(
                 training_bytes(one, is_saved=False) for one in share.optimizers
             )
-            names = [entry.name for entry in weights.layout.entries]
             learner.describe = Blueprint(given, names, processor).entries
             return learner
         if mechanism is None:
-            return LoopLearner(weights, optimizer, samples, timing)
+            learner = LoopLearner(weights, optimizer, samples, timing)
+            learner.describe = lambda: Blueprint(given, names, processor).entries()
+            return learner
         train = as_data(data, tuple, schema, "join: data")
         return PrivateLoop(weights, optimizer, given, train, loss, mechanism, timing)
 
@@ -230,5 +232,5 @@ def join_trainer(*arguments: Any, **options: Any) -> Swarm:
     """As `join`, for a trainer, which has its own loop over the epochs."""
     swarm = join(*arguments, **options)
     if isinstance(swarm._loop, GossipLoop):
-        swarm._loop.cure = "members= or wait_for="
+        swarm._loop.cure = "wait_for="
     return swarm

@@ -1,4 +1,4 @@
-"""`export --pretrained` after a lockstep gives the model that was trained, or refuses."""
+"""`export --pretrained` after a loop gives the model that was trained, or refuses."""
 
 import json
 
@@ -145,6 +145,22 @@ def test_a_large_base_is_loaded_again_also_from_another_folder(tmp_path, monkeyp
 
 
 @pytest.mark.usefixtures("large")
+def test_an_adapter_of_a_loop_by_epochs_is_exported_and_the_loop_can_run_again():
+    for _ in range(2):
+        model = plain()
+        optimizer = torch.optim.Adam([one for one in model.parameters() if one.requires_grad], 0.05)
+        with p2pfl.join("export", model, optimizer, state_dir="state", **LOCAL) as swarm:
+            for epoch in swarm.epochs(2, [TOKENS] * 2, wait_for=1):
+                for tokens in epoch:
+                    optimizer.zero_grad()
+                    model(tokens, labels=tokens).loss.backward()
+                    optimizer.step()
+                    swarm.step()
+        export("state", "out", "--pretrained", "--overwrite")
+        torch.testing.assert_close(load("out")(TOKENS).logits, model.eval()(TOKENS).logits)
+
+
+@pytest.mark.usefixtures("large")
 def test_a_large_base_that_was_changed_is_refused(tmp_path):
     train(merged())
     with pytest.raises(ConfigError, match="frozen weights of this training are not those of"):
@@ -173,6 +189,25 @@ def test_the_tokenizer_and_the_settings_of_generation_are_those_of_the_training(
     assert exported("cat purrs").input_ids == [2, 4, 8, 3]
     assert exported.chat_template == tokenizer.chat_template
     assert load("out").generation_config.repetition_penalty == 1.5
+
+
+def test_a_trainer_by_epochs_leaves_its_last_model_and_its_tokenizer_for_the_export():
+    from p2pfl.integrations.transformers import SwarmCallback
+
+    tokenizer = transformers.AutoTokenizer.from_pretrained("base")
+    tokenizer.add_tokens(["purrs"])
+    rows = [{"input_ids": TOKENS[0], "labels": TOKENS[0]}] * 8
+    arguments = transformers.TrainingArguments(
+        "trainer", learning_rate=0.05, save_strategy="no", report_to="none", use_cpu=True
+    )
+    for model in load(), load():  # the second run must not export the first one's model
+        callback = SwarmCallback("export", wait_for=1, state_dir="state", **LOCAL)
+        transformers.Trainer(
+            model, arguments, train_dataset=rows, processing_class=tokenizer, callbacks=[callback]
+        ).train()
+        export("state", "out", "--pretrained", "--overwrite")
+        torch.testing.assert_close(load("out")(TOKENS).logits, model.eval()(TOKENS).logits)
+        assert transformers.AutoTokenizer.from_pretrained("out")("purrs").input_ids == [2, 8, 3]
 
 
 @pytest.mark.parametrize("is_resized", [False, True])
