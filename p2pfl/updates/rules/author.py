@@ -92,6 +92,7 @@ class Author:
         if not (is_sent := multiples != 0).all():
             at, multiples = at[is_sent], multiples[is_sent]
         values = values_of(multiples, weighted)
+        # z has moved by values / weight, and common moves by values; the next take levels them
         self._in_full = Move(at, values * np.float32(1 - 1 / weight))
         return encode(at, multiples, weighted), Move(at, values)
 
