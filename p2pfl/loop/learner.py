@@ -55,7 +55,7 @@ class LoopLearner(Learner):
     Attributes:
         has_peers, has_met_peers: kept up to date by the node's thread.
         notes: further entries of its `state`.
-        describe: returns the `notes` that say how the model is built; only runs with an end call it.
+        describe: returns the `notes` that say how the model is built, in a run with an end.
     """
 
     is_loop = True
