@@ -41,7 +41,7 @@ UNUSED = (
     "p2pfl.sums",
     "p2pfl.tables.cells",
     "p2pfl.tables.kinds",
-    "p2pfl.tables.readers",
+    "p2pfl.support.readers",
     "p2pfl.tables.spec",
     "torch",
     "zeroconf",

@@ -226,7 +226,7 @@ def _role(
 def _may_be_table(task: str) -> bool:
     if task in BUILT_IN:
         return False
-    from p2pfl.tables.reading.paths import has_table_ending, is_folder
+    from p2pfl.learning.task.table_paths import has_table_ending, is_folder
 
     return has_table_ending(task) or is_folder(task)
 

@@ -31,6 +31,7 @@ from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder, Reply, 
 from p2pfl.lan.storage.roster_file import read_roster
 from p2pfl.lan.storage.roster_ledger import LedgerFiles
 from p2pfl.learning.no_data import NoData, opaque_layout
+from p2pfl.learning.task.table_paths import is_folder
 from p2pfl.node import Node
 from p2pfl.ports import Learner
 from p2pfl.sums.rules import wording
@@ -40,7 +41,6 @@ from p2pfl.sums.rules.protocol import digest
 from p2pfl.sums.rules.question import Plan, Question, Roster
 from p2pfl.sums.rules.respondent import Respondent
 from p2pfl.sums.service import Sums
-from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.reading.reading import is_table
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
     from p2pfl.sums.rules.question import Question
-    from p2pfl.tables.columns.schema import Record
+    from p2pfl.support.records import Record
     from p2pfl.tables.sums.sheet import Sheet
 
 R = TypeVar("R", bound="Record")

@@ -9,13 +9,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import date, timedelta
 
 from p2pfl.cli.output import table_lines
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import one_line
-from p2pfl.support.units import list_text
+from p2pfl.support.units import figure, list_text
 from p2pfl.tables.analytics.columns import PERCENTILES, ColumnReport, Figures
-from p2pfl.tables.analytics.figures import figure
 from p2pfl.tables.analytics.findings import Metrics
 from p2pfl.tables.analytics.report import Report, ScoreReport, SiteReport
-from p2pfl.tables.columns.limits import CELL_ROWS
 
 _ALL = "(all)"
 _NONE = "-"

@@ -223,10 +223,10 @@ def _spec_of(
     sources: tuple[str, ...], config: TableConfig, *, private: bool, quiet: bool
 ) -> tuple[Spec, list[str]]:
     """Fit a spec to tables, or take that of a model; also return the warnings of their nodes."""
+    from p2pfl.learning.task.table_paths import is_folder
     from p2pfl.tables.analytics.rehearsal import fit_and_check, private_refusals
     from p2pfl.tables.model.predictor import load
     from p2pfl.tables.model.site import Site
-    from p2pfl.tables.reading.paths import is_folder
     from p2pfl.tables.reading.reading import describe, is_table
 
     if len(sources) == 1 and not is_table(sources[0]):

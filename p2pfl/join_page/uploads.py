@@ -12,9 +12,9 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from aiohttp import web
 
 from p2pfl.errors import ConfigError
+from p2pfl.learning.task.table_paths import has_table_ending
 from p2pfl.support.text import printable
 from p2pfl.support.units import size_text
-from p2pfl.tables.reading.paths import has_table_ending
 
 TABLE_BYTES_MAX = 2_000_000_000
 _CHUNK_BYTES = 1 << 20

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
 from p2pfl.report.content import Report
+from p2pfl.report.figures import UNSURE_SHARE_MAX
 from p2pfl.report.markup import Content, note, paragraph, section, table
 from p2pfl.report.notation import names, percent
 from p2pfl.report.sites import Site
-from p2pfl.tables.model.history import UNSURE_SHARE_MAX
 
 _NAMES_MAX = 40
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from p2pfl.report.estimates import Estimate
-from p2pfl.support.units import list_text
-from p2pfl.tables.analytics.figures import figure
+from p2pfl.support.units import figure, list_text
 
 _NAMES_MAX = 12
 

@@ -14,11 +14,11 @@ from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
 from p2pfl.report.content import Report
 from p2pfl.report.estimates import weighted_mean
+from p2pfl.report.figures import FEW, Description, Values
 from p2pfl.report.markup import Content, bullets, note, paragraph, section, table, tag
 from p2pfl.report.notation import amount, names, percent, quoted
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.columns.table import level_key
-from p2pfl.tables.model.figures.records import FEW, Description, Values
 
 _SITES_SHOWN = 5
 _COLUMNS_SHOWN = 12

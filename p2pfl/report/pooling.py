@@ -11,14 +11,22 @@ from typing import TypeVar
 
 import numpy as np
 
-from p2pfl.report.estimates import Estimate, Z, calibration_slope, pooled_auc, share, weighted_mean
+from p2pfl.report.estimates import (
+    Estimate,
+    Verdict,
+    Z,
+    calibration_slope,
+    pooled_auc,
+    share,
+    verdict_of,
+    weighted_mean,
+)
+from p2pfl.report.figures import Band, Cell, Errors, Figures, Subgroup
 from p2pfl.report.sites import Site, by_test_set
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import printable
-from p2pfl.tables.analytics.comparison import Verdict, verdict_of
-from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import level_key, name_key
 from p2pfl.tables.model.figures.measuring import THRESHOLDS
-from p2pfl.tables.model.figures.records import Band, Cell, Errors, Figures, Subgroup
 from p2pfl.tables.model.figures.subgroups import level_order
 from p2pfl.tables.spec.spec import NumberLabel, Spec
 

@@ -15,7 +15,7 @@ from p2pfl.report.notation import amount, error, names, percent, quoted, score
 from p2pfl.report.pooling import Comparison, Matrix, site_comparisons
 from p2pfl.report.sites import Site
 from p2pfl.report.subgroups import subgroups
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 
 _SCORES: Mapping[str, tuple[str, Callable[[float], str]]] = {
     "accuracy": ("Right answers", percent),

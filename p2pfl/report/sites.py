@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 
 from p2pfl.core.results.seal import TRAINED, Receipt, Seal, Why
 from p2pfl.errors import WireError
+from p2pfl.report.figures import Figures
 from p2pfl.report.verification import Signature, signature_of
-from p2pfl.tables.model.figures.records import Figures
 from p2pfl.tables.sums.trained import Scores
 
 _ID_DIGITS = 8

@@ -10,7 +10,7 @@ from p2pfl.report.estimates import equal_shares_p
 from p2pfl.report.markup import Content, note, paragraph, section, table, tag, with_span
 from p2pfl.report.notation import amount, error, names, percent, quoted, score
 from p2pfl.report.pooling import Group, Grouping
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 
 _TITLE = "Does it work equally well for all groups?"
 _SIGNIFICANT = 0.05

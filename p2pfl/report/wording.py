@@ -16,8 +16,8 @@ from p2pfl.report.content import Embedded, Report, Subject
 from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
 from p2pfl.report.pooling import Comparison, site_comparisons
 from p2pfl.report.sites import Site, by_test_set
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.units import count_text
-from p2pfl.tables.columns.limits import CELL_ROWS
 
 _FEW_TEST_ROWS = 200
 _FAR_APART = 0.1

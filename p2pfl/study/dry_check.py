@@ -13,13 +13,13 @@ from p2pfl import media
 from p2pfl.build import state_path
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
+from p2pfl.learning.task.table_paths import is_folder
 from p2pfl.media.extra import require_extra
 from p2pfl.support.units import list_text
 from p2pfl.tables.cells.editions import EDITION
 from p2pfl.tables.cells.embedders import Embedders
 from p2pfl.tables.columns.table import Table
 from p2pfl.tables.model.site import options_under, read_options
-from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.reading.reading import is_table, read_table
 from p2pfl.tables.spec.outline import check_classes
 from p2pfl.tables.spec.spec import Spec

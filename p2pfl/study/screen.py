@@ -23,9 +23,9 @@ from p2pfl.study.task_file import foreseen_faults
 from p2pfl.sums.rules import wording
 from p2pfl.sums.rules.question import Roster
 from p2pfl.sums.rules.wording import names_text
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, list_text
-from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, level_key, name_key
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySpec

@@ -27,12 +27,12 @@ from p2pfl.lan.credentials.invitation import (
     study_text,
 )
 from p2pfl.lan.credentials.keys import STUDY, kind_of
+from p2pfl.report.figures import SUBGROUP_COLUMNS_MAX
 from p2pfl.study.task_file import check_stands_alone
 from p2pfl.sums.rules.question import Roster
 from p2pfl.support.toml import parse_toml
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.table import name_key
-from p2pfl.tables.model.figures.records import SUBGROUP_COLUMNS_MAX
 from p2pfl.tables.spec.spec import VERSION, Spec, lowest_version
 from p2pfl.tables.spec.spec_file import spec_of_values
 from p2pfl.tables.sums.listed import Listed, parse_listed

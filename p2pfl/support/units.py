@@ -160,3 +160,10 @@ def _minute(text: str, clock: str) -> int:
     if minute > DAY_MIN:
         raise ConfigError(f"'{text}': {clock} is later than 24:00")
     return minute
+
+
+def figure(value: float, digits: int = 4) -> str:
+    """So many significant digits; a whole number in place of an exponent, as in 61,480."""
+    if 10 ** min(digits, 3) <= abs(value) < 1e12:
+        return f"{value:,.0f}"
+    return f"{value:.{digits}g}"

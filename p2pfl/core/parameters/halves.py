@@ -6,13 +6,11 @@ Rounding is stochastic, since a decay of less than 0.4 % would otherwise never t
 
 from __future__ import annotations
 
-from copy import copy
 from typing import Any, TypeAlias
 
 import numpy as np
 
 from p2pfl.core.parameters.parameters import Vector, chunks, read_only
-from p2pfl.core.parameters.parts import Values, values_of
 from p2pfl.support.pages import page_out
 
 
@@ -67,15 +65,6 @@ Estimate: TypeAlias = Vector | Halves
 def zeros(size: int, *, is_halved: bool) -> Estimate:
     """Return zeros, which touch no page yet."""
     return Halves(size) if is_halved else np.zeros(size, np.float32)
-
-
-def part_of(values: Estimate, bitmap: bytes) -> Values | Halves:
-    """As `values_of`: what is assigned to the result goes into the values."""
-    if not isinstance(values, Halves):
-        return values_of(values, bitmap)
-    part = copy(values)
-    part.bits = values_of(values.bits, bitmap)
-    return part
 
 
 def lent(values: Estimate) -> Estimate:

@@ -21,10 +21,10 @@ from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.spec import Table
 from p2pfl.support.files import FILE_BYTES, open_bounded
-from p2pfl.tables.readers.columns import RawColumn
-from p2pfl.tables.readers.delimited import read_csv
-from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
-from p2pfl.tables.readers.numbers import decide_mark, parse_number, parse_numbers, proven_marks
+from p2pfl.support.readers.columns import RawColumn
+from p2pfl.support.readers.delimited import read_csv
+from p2pfl.support.readers.grid import Expected, Grid, name_key, quoted
+from p2pfl.support.readers.numbers import decide_mark, parse_number, parse_numbers, proven_marks
 
 log = logging.getLogger(__name__)
 

@@ -16,12 +16,12 @@ from p2pfl.config import Count, NonNegative, Positive, TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import Labels, Partition, has_classes, parse_partition
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
+from p2pfl.learning.task.table_paths import is_folder
 from p2pfl.scenario.spec.base import Probability, Table
 from p2pfl.scenario.spec.selectors import (
     Names,
     Who,
 )
-from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.reading.reading import is_table
 
 MODELLED = ("averaging", "quadratic")

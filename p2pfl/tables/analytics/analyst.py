@@ -21,10 +21,12 @@ from p2pfl.core.replication.documents import Document
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.node import Node
+from p2pfl.report.estimates import Verdict
+from p2pfl.report.figures import Gain
 from p2pfl.tables.analytics.alone import STEPS_MIN, Alone
 from p2pfl.tables.analytics.checks import find_warnings
 from p2pfl.tables.analytics.classes import differing_classes
-from p2pfl.tables.analytics.comparison import Predictions, Verdict, compare, verdict, verdict_text
+from p2pfl.tables.analytics.comparison import Predictions, compare, verdict, verdict_text
 from p2pfl.tables.analytics.drift import DriftWatch
 from p2pfl.tables.analytics.findings import Findings, Noised, Profile
 from p2pfl.tables.analytics.label_profile import label_profile
@@ -33,7 +35,6 @@ from p2pfl.tables.analytics.noised import release_once
 from p2pfl.tables.analytics.own_findings import Saved, load_own, save_own, with_own
 from p2pfl.tables.analytics.report import left_out_sentences
 from p2pfl.tables.analytics.sites import KnownSite, SiteReader
-from p2pfl.tables.model.figures.records import Gain
 from p2pfl.tables.model.learner import TableLearner
 from p2pfl.tables.model.site import Examples
 from p2pfl.tables.spec.published import FINDINGS

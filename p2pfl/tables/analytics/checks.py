@@ -11,14 +11,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import median
 
 from p2pfl.support import shell
-from p2pfl.support.units import list_text
+from p2pfl.support.records import Record
+from p2pfl.support.units import figure, list_text
 from p2pfl.tables.analytics.classes import classes_by_site, is_other_coding
-from p2pfl.tables.analytics.figures import figure
 from p2pfl.tables.analytics.findings import Drift
 from p2pfl.tables.analytics.label_profile import SiteLabel, opposition
 from p2pfl.tables.analytics.left_out import left_out_columns
 from p2pfl.tables.analytics.sites import KnownSite
-from p2pfl.tables.columns.schema import Record
 from p2pfl.tables.columns.table import level_key
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySummary, number_of

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.columns.schema import Record
+from p2pfl.support.records import Record
 from p2pfl.tables.columns.spellings import LevelIndex
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySummary, level_order, merge_categories

@@ -9,30 +9,25 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from statistics import fmean
-from typing import Any, Literal, TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.analytics.figures import figure
+from p2pfl.report.estimates import Verdict, verdict_of
+from p2pfl.support.records import CELL_ROWS, NUMBER_MAX
+from p2pfl.support.units import figure
 from p2pfl.tables.analytics.findings import Metrics, Scores
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.schema import NUMBER_MAX
 from p2pfl.tables.model.scores import auc, rankable
 
 Predictions: TypeAlias = NDArray[np.float64]
 """(n, classes) probabilities, or (n,) a quantity."""
-Verdict: TypeAlias = Literal["better", "worse", "no better", "unclear", "too few rows", "withheld"]
 
 _Z = 2.0
 """Standard errors in a 95 % interval; a little over 1.96, since the rows may be few."""
 _INTERIM_Z = 3.0
 """A model in training is compared again and again, and would cross `_Z` by chance sooner or later.
 This is the usual bound for interim looks (Haybittle, British Journal of Radiology 44, 1971)."""
-_NEGLIGIBLE = 0.005
-"""A smaller difference of AUC or R² counts as none."""
-_WORTHWHILE = 0.02
-"""A larger one must not be overlooked."""
 
 
 def compare(
@@ -77,13 +72,6 @@ def verdict(scores: Scores) -> Verdict:
     if scores.gain is None or scores.margin is None:
         return "withheld"
     return verdict_of(scores.gain, scores.margin)
-
-
-def verdict_of(gain: float, margin: float) -> Verdict:
-    """As `verdict`, for a gain that is known."""
-    if abs(gain) > max(margin, _NEGLIGIBLE):
-        return "better" if gain > 0 else "worse"
-    return "no better" if abs(gain) + margin < _WORTHWHILE else "unclear"
 
 
 def verdict_text(scores: Scores) -> str:

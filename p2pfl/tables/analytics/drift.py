@@ -20,9 +20,9 @@ import numpy as np
 from p2pfl.errors import WireError
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
+from p2pfl.support.records import CELL_ROWS, Record
 from p2pfl.tables.analytics.findings import DRIFTS_MAX, Drift
-from p2pfl.tables.columns.limits import CELL_ROWS, ROWS_MAX
-from p2pfl.tables.columns.schema import Record
+from p2pfl.tables.columns.limits import ROWS_MAX
 from p2pfl.tables.columns.table import Column, Table
 from p2pfl.tables.kinds.protocol import ColumnSummary
 from p2pfl.tables.model.holdout import Hashes

@@ -6,7 +6,7 @@ from typing import Annotated, Literal, TypeAlias
 
 from pydantic import Field
 
-from p2pfl.tables.columns.schema import Count, Number, Record, Text
+from p2pfl.support.records import Count, Number, Record, Text
 from p2pfl.tables.spec.summary import Summary
 
 PROFILE_CLASSES_MAX = 12

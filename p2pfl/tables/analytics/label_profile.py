@@ -14,13 +14,13 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.analytics.findings import (
     PROFILE_CLASSES_MAX,
     PROFILE_TERMS_MAX,
     Correlations,
     Profile,
 )
-from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Scalars, Table, level_key
 from p2pfl.tables.model.site import Examples
 

@@ -25,8 +25,8 @@ from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
+from p2pfl.support.records import Record
 from p2pfl.tables.analytics.findings import Noised
-from p2pfl.tables.columns.schema import Record
 from p2pfl.tables.columns.table import Column
 from p2pfl.tables.kinds.category import CategorySummary
 from p2pfl.tables.kinds.number import NumberSummary

@@ -12,9 +12,9 @@ from pydantic import ValidationError
 
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
+from p2pfl.support.records import Record
 from p2pfl.tables.analytics.findings import Findings
 from p2pfl.tables.analytics.sites import KnownSite
-from p2pfl.tables.columns.schema import Record
 
 log = logging.getLogger(__name__)
 

@@ -6,15 +6,15 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Literal
 
+from p2pfl.report.estimates import Verdict
+from p2pfl.support.records import CELL_ROWS, Record
 from p2pfl.tables.analytics.checks import DataWarning, columns_by_key, find_warnings
 from p2pfl.tables.analytics.classes import differing_classes
 from p2pfl.tables.analytics.columns import ColumnReport, column_report
-from p2pfl.tables.analytics.comparison import Verdict, verdict, verdict_text
+from p2pfl.tables.analytics.comparison import verdict, verdict_text
 from p2pfl.tables.analytics.findings import Scores
 from p2pfl.tables.analytics.left_out import left_out_columns
 from p2pfl.tables.analytics.sites import KnownSite
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.schema import Record
 from p2pfl.tables.spec.published import TASK_LABEL
 
 FIGURES_MAX = 20_000

@@ -18,6 +18,17 @@ from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
 from p2pfl.support import shell
+from p2pfl.support.readers.columns import BREAK, NumberColumn, RawColumn, TextColumn
+from p2pfl.support.readers.grid import name_key, quoted
+from p2pfl.support.readers.numbers import (
+    Mark,
+    ParsedNumbers,
+    decide_mark,
+    first_ambiguous,
+    parse_number,
+    parse_numbers,
+    proven_marks,
+)
 from p2pfl.tables.cells.dates import (
     ORDERS,
     Order,
@@ -34,17 +45,6 @@ from p2pfl.tables.cells.identifiers import name_words
 from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns.table import Dates, Kind, Numbers
-from p2pfl.tables.readers.columns import BREAK, NumberColumn, RawColumn, TextColumn
-from p2pfl.tables.readers.grid import name_key, quoted
-from p2pfl.tables.readers.numbers import (
-    Mark,
-    ParsedNumbers,
-    decide_mark,
-    first_ambiguous,
-    parse_number,
-    parse_numbers,
-    proven_marks,
-)
 
 PRIVATE_HINT = "with --epsilon that is not taken from the rows, so give"
 

@@ -16,8 +16,8 @@ from typing import Literal, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.readers.columns import BREAK, RawColumn
-from p2pfl.tables.readers.numbers import parse_number
+from p2pfl.support.readers.columns import BREAK, RawColumn
+from p2pfl.support.readers.numbers import parse_number
 
 Order: TypeAlias = Literal["dmy", "mdy", "ymd"]
 

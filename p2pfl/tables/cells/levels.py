@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from p2pfl.support.readers.numbers import parse_number
 from p2pfl.tables.cells.conversion import Field
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import MISSING, Categories, level_key
-from p2pfl.tables.readers.numbers import parse_number
 
 
 @dataclass(frozen=True)

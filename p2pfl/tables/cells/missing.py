@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterable
 
+from p2pfl.support.readers.numbers import parse_number
 from p2pfl.tables.columns.table import level_key
-from p2pfl.tables.readers.numbers import parse_number
 
 _SPREADSHEET_ERRORS = "#n/a #na #nv #div/0! #value! #wert! #ref! #name? #num! #null!"
 _EVERYWHERE = frozenset(

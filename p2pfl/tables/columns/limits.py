@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from p2pfl.tables.readers.grid import Expected
+from p2pfl.support.readers.grid import Expected
 
 ROWS_MAX = 5_000_000
 COLUMNS_MAX = 2_000
@@ -22,9 +22,6 @@ LEVELS_MAX = 10_000
 """Of a category."""
 
 CLASSES_MAX = 1_000
-
-CELL_ROWS = 10
-"""No published figure is of fewer rows."""
 
 
 def workbook_memory_bytes(unpacked_bytes: int) -> int:

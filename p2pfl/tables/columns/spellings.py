@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 
 _LOOKALIKES = str.maketrans("‘’“”‐–—−", "''\"\"----", "\u200b\u200e\u200f\xad")
 _NUMBER = re.compile(r"(-?)0*([0-9]+?)(?:(?:\.|,(?![0-9]{3}$))([0-9]+))?")

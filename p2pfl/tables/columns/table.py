@@ -14,9 +14,9 @@ from typing import Any, ClassVar, Protocol, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.support.readers.grid import name_key as name_key
 from p2pfl.tables.columns.spellings import are_codes
 from p2pfl.tables.columns.spellings import level_key as level_key
-from p2pfl.tables.readers.grid import name_key as name_key
 
 Kind: TypeAlias = str
 """The name of a kind of column; see `p2pfl.tables.kinds`."""

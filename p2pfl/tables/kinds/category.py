@@ -19,10 +19,10 @@ from numpy.typing import NDArray
 from pydantic import Field, model_validator
 
 from p2pfl.learning.numpy_learner import Floats
+from p2pfl.support.records import CELL_ROWS, Count, Extended, Text, require_distinct
 from p2pfl.tables.cells import conversion
 from p2pfl.tables.cells.levels import count_levels
-from p2pfl.tables.columns.limits import CELL_ROWS, CLASSES_MAX
-from p2pfl.tables.columns.schema import Count, Extended, Text, require_distinct
+from p2pfl.tables.columns.limits import CLASSES_MAX
 from p2pfl.tables.columns.spellings import LevelIndex
 from p2pfl.tables.columns.table import MISSING, Categories, level_key, text_hash
 from p2pfl.tables.kinds.protocol import (

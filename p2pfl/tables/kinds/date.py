@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from pydantic import model_validator
 
 from p2pfl.learning.numpy_learner import Floats
-from p2pfl.tables.columns.schema import Extended
+from p2pfl.support.records import Extended
 from p2pfl.tables.columns.table import Dates, Numbers
 from p2pfl.tables.kinds.number import NumberEncoder, NumberSpec, NumberSummary, merge_numbers
 from p2pfl.tables.kinds.protocol import Buckets, Change, ColumnEncoder, ColumnKind, Fitting

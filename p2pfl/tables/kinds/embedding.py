@@ -19,11 +19,10 @@ from pydantic import Field, model_validator
 from p2pfl import media
 from p2pfl.learning.numpy_learner import Floats
 from p2pfl.media import Backbone
+from p2pfl.support.records import CELL_ROWS, Count, Record
 from p2pfl.tables.cells import conversion
 from p2pfl.tables.cells.editions import Rule
 from p2pfl.tables.cells.embedders import Medium
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.schema import Count, Record
 from p2pfl.tables.columns.table import Kind, name_key
 from p2pfl.tables.kinds.protocol import ColumnEncoder, ColumnSpec, ColumnSummary, Fitting
 

@@ -21,8 +21,7 @@ from numpy.typing import ArrayLike, NDArray
 from pydantic import Field, model_validator
 
 from p2pfl.learning.numpy_learner import Floats
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.schema import NUMBER_MAX, Count, Number
+from p2pfl.support.records import CELL_ROWS, NUMBER_MAX, Count, Number
 from p2pfl.tables.columns.table import Dates, Numbers
 from p2pfl.tables.kinds.protocol import (
     Change,

@@ -29,9 +29,9 @@ from pydantic import GetPydanticSchema
 
 from p2pfl.learning.numpy_learner import Floats
 from p2pfl.media import Backbone
+from p2pfl.support.records import Count, Record, StrictRecord, Text
 from p2pfl.tables.cells.conversion import Converter, Field
 from p2pfl.tables.cells.options import ReadOptions
-from p2pfl.tables.columns.schema import Count, Record, StrictRecord, Text
 from p2pfl.tables.columns.table import Column, Table
 
 BUCKETS_MAX = 16_384

@@ -8,6 +8,7 @@ import numpy as np
 
 from p2pfl.media import Embedded
 from p2pfl.media.markup import is_html, visible_text
+from p2pfl.support.readers.grid import quoted
 from p2pfl.support.units import count_text
 from p2pfl.tables.cells.conversion import Converter, Field
 from p2pfl.tables.cells.editions import Rule
@@ -15,7 +16,6 @@ from p2pfl.tables.cells.identifiers import FREE_TEXT
 from p2pfl.tables.columns.table import Kind
 from p2pfl.tables.kinds.embedding import Embeddings, EmbeddingSpec, EmbeddingSummary, embedder_of
 from p2pfl.tables.kinds.protocol import ColumnKind
-from p2pfl.tables.readers.grid import quoted
 
 _COMPARED_MAX = 2000
 _EQUAL_COSINE = 0.9999

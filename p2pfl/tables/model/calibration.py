@@ -19,8 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.schema import Number, Record
+from p2pfl.support.records import CELL_ROWS, Number, Record
 
 _Floats: TypeAlias = NDArray[np.float64]
 _Size: TypeAlias = Annotated[Number, Field(ge=0)]

@@ -24,13 +24,12 @@ from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.core.results.seal import FIGURES_BYTES_MAX
 from p2pfl.errors import WireError
 from p2pfl.ports import Evaluation, Examination
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.schema import Count, Number, Record
+from p2pfl.report.figures import LEFT_OUT_MAX, WARNINGS_MAX, Figures, Gain
+from p2pfl.support.records import CELL_ROWS, Count, Number, Record
 from p2pfl.tables.model import scores, split
 from p2pfl.tables.model.calibration import ScaleSums, next_scaling, scale_sums
 from p2pfl.tables.model.figures.description import describe_rows
 from p2pfl.tables.model.figures.measuring import measure
-from p2pfl.tables.model.figures.records import LEFT_OUT_MAX, WARNINGS_MAX, Figures, Gain
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Examples, Site
 from p2pfl.tables.reading.leaks import leaking

@@ -17,7 +17,8 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.report.figures import UNSURE_SHARE_MAX
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.columns.table import Table
 from p2pfl.tables.model import holdout
 from p2pfl.tables.model.split import Split
@@ -36,8 +37,6 @@ ENTRY = np.dtype(
     ]
 )
 
-UNSURE_SHARE_MAX = 0.05
-"""Fewer unsure rows hardly move a score, and get no warning."""
 
 _UNKNOWN = -1
 _OVER_CHANCE = 10

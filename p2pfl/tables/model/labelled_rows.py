@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import TaskError
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.units import list_text
 from p2pfl.tables.cells.options import ReadOptions
-from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Numbers, Table, level_key, name_key
 from p2pfl.tables.model.predictor import Predictor
 from p2pfl.tables.spec.spec import ClassLabel

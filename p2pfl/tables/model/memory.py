@@ -16,7 +16,7 @@ import numpy as np
 
 from p2pfl.errors import StateError, WireError
 from p2pfl.support.atomic_write import atomic_write
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.model.history import ENTRY, RowHistory
 from p2pfl.tables.model.holdout import Hashes
 from p2pfl.tables.spec.summary import Summary

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.ports import Evaluation
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 
 
 def evaluate(truth: NDArray[Any], predicted: NDArray[np.float64]) -> Evaluation:

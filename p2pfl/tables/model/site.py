@@ -20,12 +20,13 @@ from p2pfl.config import TableConfig
 from p2pfl.config.configuring import explain
 from p2pfl.errors import TaskError
 from p2pfl.learning.numpy_learner import Floats
+from p2pfl.learning.task.table_paths import is_folder
 from p2pfl.support.atomic_write import FileWatch
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import printable
 from p2pfl.tables.cells.editions import EDITION
 from p2pfl.tables.cells.embedders import Embedders
 from p2pfl.tables.cells.options import ReadOptions, Trained
-from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Column, Kind, Numbers, Table, level_key, name_key
 from p2pfl.tables.model import holdout, split
 from p2pfl.tables.model.encoding import Encoder
@@ -33,7 +34,6 @@ from p2pfl.tables.model.history import RowHistory
 from p2pfl.tables.model.memory import RowMemory, save_memory
 from p2pfl.tables.model.network import Targets
 from p2pfl.tables.reading.folder import CLASS, FolderWatch
-from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.reading.reading import read_table
 from p2pfl.tables.spec.outline import check_classes, outlined_summary
 from p2pfl.tables.spec.reasons import revisable, taken_for_names

@@ -15,11 +15,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.support import shell
+from p2pfl.support.readers.grid import quoted
+from p2pfl.support.records import Record
 from p2pfl.tables.cells.editions import EDITION, Rule, has_rule
-from p2pfl.tables.columns.schema import Record
 from p2pfl.tables.columns.table import HELD_OUT, UNASSIGNED, Groups, Table, name_key, text_hash
 from p2pfl.tables.model import holdout
-from p2pfl.tables.readers.grid import quoted
 from p2pfl.tables.spec.spec import Spec
 
 _GROUPS_MIN = 10

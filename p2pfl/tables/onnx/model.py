@@ -11,6 +11,7 @@ from onnx import TensorProto, ValueInfoProto, helper
 
 from p2pfl import __version__
 from p2pfl.errors import ConfigError
+from p2pfl.support.readers.numbers import parse_number
 from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.columns.table import level_key, name_key
 from p2pfl.tables.kinds.category import CategorySpec
@@ -21,7 +22,6 @@ from p2pfl.tables.model.network import BUCKET_HEIGHT, BUCKETS, LINEAR, Network
 from p2pfl.tables.model.predictor import Predictor
 from p2pfl.tables.onnx import columns
 from p2pfl.tables.onnx.graph import ML_DOMAIN, Graph, Value
-from p2pfl.tables.readers.numbers import parse_number
 from p2pfl.tables.reading.header import Header
 from p2pfl.tables.spec.spec import NumberLabel, Spec
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from p2pfl.support.readers.grid import quoted
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.spellings import are_codes
 from p2pfl.tables.columns.table import Categories, Numbers, Table
 from p2pfl.tables.kinds import KINDS
-from p2pfl.tables.readers.grid import quoted
 
 _LISTED = 15
 

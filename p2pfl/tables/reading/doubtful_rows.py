@@ -10,13 +10,13 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from p2pfl.support.readers.columns import RawColumn
+from p2pfl.support.readers.grid import Grid, footer_note, units_note
+from p2pfl.support.readers.numbers import parse_number, parse_numbers
 from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.cells.options import Trained
 from p2pfl.tables.columns.table import Kind, name_key
 from p2pfl.tables.kinds import KINDS
-from p2pfl.tables.readers.columns import RawColumn
-from p2pfl.tables.readers.grid import Grid, footer_note, units_note
-from p2pfl.tables.readers.numbers import parse_number, parse_numbers
 
 _ROUNDING = 0.005
 

@@ -9,6 +9,9 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.support import shell
+from p2pfl.support.readers.columns import BREAK, NumberColumn
+from p2pfl.support.readers.grid import quoted
+from p2pfl.support.readers.numbers import ParsedNumbers
 from p2pfl.tables.cells import identifiers
 from p2pfl.tables.cells.conversion import Converter, Field, stray_error
 from p2pfl.tables.cells.dates import readings, unix_date
@@ -16,9 +19,6 @@ from p2pfl.tables.cells.editions import Rule
 from p2pfl.tables.cells.levels import Levels, count_levels
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import Categories, Column, Dates, Numbers
-from p2pfl.tables.readers.columns import BREAK, NumberColumn
-from p2pfl.tables.readers.grid import quoted
-from p2pfl.tables.readers.numbers import ParsedNumbers
 
 _SCALE_STEPS = 12
 """Numbers and words with so few values, such as 1, 2, 3 and "4+", are the levels of a scale."""

@@ -13,13 +13,13 @@ import numpy as np
 
 from p2pfl import media
 from p2pfl.errors import ConfigError
+from p2pfl.support.readers.columns import RawColumn, TextColumn
+from p2pfl.support.readers.grid import Expected, Grid, name_key, quoted
 from p2pfl.support.units import list_text
 from p2pfl.tables.cells.editions import Rule
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns.limits import CLASSES_MAX
 from p2pfl.tables.columns.table import HELD_OUT, SUBJECT, TRAINED, UNASSIGNED, Kind, level_key
-from p2pfl.tables.readers.columns import RawColumn, TextColumn
-from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
 from p2pfl.tables.reading.text_folder import read_texts
 
 IMAGE = "image"

@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
-from p2pfl.tables.readers.columns import NumberColumn, RawColumn, TextColumn, cell_text
-from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
+from p2pfl.support.readers.columns import NumberColumn, RawColumn, TextColumn, cell_text
+from p2pfl.support.readers.grid import Expected, Grid, name_key, quoted
 
 
 def read_objects(source: Any, expected: Expected) -> Grid:

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from p2pfl.support.readers.columns import NumberColumn, RawColumn
 from p2pfl.tables.cells import identifiers
 from p2pfl.tables.cells.conversion import Field
 from p2pfl.tables.columns.table import Groups, text_hash
-from p2pfl.tables.readers.columns import NumberColumn, RawColumn
 
 _SUBJECTS_MIN = 5
 """With fewer values, a column called `patient` is a flag or a role."""

@@ -8,11 +8,11 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 
 from p2pfl.errors import ConfigError
+from p2pfl.support.readers.grid import name_key, quoted
+from p2pfl.support.readers.numbers import parse_number
 from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.columns.table import Kind
 from p2pfl.tables.kinds import KINDS
-from p2pfl.tables.readers.grid import name_key, quoted
-from p2pfl.tables.readers.numbers import parse_number
 from p2pfl.tables.reading.description import listed
 
 _PANDAS_INDEX = re.compile(r"Unnamed: \d+")

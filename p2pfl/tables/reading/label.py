@@ -8,12 +8,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from p2pfl.errors import ConfigError
+from p2pfl.support.readers.grid import quoted
 from p2pfl.tables.cells.conversion import Converter, Field, stray_error
 from p2pfl.tables.cells.editions import Rule
 from p2pfl.tables.cells.levels import count_levels
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import MISSING, Categories, Kind, Numbers, level_key
-from p2pfl.tables.readers.grid import quoted
 from p2pfl.tables.reading.features import has_slips, padded_code, unit_as_cause
 
 BINARY = ("negative", "positive")

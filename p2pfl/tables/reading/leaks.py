@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.support import shell
+from p2pfl.support.readers.grid import quoted
 from p2pfl.tables.columns.table import Categories, Numbers, Scalars, Table
-from p2pfl.tables.readers.grid import quoted
 
 _SAMPLE_ROWS = 10_000
 _EVIDENCE_MIN = 10

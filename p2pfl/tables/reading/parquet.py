@@ -10,8 +10,14 @@ from contextlib import suppress
 from typing import Any, BinaryIO
 
 from p2pfl.errors import ConfigError
-from p2pfl.tables.readers.columns import JoinedPiece, NumberColumn, RawColumn, TextColumn, cell_text
-from p2pfl.tables.readers.grid import Expected, Grid, quoted
+from p2pfl.support.readers.columns import (
+    JoinedPiece,
+    NumberColumn,
+    RawColumn,
+    TextColumn,
+    cell_text,
+)
+from p2pfl.support.readers.grid import Expected, Grid, quoted
 from p2pfl.tables.reading.frames import is_rounded, typed_grid
 
 _BLOCK_ROWS = 4096

@@ -20,7 +20,10 @@ from numpy.typing import NDArray
 
 from p2pfl import media
 from p2pfl.errors import ConfigError, TaskError
+from p2pfl.learning.task.table_paths import has_table_ending, is_folder
 from p2pfl.support import shell
+from p2pfl.support.readers.delimited import read_csv
+from p2pfl.support.readers.grid import Expected, Grid, name_key, quoted
 from p2pfl.support.text import printable
 from p2pfl.tables.cells import files, identifiers
 from p2pfl.tables.cells.conversion import PRIVATE_HINT, CellError, Converter, Field
@@ -41,8 +44,6 @@ from p2pfl.tables.columns.table import (
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.image import names_images
 from p2pfl.tables.kinds.protocol import Sift
-from p2pfl.tables.readers.delimited import read_csv
-from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
 from p2pfl.tables.reading import features
 from p2pfl.tables.reading.description import describe as describe
 from p2pfl.tables.reading.description import listed, merged_spellings
@@ -59,7 +60,6 @@ from p2pfl.tables.reading.header import Header
 from p2pfl.tables.reading.label import look_alike, read_label, two_classes
 from p2pfl.tables.reading.leaks import leak_warnings
 from p2pfl.tables.reading.path_parts import ImagePaths
-from p2pfl.tables.reading.paths import has_table_ending, is_folder
 from p2pfl.tables.reading.sources import read_file
 
 _KIND_OF_TASK: dict[str | None, Kind] = {"classification": "category", "regression": "number"}

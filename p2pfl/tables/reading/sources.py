@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
+from p2pfl.learning.task.table_paths import TEXT_ENDINGS, TYPED_ENDINGS
 from p2pfl.support.decoding import Readable
 from p2pfl.support.files import open_bounded
+from p2pfl.support.readers.delimited import read_csv
+from p2pfl.support.readers.grid import Expected, Grid, quoted
 from p2pfl.tables.cells.options import ReadOptions
-from p2pfl.tables.readers.delimited import read_csv
-from p2pfl.tables.readers.grid import Expected, Grid, quoted
-from p2pfl.tables.readers.json_lines import is_json_lines, read_json_lines
+from p2pfl.tables.reading.json_lines import is_json_lines, read_json_lines
 from p2pfl.tables.reading.parquet import read_parquet
-from p2pfl.tables.reading.paths import TEXT_ENDINGS, TYPED_ENDINGS
 from p2pfl.tables.workbooks.archive import part_key
 from p2pfl.tables.workbooks.process import read_workbook
 

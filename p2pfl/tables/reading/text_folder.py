@@ -9,10 +9,10 @@ from p2pfl import media
 from p2pfl.errors import ConfigError
 from p2pfl.media.text_files import read_text_file
 from p2pfl.support.decoding import TextReader
+from p2pfl.support.readers.columns import TextColumn
+from p2pfl.support.readers.grid import Expected
 from p2pfl.support.units import count_text, list_text
 from p2pfl.tables.cells.options import ReadOptions
-from p2pfl.tables.readers.columns import TextColumn
-from p2pfl.tables.readers.grid import Expected
 
 _BROKEN_SHARE_MAX = 0.1
 

@@ -19,8 +19,8 @@ from typing import Annotated, Literal, TypeAlias
 from pydantic import Field
 
 from p2pfl.support import shell
+from p2pfl.support.records import Count, Record
 from p2pfl.support.units import list_text
-from p2pfl.tables.columns.schema import Count, Record
 from p2pfl.tables.columns.table import level_key, name_key
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import number_of

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Sequence
 from pydantic import ValidationError
 
 from p2pfl.errors import TaskError
+from p2pfl.support.records import NUMBER_MAX
 from p2pfl.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
-from p2pfl.tables.columns.schema import NUMBER_MAX
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySummary, merge_categories, number_of, sorted_levels
 from p2pfl.tables.kinds.number import NumberSummary, merge_numbers

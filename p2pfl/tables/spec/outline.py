@@ -7,9 +7,9 @@ column is encoded, and on nothing else.
 from __future__ import annotations
 
 from p2pfl.errors import TaskError
+from p2pfl.support.readers.grid import quoted
 from p2pfl.tables.columns.table import Categories, Table, level_key, name_key
 from p2pfl.tables.kinds.category import CategorySummary
-from p2pfl.tables.readers.grid import quoted
 from p2pfl.tables.reading.description import listed
 from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.summary import Summary

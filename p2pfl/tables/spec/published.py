@@ -13,7 +13,7 @@ from p2pfl.core.replication.documents import Document
 from p2pfl.core.replication.kinds import DocumentKind, declare
 from p2pfl.core.replication.reader import Reader
 from p2pfl.errors import WireError
-from p2pfl.tables.columns.schema import Record, Text
+from p2pfl.support.records import Record, Text
 
 if TYPE_CHECKING:
     from p2pfl.tables.spec.agreement import Offer

@@ -16,8 +16,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 from pydantic import Field, model_validator
 
 from p2pfl.media import Backbone
-from p2pfl.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
-from p2pfl.tables.columns.schema import (
+from p2pfl.support.records import (
     Count,
     Extended,
     Number,
@@ -25,6 +24,7 @@ from p2pfl.tables.columns.schema import (
     Text,
     require_distinct,
 )
+from p2pfl.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
 from p2pfl.tables.columns.table import Kind, level_key, name_key
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySpec

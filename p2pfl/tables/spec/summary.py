@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field, model_validator
 
-from p2pfl.tables.columns.limits import CELL_ROWS, CLASSES_MAX, COLUMNS_MAX
-from p2pfl.tables.columns.schema import NUMBER_MAX, Count, Extended, Number, Text
+from p2pfl.support.records import CELL_ROWS, NUMBER_MAX, Count, Extended, Number, Text
+from p2pfl.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
 from p2pfl.tables.columns.table import Categories, Column, Numbers, Table, name_key
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySummary

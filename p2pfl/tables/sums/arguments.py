@@ -11,9 +11,9 @@ from pydantic import ConfigDict, Field, ValidationError
 from p2pfl.config.configuring import explain
 from p2pfl.errors import SumError
 from p2pfl.sums.rules.question import Question
+from p2pfl.support.records import StrictRecord, Text
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
-from p2pfl.tables.columns.schema import StrictRecord, Text
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.spec.spec import Spec

@@ -15,7 +15,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.sums.rules.question import Values
 from p2pfl.support import shell
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.columns.table import Column, Dates, Numbers, Table, name_key
 from p2pfl.tables.kinds.number import NumberSpec
 from p2pfl.tables.kinds.protocol import ColumnSpec

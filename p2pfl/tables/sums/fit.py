@@ -13,8 +13,8 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.sums.rules.question import Values
+from p2pfl.support.records import Count, Record
 from p2pfl.support.units import list_text
-from p2pfl.tables.columns.schema import Count, Record
 from p2pfl.tables.columns.spellings import LevelIndex
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.sums.distributions import critical_value, p_value

@@ -16,8 +16,8 @@ import numpy as np
 from p2pfl.core.privacy.budget import Hashes
 from p2pfl.errors import SumError
 from p2pfl.sums.rules.question import Plan, Program, Question, Result, Roster, Summing
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.units import count_text, list_text
-from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Table, name_key
 from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.model import holdout

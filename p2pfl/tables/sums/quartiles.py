@@ -12,8 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.sums.rules.question import Summing, Values
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.schema import Count, Record
+from p2pfl.support.records import CELL_ROWS, Count, Record
 from p2pfl.tables.sums.totals import summed
 
 SHARES = 0.25, 0.5, 0.75

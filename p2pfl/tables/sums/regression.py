@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pfl.errors import SumError
 from p2pfl.sums.rules.question import EDITION, Summing, Values
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.sums import cautions, newton
 from p2pfl.tables.sums.fit import Fit, RowCounts, Term

@@ -11,11 +11,11 @@ import math
 import numpy as np
 from numpy.typing import ArrayLike
 
+from p2pfl.report import figures as records
+from p2pfl.report.figures import Band, Cell, Confusion, Errors, Figures, Residual
 from p2pfl.sums.rules.question import Noised, Summing, Values
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.model.figures import records
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.model.figures.measuring import THRESHOLDS
-from p2pfl.tables.model.figures.records import Band, Cell, Confusion, Errors, Figures, Residual
 from p2pfl.tables.model.network import Targets
 from p2pfl.tables.spec.spec import NumberLabel, Spec
 from p2pfl.tables.sums.private_descent import CLIP

@@ -16,8 +16,7 @@ import numpy as np
 from pydantic import model_validator
 
 from p2pfl.sums.rules.question import EDITION, SITES_MIN, Summing, Values
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.schema import Count, Record
+from p2pfl.support.records import CELL_ROWS, Count, Record
 from p2pfl.tables.columns.table import Categories, Column, Dates, Numbers
 from p2pfl.tables.kinds.category import CategorySpec
 from p2pfl.tables.kinds.number import NumberSpec

@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from datetime import date, timedelta
 
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.units import list_text
-from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Dates
 from p2pfl.tables.sums.cautions import outside_note
 from p2pfl.tables.sums.quartiles import Histogram

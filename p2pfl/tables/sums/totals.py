@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike
 
 from p2pfl.errors import SumError
 from p2pfl.sums.rules.question import SITES_MAX, SITES_MIN, VALUES_MAX, Summing, Values
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 
 _LIMIT = 2.0**29
 """Half of what a sum takes from one site."""

@@ -9,12 +9,10 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from p2pfl.report.figures import Figures, Rows, Share, Size
 from p2pfl.sums.rules.question import SITES_MAX
-from p2pfl.support.units import count_text
-from p2pfl.tables.analytics.figures import figure
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.schema import Count, Record, Text
-from p2pfl.tables.model.figures.records import Figures, Rows, Share, Size
+from p2pfl.support.records import CELL_ROWS, Count, Record, Text
+from p2pfl.support.units import count_text, figure
 
 KEY = "sums"
 Z = 1.96

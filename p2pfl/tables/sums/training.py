@@ -20,7 +20,7 @@ from p2pfl.errors import SumError
 from p2pfl.lan.storage import privacy_mark
 from p2pfl.lan.storage.provenance_text import MODEL_ID
 from p2pfl.sums.rules.question import EDITION, SITES_MIN, Roster, Summing
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.columns.table import Numbers, Table
 from p2pfl.tables.model import holdout, split
 from p2pfl.tables.model.encoding import Encoder

@@ -22,6 +22,7 @@ from p2pfl.errors import StateError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.lan.storage.identity import is_in_use
+from p2pfl.learning.task.table_paths import is_folder
 from p2pfl.media import at_commit_of
 from p2pfl.ports import StoredModel, unpack_json
 from p2pfl.support import shell
@@ -33,7 +34,6 @@ from p2pfl.tables.model.memory import FILE as ROWS_FILE
 from p2pfl.tables.model.memory import RowMemory, load_memory
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.model.split import Split
-from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.spec.agreement import misfit
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.spec.spec_file import read_spec, spec_of_model

@@ -18,7 +18,8 @@ from p2pfl.learning.task.factory import build_learner
 from p2pfl.learning.task.loading import own_part, read_data
 from p2pfl.learning.task_type import Task
 from p2pfl.ports import Checkpoint, Learner, StoredModel
-from p2pfl.tables.columns.limits import CELL_ROWS, COLUMNS_MAX
+from p2pfl.support.records import CELL_ROWS
+from p2pfl.tables.columns.limits import COLUMNS_MAX
 from p2pfl.tables.columns.table import Numbers, name_key
 from p2pfl.tables.kinds.number import NumberSpec, NumberSummary
 from p2pfl.tables.spec.fitting import fit_spec

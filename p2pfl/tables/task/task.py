@@ -13,10 +13,11 @@ from threadpoolctl import threadpool_limits
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.private.private import Mechanism
+from p2pfl.learning.task.table_paths import is_folder
 from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.support import shell
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.units import count_text
-from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.carry_over import carry_over
 from p2pfl.tables.model.figures.subgroups import check_subgroups
@@ -26,7 +27,6 @@ from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.model.split import Split
 from p2pfl.tables.reading.description import describe, outline
-from p2pfl.tables.reading.paths import is_folder
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.spec_file import read_spec, spec_of_model

@@ -23,9 +23,9 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.support.memory_limit import OUT_OF_MEMORY, limit_memory
+from p2pfl.support.readers.columns import JoinedPiece, RawColumn, TextColumn
+from p2pfl.support.readers.grid import Expected, Grid
 from p2pfl.tables.columns import limits
-from p2pfl.tables.readers.columns import JoinedPiece, RawColumn, TextColumn
-from p2pfl.tables.readers.grid import Expected, Grid
 from p2pfl.tables.workbooks.sheets import read_sheet
 
 _ALLOCATION_FAILED = (b"memory allocation of", b"MemoryError")

@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING
 from zipfile import ZipFile
 
 from p2pfl.errors import ConfigError
-from p2pfl.tables.columns import limits
-from p2pfl.tables.readers.columns import cell_text
-from p2pfl.tables.readers.grid import (
+from p2pfl.support.readers.columns import cell_text
+from p2pfl.support.readers.grid import (
     HEAD_ROWS,
     Expected,
     Grid,
@@ -28,7 +27,8 @@ from p2pfl.tables.readers.grid import (
     named,
     quoted,
 )
-from p2pfl.tables.readers.numbers import parse_number
+from p2pfl.support.readers.numbers import parse_number
+from p2pfl.tables.columns import limits
 from p2pfl.tables.workbooks.archive import (
     Survey,
     column_letters,

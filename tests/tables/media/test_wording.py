@@ -1,7 +1,7 @@
 """What the report, `stats` and the banner say of images and texts."""
 
 from p2pfl.build.options import config_from_options
-from p2pfl.tables.model.figures.records import Gain
+from p2pfl.report.figures import Gain
 from p2pfl.tables.task.task import TableTask
 from tests.cli.commands import output
 from tests.report.sealed import exported, seal_of, statement, trained_together

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from p2pfl.core.results.seal import FIGURES_BYTES_MAX
 from p2pfl.errors import ConfigError
+from p2pfl.report.figures import COLUMNS_MAX, Figures
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.analytics import analyst
-from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.model.figures import grouping
-from p2pfl.tables.model.figures.records import COLUMNS_MAX, Figures
 from p2pfl.tables.model.figures.subgroups import check_subgroups
 from tests.tables.made_up import learner, patients, site, trained, write
 

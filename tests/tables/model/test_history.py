@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.config import TableConfig
 from p2pfl.errors import StateError
-from p2pfl.tables.model.figures.records import Figures
+from p2pfl.report.figures import Figures
 from p2pfl.tables.model.history import RowHistory
 from p2pfl.tables.model.memory import FILE, RowMemory, load_memory
 from p2pfl.tables.model.site import Site

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl.errors import WireError
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.columns.table import Numbers, Table
 from p2pfl.tables.kinds.number import NumberSummary, merge_numbers
 from p2pfl.tables.spec.fitting import fit_spec

@@ -9,20 +9,19 @@ from __future__ import annotations
 import math
 from collections import Counter
 
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.schema import NUMBER_MAX
-from p2pfl.tables.columns.table import level_key
-from p2pfl.tables.kinds.category import CategorySummary
-from p2pfl.tables.kinds.date import DateSummary
-from p2pfl.tables.kinds.number import NumberSummary
-from p2pfl.tables.kinds.protocol import ColumnSummary
-from p2pfl.tables.model.figures.records import (
+from p2pfl.report.figures import (
     DESCRIBED_MAX,
     FEW,
     LEVELS_MAX,
     Description,
     Values,
 )
+from p2pfl.support.records import CELL_ROWS, NUMBER_MAX
+from p2pfl.tables.columns.table import level_key
+from p2pfl.tables.kinds.category import CategorySummary
+from p2pfl.tables.kinds.date import DateSummary
+from p2pfl.tables.kinds.number import NumberSummary
+from p2pfl.tables.kinds.protocol import ColumnSummary
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.spec.summary import Summary
 

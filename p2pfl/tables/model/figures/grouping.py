@@ -9,7 +9,7 @@ from typing import TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.support.records import CELL_ROWS
 
 Partition: TypeAlias = NDArray[np.intp]
 """(n,) the number of each row's group, from 0."""

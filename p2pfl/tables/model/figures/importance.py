@@ -9,10 +9,10 @@ import numpy as np
 
 from p2pfl.core.parameters import Vector
 from p2pfl.learning.numpy_learner import Floats
-from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.report.figures import COLUMNS_MAX
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.model import scores
 from p2pfl.tables.model.encoding import Buckets, blocks, bucket_blocks
-from p2pfl.tables.model.figures.records import COLUMNS_MAX
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Examples
 from p2pfl.tables.spec.spec import NumberLabel

@@ -11,14 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
-from p2pfl.tables.columns.limits import CELL_ROWS
-from p2pfl.tables.columns.schema import NUMBER_MAX
-from p2pfl.tables.columns.table import Scalars, name_key
-from p2pfl.tables.model import scores
-from p2pfl.tables.model.figures import grouping, records
-from p2pfl.tables.model.figures.grouping import Partition
-from p2pfl.tables.model.figures.importance import importance
-from p2pfl.tables.model.figures.records import (
+from p2pfl.report import figures as records
+from p2pfl.report.figures import (
     Band,
     Cell,
     Confusion,
@@ -28,6 +22,12 @@ from p2pfl.tables.model.figures.records import (
     Subgroup,
     Subgroups,
 )
+from p2pfl.support.records import CELL_ROWS, NUMBER_MAX
+from p2pfl.tables.columns.table import Scalars, name_key
+from p2pfl.tables.model import scores
+from p2pfl.tables.model.figures import grouping
+from p2pfl.tables.model.figures.grouping import Partition
+from p2pfl.tables.model.figures.importance import importance
 from p2pfl.tables.model.figures.subgroups import levels_of
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Examples

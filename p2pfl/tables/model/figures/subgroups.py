@@ -9,12 +9,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
+from p2pfl.report.figures import SUBGROUP_COLUMNS_MAX
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.table import Categories, Dates, Numbers, Scalars, Table, name_key
 from p2pfl.tables.kinds.category import number_of
 from p2pfl.tables.kinds.number import NumberSpec
 from p2pfl.tables.model.figures.grouping import Partition
-from p2pfl.tables.model.figures.records import SUBGROUP_COLUMNS_MAX
 from p2pfl.tables.spec.spec import Spec
 
 NOT_RECORDED = "not recorded"

@@ -3,8 +3,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfl.tables.readers.columns import TextColumn, cell_text
-from p2pfl.tables.readers.numbers import decide_mark, parse_number, parse_numbers, proven_marks
+from p2pfl.support.readers.columns import TextColumn, cell_text
+from p2pfl.support.readers.numbers import decide_mark, parse_number, parse_numbers, proven_marks
 
 
 @pytest.mark.parametrize("mark", [".", ","])

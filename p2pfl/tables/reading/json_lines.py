@@ -16,9 +16,9 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.support.decoding import Readable, TextReader
-from p2pfl.tables.readers.columns import JoinedPiece, TextColumn, cell_text
-from p2pfl.tables.readers.delimited import LINE_MAX
-from p2pfl.tables.readers.grid import Expected, Grid, quoted
+from p2pfl.support.readers.columns import JoinedPiece, TextColumn, cell_text
+from p2pfl.support.readers.delimited import LINE_MAX
+from p2pfl.support.readers.grid import Expected, Grid, quoted
 
 _BEGINNING = re.compile(rb'\s*((```|//|#).*\s+)?\{\s*"')
 """Also below a comment, so that the error is about that line and not about a CSV file."""

@@ -1,4 +1,4 @@
-"""The form in which the figures travel. A later release may add keys, and keeps their meaning."""
+"""The figures in a site's receipt. A later release may add keys, and keeps their meaning."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated, Literal, NamedTuple, TypeAlias
 
 from pydantic import Field
 
-from p2pfl.tables.columns.schema import Count, Number, Record, Text
+from p2pfl.support.records import Count, Number, Record, Text
 
 CLASSES_MAX = 20
 """Of the confusion matrix."""
@@ -25,6 +25,8 @@ FEW = 5
 LOG_ODDS_MAX = 20.0
 OTHER = -1
 """In `Confusion.answers`: any class that has no row of its own in the matrix."""
+UNSURE_SHARE_MAX = 0.05
+"""Fewer unsure rows hardly move a score, and get no warning."""
 _CELLS_MAX = 64
 
 Rows: TypeAlias = Annotated[Count, Field(ge=1)]

@@ -19,8 +19,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
-from p2pfl.tables.readers.columns import JoinedPiece, Piece, RawColumn, TextColumn
-from p2pfl.tables.readers.numbers import parse_number
+from p2pfl.support.readers.columns import JoinedPiece, Piece, RawColumn, TextColumn
+from p2pfl.support.readers.numbers import parse_number
 
 Row: TypeAlias = Sequence[str]
 

@@ -16,7 +16,7 @@ from typing import Literal, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.readers.columns import BREAK, EXACT, JoinedPiece, NumberColumn, Piece, RawColumn
+from p2pfl.support.readers.columns import BREAK, EXACT, JoinedPiece, NumberColumn, Piece, RawColumn
 
 Mark: TypeAlias = Literal[".", ","]
 

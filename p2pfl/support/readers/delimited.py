@@ -14,8 +14,8 @@ from itertools import repeat
 
 from p2pfl.errors import ConfigError
 from p2pfl.support.decoding import Readable, TextReader, is_binary
-from p2pfl.tables.readers.columns import BREAK, EXACT, JoinedPiece
-from p2pfl.tables.readers.grid import (
+from p2pfl.support.readers.columns import BREAK, EXACT, JoinedPiece
+from p2pfl.support.readers.grid import (
     HEAD_ROWS,
     Expected,
     Grid,
@@ -126,7 +126,7 @@ def _add_chunks(
     for batch in _batches(chunks, batch_size):
         is_large = is_large or sum(map(len, batch)) >= _BATCH_MIN
         if is_splittable and is_large and has_arrow and not records.is_open:
-            from p2pfl.tables.readers.arrow import split_columns
+            from p2pfl.support.readers.arrow import split_columns
 
             columns = split_columns("".join(batch), separator, builder.width)
             if columns is not None and builder.add_pieces(columns):

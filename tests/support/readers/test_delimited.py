@@ -6,10 +6,10 @@ import pytest
 
 from p2pfl.errors import ConfigError
 from p2pfl.support import decoding as text
-from p2pfl.tables.readers import delimited
-from p2pfl.tables.readers.delimited import read_csv
-from p2pfl.tables.readers.grid import Expected
-from p2pfl.tables.readers.numbers import parse_numbers
+from p2pfl.support.readers import delimited
+from p2pfl.support.readers.delimited import read_csv
+from p2pfl.support.readers.grid import Expected
+from p2pfl.support.readers.numbers import parse_numbers
 
 EXPECTED = Expected(names=("ill",), rows_max=9999, columns_max=9, cells_max=99999, bytes_max=2**20)
 CLEAN = "age,city,kg,ill\n63,Bern,71,yes\n41,New York,80,no\n55,Bern,66,no\n"
@@ -100,7 +100,7 @@ def test_later_chunks_are_read_like_the_first(monkeypatch, splitter):
     if splitter == "pyarrow":
         monkeypatch.setattr(delimited, "_BATCH_MIN", 256)
         monkeypatch.setattr(delimited, "_BATCH_MAX", 256)
-    monkeypatch.setattr("p2pfl.tables.readers.columns._SHORT_CELLS", 0)
+    monkeypatch.setattr("p2pfl.support.readers.columns._SHORT_CELLS", 0)
     chunked = read(content)
     kinds = {type(piece).__name__ for piece in chunked.columns[0].pieces()}
     assert ("ArrowPiece" in kinds) == (splitter == "pyarrow")
@@ -119,7 +119,7 @@ def test_later_chunks_are_read_like_the_first(monkeypatch, splitter):
 @pytest.mark.parametrize("start", ["", "c,0\n"])
 def test_pyarrow_leaves_a_blank_before_the_first_quote_of_a_row_to_python(start):
     pytest.importorskip("pyarrow")
-    from p2pfl.tables.readers.arrow import split_columns
+    from p2pfl.support.readers.arrow import split_columns
 
     assert split_columns(f'{start} "a",1\n', ",", 2) is None
 

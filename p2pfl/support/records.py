@@ -1,4 +1,4 @@
-"""The bounded types of which summaries and specs are made, and their form between sites.
+"""The bounded types of which sites' figures, summaries and specs are made, and how they travel.
 
 Whatever arrives from a peer or a file is validated against these bounds. Texts are never
 interpreted: whoever shows one makes it printable.
@@ -23,6 +23,9 @@ from p2pfl.errors import WireError
 
 NUMBER_MAX = 1e100
 """Larger values count as this one, so that their squares stay finite."""
+
+CELL_ROWS = 10
+"""No published figure is of fewer rows."""
 
 _UNPACKED_BYTES_MAX = 16 << 20
 

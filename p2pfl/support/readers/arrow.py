@@ -17,7 +17,7 @@ import pyarrow.compute as compute
 import pyarrow.csv
 from numpy.typing import NDArray
 
-from p2pfl.tables.readers.columns import BREAK
+from p2pfl.support.readers.columns import BREAK
 
 
 @dataclass(frozen=True, eq=False)
