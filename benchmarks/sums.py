@@ -27,9 +27,9 @@ import pandas as pd
 from _report import finish, progress, table
 
 from p2pfl.config import TableConfig
-from p2pfl.lan.storage.model_file import summed_model
 from p2pfl.learning import datasets
 from p2pfl.learning.partition import parse_partition, shards
+from p2pfl.roster.questions_folder import summed_model
 from p2pfl.sums.rules import in_memory
 from p2pfl.sums.rules.question import Result, Roster
 from p2pfl.tables.model import scores

@@ -190,10 +190,7 @@ async def assemble(
         node.documents.activate(lasting.documents or load_documents(path))
         dashboard.data = DataReport(node)
         dashboard.make_report = partial(_report_page, path)
-        if config.roster is not None:
-            from p2pfl.dashboard.questions import roster_view
-
-            dashboard.roster = lambda: roster_view(role.sums)
+        dashboard.roster = role.roster_view
         services: dict[str, Job] = {"journal": journal.run}
         if scalars is not None:
             services["scalars"] = partial(scalars.run, partial(describe, node))

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
+from p2pfl import products
 from p2pfl.core.durations import CostPause
 from p2pfl.core.replication.documents import Document
 from p2pfl.lan.transport.cache import TTL_FACTOR
 
 if TYPE_CHECKING:
     from p2pfl.node import Node
-    from p2pfl.tables.analytics.sites import SiteReader
 
 
 class DataReport:
@@ -20,7 +20,7 @@ class DataReport:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._reader: SiteReader | None = None
+        self._report: Callable[[Collection[Document], Collection[str]], bytes] | None = None
         self._json = b""
         self._made_from: tuple[int, set[str]] | None = None
         self._fresh_until = 0.0
@@ -30,9 +30,7 @@ class DataReport:
     @property
     def has_sites(self) -> bool:
         """Whether some member has published anything of a table."""
-        from p2pfl.tables.spec.published import TABLE_KINDS
-
-        return any(map(self._node.documents.store.named, TABLE_KINDS))
+        return any(map(self._node.documents.store.named, products.TABLE_DOCUMENTS))
 
     async def json(self) -> bytes:
         """The `tables.analytics.report.Report`."""
@@ -48,10 +46,5 @@ class DataReport:
         return self._json
 
     def _make(self, documents: Collection[Document], live: Collection[str]) -> bytes:
-        # imported at the first request, because most swarms have no tables
-        from p2pfl.tables.analytics.report import make_report
-        from p2pfl.tables.analytics.sites import SiteReader
-
-        self._reader = self._reader or SiteReader()
-        report = make_report(self._node.config.swarm, self._reader.read(documents), live)
-        return report.model_dump_json().encode()
+        self._report = self._report or products.reporter(self._node.config.swarm)
+        return self._report(documents, live)

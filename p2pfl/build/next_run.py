@@ -12,18 +12,11 @@ import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-import numpy as np
-from blake3 import blake3
 
 from p2pfl.core.generations import generation_of
 from p2pfl.lan.storage.kept_models import list_models
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
-
-if TYPE_CHECKING:
-    from p2pfl.tables.columns.table import Table
 
 log = logging.getLogger(__name__)
 
@@ -40,14 +33,6 @@ class DataMark:
 
     records: int
     digest: str = ""
-
-    @classmethod
-    def of_table(cls, table: Table) -> DataMark:
-        """Return the mark of a table's used columns and its label, whatever the order of rows."""
-        from p2pfl.tables.model.holdout import row_hashes
-
-        hashes = np.sort(row_hashes(table, with_label=True))
-        return cls(table.rows, blake3(hashes.astype("<u8").tobytes()).hexdigest())
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from p2pfl import products
 from p2pfl.build.options import TASK_OPTIONS, state_path
 from p2pfl.build.role import MakeLearner, Role
 from p2pfl.config import DeviceConfig, TableConfig
@@ -25,18 +26,16 @@ from p2pfl.lan.credentials.keys import parse_node
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.discovery.announcement import Announcement, keyed_name
 from p2pfl.lan.storage.checkpoint_file import newest
-from p2pfl.lan.storage.documents_file import load_documents
 from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
-from p2pfl.learning.task.built_in_tasks import BUILT_IN
+from p2pfl.learning.task.table_paths import may_be_table
 from p2pfl.node import check_config
 from p2pfl.node.config_checks import overruled, unused_by
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Learner
 
 if TYPE_CHECKING:
-    from p2pfl.build.roster_study import StudyTerms
     from p2pfl.lan.storage.budget_file import BudgetFile
 
 log = logging.getLogger(__name__)
@@ -88,7 +87,7 @@ def prepare(
     join: str | None = None,
     allow_code: bool = False,
     make_learner: MakeLearner | None = None,
-    terms: StudyTerms | None = None,
+    make_site: Callable[[DeviceConfig, Access, Path], Role] | None = None,
 ) -> Prepared:
     """Validate the configuration and load the task and its data; blocks, and Ctrl-C interrupts.
 
@@ -98,7 +97,7 @@ def prepare(
         join: an invitation, as text or the path of its file.
         allow_code: whether the task may be a Python file, which is then executed.
         make_learner: is used in place of a task.
-        terms: of the approved study, if that has secure sums.
+        make_site: makes the role in a roster, in place of `RosterSite`; a study has its own.
 
     Raises:
         CodeError: the task is a Python file and `allow_code` is False.
@@ -117,10 +116,12 @@ def prepare(
     check_options(config)
     _check_study(config)
     seed = secrets.randbits(63) if config.seed is None else config.seed
-    if config.roster is not None:
-        role = _with_roster(config, ours, terms, is_loop=make_learner is not None)
-    else:
+    if config.roster is None:
         role = _role(config, seed, invitation, make_learner, allow_code=allow_code)
+    elif make_learner is not None:
+        raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
+    else:
+        role = (make_site or products.RosterSite)(config, ours, _likely_state_path(config))
     config = role.config
     check_config(config)  # after the task file, which may register rules and codecs
     for warning in overruled(config):
@@ -211,24 +212,14 @@ def _role(
         if make_learner is not None:
             raise ConfigError("a training loop has data; start a member without data by itself")
         return _without_data(config, invitation)
-    if make_learner is None and _may_be_table(config.task):
-        from p2pfl.build.table_roles import TableRole
-
-        return TableRole(config, seed, _likely_state_path(config))
+    if make_learner is None and may_be_table(config.task):
+        return products.TableRole(config, seed, _likely_state_path(config))
     if config.table != TableConfig():
         option = min(config.table.model_fields_set).replace("_", "-")
         raise ConfigError(f"--{option} is for a table (csv, tsv, xlsx, parquet), not {config.task}")
     if make_learner is not None:
         return Role(config, make_learner)
     return _from_task(config, seed, allow_code=allow_code)
-
-
-def _may_be_table(task: str) -> bool:
-    if task in BUILT_IN:
-        return False
-    from p2pfl.learning.task.table_paths import has_table_ending, is_folder
-
-    return has_table_ending(task) or is_folder(task)
 
 
 def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:
@@ -241,33 +232,15 @@ def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:
     return Role(config, follower.first_learner, follower=follower)
 
 
-def _with_roster(
-    config: DeviceConfig, access: Access, terms: StudyTerms | None, *, is_loop: bool
-) -> Role:
-    from p2pfl.build.roster_site import RosterSite
-
-    if is_loop:
-        raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
-    if terms is not None:
-        from p2pfl.build.roster_study import StudySite
-
-        return StudySite(config, access, _likely_state_path(config), terms)
-    return RosterSite(config, access, _likely_state_path(config))
-
-
 def _from_task(config: DeviceConfig, seed: int, *, allow_code: bool) -> Role:
     task, shard = load_task(config, allow_code=allow_code)
     located = config.model_copy(update={"task": str(task.path or task.name)})
     recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
     label = task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
     if task.swarm_scaling:
-        from p2pfl.build.table_roles import ScaledRole
-        from p2pfl.tables.task.resuming import last_checkpoint
-        from p2pfl.tables.task.scaled_task import ScaledTask
-
-        path = _likely_state_path(config)
-        table = ScaledTask(task, shard, config, seed, last_checkpoint(path), load_documents(path))
-        return ScaledRole(config, table, recipe, label)
+        role = products.ScaledRole(config, task, shard, seed, _likely_state_path(config))
+        role.recipe, role.label = recipe, label
+        return role
     make_learner = partial(
         build_learner, task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
     )

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from p2pfl.build.next_run import DataMark
     from p2pfl.lan.storage.budget_file import BudgetFile
     from p2pfl.learning.private.private import Mechanism
-    from p2pfl.sums.service import Sums
+    from p2pfl.products import Sums
 
 Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 MakeLearner: TypeAlias = Callable[["Mechanism | None"], Learner]
@@ -67,6 +67,10 @@ class Role:
     @property
     def sums(self) -> Sums | None:
         """The secure sums in which the device takes part, once it is open."""
+        return None
+
+    def roster_view(self) -> Mapping[str, Any] | None:
+        """Return what the dashboard shows of the roster's questions."""
         return None
 
     def node_config(self, config: DeviceConfig) -> DeviceConfig:

@@ -24,7 +24,7 @@ from p2pfl.support.pinned import pin_package
 from p2pfl.support.spool import spool_unconfigured_logging
 
 if TYPE_CHECKING:
-    from p2pfl.sums.service import Sums
+    from p2pfl.products import Sums
 
 
 class RunningNode:

@@ -9,43 +9,25 @@
 A model that it holds gives way only to a new spec for the same label, so a node that calls with
 the wrong task costs the swarm nothing. Once its run has ended, though, it gives the model up for
 the sites of another (`results/hosting.py`) and starts over.
-
-It offers the spec of that model as a site does, so that a
-newcomer keeps what the sites have brought even while all of those are away.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
 
-import numpy as np
-
+from p2pfl import products
 from p2pfl.config import NO_TASK, DeviceConfig, PrivacyConfig, TableConfig
-from p2pfl.core.replication.documents import Document
 from p2pfl.core.wire.introduction import NO_MODEL, VALUES_MAX
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.invitation import Invitation
-from p2pfl.learning.data.batches import swarm_seed
 from p2pfl.learning.no_data import NoData, opaque_layout
 from p2pfl.node.model_change import NodeView
 from p2pfl.ports import Checkpoint, Learner, StoredModel
-from p2pfl.tables.columns.table import name_key
-from p2pfl.tables.model.carry_over import carry_over
-from p2pfl.tables.model.network import Network
-from p2pfl.tables.spec.agreement import Offer, best_offer
-from p2pfl.tables.spec.published import OFFER, SUMMARY, TASK_LABEL, reader_of
-from p2pfl.tables.spec.spec import VERSION, Spec
-from p2pfl.tables.spec.spec_file import spec_of_model
 
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.25
-_PATIENCE_S = 15.0
-"""In this time a site has taken the spec that this member offers, unless it cannot."""
 
 
 def without_training(config: DeviceConfig) -> DeviceConfig:
@@ -88,9 +70,7 @@ class ModelFollower:
         self, config: DeviceConfig, found: StoredModel | None, invitation: Invitation | None
     ) -> None:
         self._config = config
-        self._offers = reader_of(OFFER)
-        self._spec: Spec | None = None
-        self._followed: Offer | None = None
+        self._specs: products.RelaySpecs | None = None
         self._has_warned = False
         if found is not None and (found.saved.own_steps or found.saved.learner):
             raise StateError(
@@ -98,9 +78,10 @@ class ModelFollower:
                 "member without data another --name or --state-dir"
             )
         digest, values = _first_model(found, invitation)
-        if found is not None and found.about["layout"] == digest:
-            self._spec = spec_of_model(found.about, found.path)
-        layout = Network(self._spec).layout if self._spec else opaque_layout(digest, values)
+        layout = opaque_layout(digest, values)
+        if found and found.about["layout"] == digest and products.SPEC_FACT in found.about:
+            self._specs = products.RelaySpecs(config, found)
+            layout = self._specs.layout
         self._first = NoData(layout)
 
     def first_learner(self, _: object = None) -> Learner:
@@ -109,102 +90,30 @@ class ModelFollower:
 
     async def next_learner(self, node: NodeView) -> Learner:
         """Wait until a spec or a caller names the model that this member should hold."""
-        store = node.documents
-        changes = None
-        offers: dict[str, Offer] = {}
-        best = None
-        follows_specs = self._spec is not None and self._config.fault_model != "byzantine"
-        self._recall_offer(node)
-        waits_until = math.inf
+        if specs := self._specs:
+            specs.begin(node)
+        else:
+            node.documents.publish(products.OFFER, b"", node.clock())
         while True:
-            is_agreeing = follows_specs or bool(offers)
-            node.expect_other_layouts(is_agreeing or not node.age)
+            node.expect_other_layouts(bool(specs and specs.is_agreeing) or not node.age)
             await asyncio.sleep(_POLL_S)
             if node.is_vacating:
-                self._spec = self._followed = None
+                self._specs = None
                 return NoData(opaque_layout(NO_MODEL, 1))
-            members = node.acquaintances()
-            documents = node.documents_of_run()
-            if changes != (latest := (store.changes, len(members), len(documents))):
-                changes = latest
-                offers = await node.executor(self._admissible_offers, documents, members, node)
-                best = await node.executor(best_offer, offers.values())
-            if best is None or best.spec.label.name == TASK_LABEL:
-                waits_until = math.inf
-            elif best.spec == self._spec:
-                waits_until = math.inf
-                self._offer(node, best.with_sites(self._sites()) if best.names_all else best)
-            elif node.age and self._overlooks_sites(best) and node.clock() < waits_until:
-                waits_until = min(waits_until, node.clock() + _PATIENCE_S)
-            else:
-                self._spec = best.spec
-                self._followed = best
-                return NoData(Network(best.spec).layout)
-            called = self._first_caller(node) or _rescaled(node, offers, best)
-            if called is not None:
-                self._spec = None
+            if specs is None and node.documents.named(products.OFFER):
+                specs = self._specs = products.RelaySpecs(self._config)
+            if specs and await specs.takes_new_spec(node):
+                return NoData(specs.layout)
+            if called := self._first_caller(node) or (specs and specs.rescaled(node)):
+                self._specs = None
                 return NoData(opaque_layout(*called))
 
     def convert(self, found: StoredModel, learner: Learner) -> Checkpoint | None:
         """Carry the model over to the new spec; else wait for that of a site."""
         if found.layout.is_opaque and found.layout.entries == learner.layout.entries:
             return found.saved  # only the scaling of its inputs differs
-        old = spec_of_model(found.about, found.path)
-        if old is not None and self._spec is not None and found.saved.age:
-            network = Network(self._spec)
-            initial = network.initial(np.random.default_rng(swarm_seed(self._config.swarm)))
-            weights = carry_over(Network(old), found.saved.weights, network, initial)
-            if weights is not None:
-                return replace(found.saved, weights=weights)
-        return Checkpoint(learner.initial(), None, None, 0, 0, 0)
-
-    def _recall_offer(self, node: NodeView) -> None:
-        """Go on offering the spec of the model, and withdraw any other."""
-        before = self._followed or self._offers.read(node.documents).get(node.id)
-        self._followed = None
-        if self._spec is None or self._config.fault_model == "byzantine":
-            node.documents.publish(OFFER, b"", node.clock())
-        elif before is not None and before.spec == self._spec:
-            self._offer(node, before)
-        else:
-            self._offer(node, Offer(spec=self._spec))
-
-    def _offer(self, node: NodeView, offer: Offer) -> None:
-        own = offer.model_copy(update={"is_pinned": False, "reads": VERSION, "older": ()})
-        if own != self._followed:
-            self._followed = own
-            node.documents.publish(OFFER, own.pack(), node.clock())
-
-    def _sites(self) -> set[str]:
-        """The ids of those who have had a part in the spec of the model."""
-        return set(self._followed.sites) if self._followed else set()
-
-    def _overlooks_sites(self, offer: Offer) -> bool:
-        return not offer.is_pinned and not self._sites() <= set(offer.sites)
-
-    def _admissible_offers(
-        self, documents: Sequence[Document], members: set[str], node: NodeView
-    ) -> dict[str, Offer]:
-        """The sites' specs that may replace this member's model, by site."""
-        offers = self._offers.read(one for one in documents if one.author != node.id)
-        if self._spec is not None:  # other members without data only repeat what sites offer
-            sites = {one.author for one in documents if one.name == SUMMARY.name and one.data}
-            offers = {at: one for at, one in offers.items() if at in sites or one.is_pinned}
-        if not node.age:
-            return offers
-        if self._config.fault_model == "byzantine":
-            return {}  # any member could publish a spec, and sites pin theirs
-        if self._spec is not None:
-            labels = {name_key(self._spec.label.name)}
-        else:
-            # the model depends on a spec only if a node that has shared it offers one; that may
-            # be a member of which this one has only heard, from another member without data
-            shared = (s for s in offers if s in members or node.has_heard(s))
-            labels = {name_key(offers[site].spec.label.name) for site in shared}
-            labels.add(name_key(TASK_LABEL))
-        return {
-            site: one for site, one in offers.items() if name_key(one.spec.label.name) in labels
-        }
+        carried = self._specs.carry_over(found) if self._specs else None
+        return carried or Checkpoint(learner.initial(), None, None, 0, 0, 0)
 
     def _first_caller(self, node: NodeView) -> tuple[str, int] | None:
         """The digest and size of a caller's model, while this member has none."""
@@ -222,19 +131,6 @@ class ModelFollower:
                 f"{VALUES_MAX:,}",
             )
         return None
-
-
-def _rescaled(
-    node: NodeView, offers: Mapping[str, Offer], best: Offer | None
-) -> tuple[str, int] | None:
-    """The digest and size of the same model under the best scaling, if no member has that yet."""
-    if best is None or best.spec.label.name != TASK_LABEL:
-        return None
-    sites = {site for site, offer in offers.items() if offer.spec == best.spec}
-    if any(map(node.has_met, sites)):
-        return None
-    called = (model for site, model in node.callers.items() if site in sites)
-    return next((model for model in called if model[1] == node.layout.size), None)
 
 
 def _first_model(found: StoredModel | None, invitation: Invitation | None) -> tuple[str, int]:

@@ -15,7 +15,7 @@ from p2pfl.cli.output import echo
 from p2pfl.errors import StateError, SumError
 from p2pfl.lan.storage.identity import swarm_of
 from p2pfl.lan.storage.protection import has_roster
-from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
+from p2pfl.roster.questions_folder import Command, QuestionsFolder
 from p2pfl.sums.rules import wording
 from p2pfl.sums.rules.archive import Record
 from p2pfl.sums.rules.question import Question, Result

@@ -42,14 +42,14 @@ def export_onnx(
     require_packages("an .onnx file", "onnx", "onnxruntime")
     from p2pfl.lan.storage.export import export_metadata
     from p2pfl.lan.storage.model_file import read_model
+    from p2pfl.products import SPEC_FACT
     from p2pfl.tables.model.predictor import predictor_of
     from p2pfl.tables.onnx.check import Checker
     from p2pfl.tables.onnx.model import AS_IN_TABLE, Conversion
-    from p2pfl.tables.spec.spec import FACT
 
     check_new(out, overwrite=overwrite)
     saved = read_model(source, model)
-    if FACT not in saved.about:
+    if SPEC_FACT not in saved.about:
         raise ConfigError(
             f"{source} was not trained on a table; export it as .safetensors, load that into the "
             "task's module, and give this to torch.onnx.export"

@@ -149,9 +149,9 @@ def export(
         from p2pfl.learning.data.scaling import Scaling
         from p2pfl.learning.task import prepare
         from p2pfl.learning.task.personal import fine_tune
-        from p2pfl.tables.spec.spec import FACT
+        from p2pfl.products import SPEC_FACT
 
-        if FACT in found.about:
+        if SPEC_FACT in found.about:
             raise ConfigError(
                 "--mine and --pretrained need a task file; export a table's model plainly"
             )

@@ -19,7 +19,7 @@ from p2pfl.errors import SumError
 from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
-    from p2pfl.lan.storage.questions_folder import QuestionsFolder
+    from p2pfl.roster.questions_folder import QuestionsFolder
 
 _ENDED_SHOWN = 20
 _WIDTH_MAX = 100
@@ -56,7 +56,7 @@ def questions(
     site numbers the questions for itself.
     """
     from p2pfl.cli import asking
-    from p2pfl.lan.storage.questions_folder import Command
+    from p2pfl.roster.questions_folder import Command
 
     if sum(number is not None for number in (approve, decline, show)) > 1:
         raise click.UsageError("give only one of --approve, --decline and --show")
@@ -86,7 +86,7 @@ def questions(
 
 
 def _tell(folder: QuestionsFolder, number: int, verb: str, *, as_json: bool) -> None:
-    from p2pfl.lan.storage import question_list
+    from p2pfl.roster import question_list
 
     record = folder.archive.record(number)
     entry = question_list.entry(record, folder.status())
@@ -101,7 +101,7 @@ def _tell(folder: QuestionsFolder, number: int, verb: str, *, as_json: bool) -> 
 
 
 def _listing(folder: QuestionsFolder) -> dict[str, Any]:
-    from p2pfl.lan.storage.question_list import listing
+    from p2pfl.roster.question_list import listing
 
     return listing(folder, lambda sentence: echo(f"p2pfl: {sentence}", err=True))
 

@@ -21,9 +21,9 @@ from p2pfl.errors import ConfigError
 
 if TYPE_CHECKING:
     from p2pfl.report.estimates import Estimate
-    from p2pfl.report.scoring import Score
     from p2pfl.tables.columns.table import Table
     from p2pfl.tables.model.overlap import Overlap
+    from p2pfl.tables.report.scoring import Score
 
 _TITLES = {"auc": "AUC", "log_loss": "log loss", "rmse": "RMSE", "mae": "MAE", "r2": "R²"}
 _VERDICTS = {"better": "better", "worse": "worse", "unclear": "no clear difference"}
@@ -57,10 +57,10 @@ def score(models: tuple[str, ...], file: Path, as_json: bool, quiet: bool, **opt
     """
     from p2pfl.lan.storage.identity import IDENTITY
     from p2pfl.lan.storage.model_file import read_model
-    from p2pfl.report.scoring import scores_of
     from p2pfl.tables.model.labelled_rows import apply_models
     from p2pfl.tables.model.predictor import embedders_for, predictor_of
     from p2pfl.tables.model.site import read_options
+    from p2pfl.tables.report.scoring import scores_of
     from p2pfl.tables.serving.served_model import model_id
 
     if len(set(models)) < len(models):

@@ -22,8 +22,8 @@ from p2pfl.cli.output import echo
 from p2pfl.cli.roster_news import RosterNews
 from p2pfl.cli.typed_lines import TypedLines, has_terminal
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder, Status
-from p2pfl.report.answers_page import Answer, answers_page, read_answers
+from p2pfl.roster.answers_page import Answer, answers_page, read_answers
+from p2pfl.roster.questions_folder import Command, QuestionsFolder, Status
 from p2pfl.sums.rules import wording
 from p2pfl.sums.rules.archive import Record
 from p2pfl.sums.rules.calls import is_call

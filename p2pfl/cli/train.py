@@ -62,7 +62,7 @@ def train(
     Ctrl-C leaves the question open.
     """
     from p2pfl.lan.storage import checkpoint_file
-    from p2pfl.lan.storage.model_file import summed_model
+    from p2pfl.roster.questions_folder import summed_model
     from p2pfl.tables.sums.sheet import wrapped
     from p2pfl.tables.sums.trained import Training, training_lines
 

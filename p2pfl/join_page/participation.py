@@ -26,10 +26,10 @@ from p2pfl.join_page.uploads import Upload
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.storage.identity import JOURNAL, is_in_use
 from p2pfl.lan.storage.journal import last_address
-from p2pfl.lan.storage.question_list import listing
-from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
 from p2pfl.lan.transport.status_request import request_statuses
-from p2pfl.report.answers_page import read_answers
+from p2pfl.roster.answers_page import read_answers
+from p2pfl.roster.question_list import listing
+from p2pfl.roster.questions_folder import Command, QuestionsFolder
 from p2pfl.study import check, read_invitation
 from p2pfl.sums.rules.wording import AGAIN
 from p2pfl.support.atomic_write import write_private

@@ -39,7 +39,7 @@ from p2pfl.join_page.kept import Joined, Kept, joined_studies
 from p2pfl.join_page.participation import Participation
 from p2pfl.join_page.uploads import Upload, name_of, receive_table
 from p2pfl.lan.credentials.invitation import STUDY_FILE_BYTES_MAX
-from p2pfl.lan.storage.questions_folder import Command
+from p2pfl.roster.questions_folder import Command
 from p2pfl.support.text import json_text
 
 Action: TypeAlias = Callable[[web.Request], Awaitable[Mapping[str, Any] | None]]

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from p2pfl import __version__
+from p2pfl import __version__, products
 from p2pfl.core.parameters.parameters import OPAQUE
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import SIGNED_AT, STEPS, Seal
@@ -15,19 +15,13 @@ from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.lan.storage.model_file import LOOP_STARTS, SavedModel
 from p2pfl.lan.storage.provenance_text import SEAL, time_text
 from p2pfl.report.descent import Descent, descent_of
-from p2pfl.report.estimates import Estimate
-from p2pfl.report.pooling import Overall, pool
+from p2pfl.report.pooling import Overall, pool_scores
 from p2pfl.report.shares import Weighting, weighting_of
-from p2pfl.report.sites import Missing, Site, all_together, read_sites
+from p2pfl.report.sites import Missing, Site, read_sites
 from p2pfl.report.study import author_words, digest_of
-from p2pfl.report.verification import Verification, verify, verify_digest
+from p2pfl.report.verification import Verification, verify
+from p2pfl.support.records import Record
 from p2pfl.support.wall_clock import likeliest
-from p2pfl.tables.model.network import Network
-from p2pfl.tables.spec.spec import ClassLabel, Spec
-from p2pfl.tables.spec.spec_file import spec_of_model
-from p2pfl.tables.sums import trained
-from p2pfl.tables.sums.trained import Training
-from p2pfl.tables.task.samples import is_sample
 
 FORMAT = "p2pfl-report-1"
 
@@ -40,6 +34,7 @@ class Embedded:
     kind: str
     backbone: str
     digest: str
+    is_pretrained: bool
 
 
 @dataclass(frozen=True)
@@ -110,7 +105,7 @@ class Report:
     sites: tuple[Site, ...]
     missing: tuple[Missing, ...]
     overall: Overall
-    training: Training | None = None
+    training: Record | None = None
     descent: Descent = field(default_factory=Descent)
     weighting: Weighting | None = None
 
@@ -130,15 +125,16 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         ConfigError: the model has no seal, or is that of a member without data.
         StateError: its seal or its spec cannot be read.
     """
-    if trained.KEY in saved.about:
-        return _of_sums(saved, path, now)
+    if products.SUMS_FACT in saved.about:
+        return products.report_of_sums(saved, path, now)
     seal = _seal_of(saved, path)
-    spec = spec_of_model(saved.about, path)
-    verification = verify(saved, seal, spec)
+    table = products.TableModel(saved, path) if products.SPEC_FACT in saved.about else None
+    verification = verify(saved, seal, table.layout if table else None)
     sites, missing = read_sites(seal)
-    if verification.status == "failed":
+    is_sound = verification.status != "failed"
+    if not is_sound:
         sites = [replace(one, test_rows=0, loss=None, scores={}, figures=None) for one in sites]
-    overall = pool(sites, spec)
+    overall = table.pool(sites) if table else pool_scores(sites)
     if len(sites) + len(missing) == 1:
         overall = replace(overall, comparison=None)  # there is nobody to work together with
     return Report(
@@ -146,48 +142,13 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         made_at=time_text(now),
         made_by=f"p2pfl {__version__}",
         verification=verification,
-        subject=_table(spec) if spec else _task(saved.about),
+        subject=table.subject() if table else _task(saved.about),
         run=_run(seal, path, now),
         sites=tuple(sites),
         missing=tuple(missing),
         overall=overall,
-        weighting=None if verification.status == "failed" else weighting_of(sites, missing),
-        descent=descent_of(seal, spec.classes if spec and verification.status != "failed" else ()),
-    )
-
-
-def _of_sums(saved: SavedModel, path: Path, now: float) -> Report:
-    spec = spec_of_model(saved.about, path)
-    try:
-        training = Training.model_validate_json(saved.about[trained.KEY])
-    except ValueError:
-        training = None
-    if spec is None or training is None:
-        raise StateError(
-            f"what {path} says of its training is damaged, or from a newer p2pfl; upgrade, or get "
-            "the model again from one of the sites"
-        )
-    verification = verify_digest(saved, spec, training)
-    if verification.status == "failed":
-        training = training.model_copy(update={"scores": None, "noised_score": None})
-    sites = [all_together(training.scores)] if training.scores else []
-    overall = pool(sites, spec)
-    if noised := training.noised_score:
-        name = "accuracy" if noised.cap is None else "capped_mae"
-        scores = {name: Estimate(noised.value, *noised.interval)}
-        overall = Overall(noised.rows, scores, baseline=noised.baseline)
-    layout = Network(spec).layout.digest
-    return Report(
-        model_id=training.model_id,
-        made_at=time_text(now),
-        made_by=f"p2pfl {__version__}",
-        verification=verification,
-        subject=_table(spec),
-        run=Run("", 0, "secure sums", len(training.sites), False, "", layout),
-        sites=tuple(sites),
-        missing=(),
-        overall=overall,
-        training=training,
+        weighting=weighting_of(sites, missing) if is_sound else None,
+        descent=descent_of(seal, table.spec.classes if table and is_sound else ()),
     )
 
 
@@ -213,24 +174,6 @@ def _seal_of(saved: SavedModel, path: Path) -> Seal:
             f"the seal in {path} is damaged or was changed ({error}); do not rely on this model, "
             "and get it again from one of the sites"
         ) from None
-
-
-def _table(spec: Spec) -> Subject:
-    label = spec.label
-    subject = Subject("quantity", label.name, columns=tuple(spec.kinds), is_made_up=is_sample(spec))
-    embedded = (
-        Embedded(one.name, one.kind, one.backbone.name, one.backbone.digest)
-        for one in spec.columns
-        if one.backbone
-    )
-    weights = Network(spec).layout.size
-    subject = replace(subject, embedded=tuple(embedded), hidden=spec.hidden, weights=weights)
-    if not isinstance(label, ClassLabel):
-        return subject
-    kind: Literal["two classes", "classes"] = (
-        "two classes" if len(label.classes) == 2 else "classes"
-    )
-    return replace(subject, kind=kind, classes=label.classes, negative=label.negative)
 
 
 def _task(about: Mapping[str, str]) -> Subject:

@@ -7,14 +7,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from importlib.resources import files
 from xml.etree.ElementTree import Element, tostring  # nosec B405 # written, never parsed
 
+from p2pfl import products
 from p2pfl.core.results.seal import SIGNED_AT, SINCE
 from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.storage.provenance_text import time_text
-from p2pfl.report import method, results, summed, wording
+from p2pfl.report import method, results, wording
 from p2pfl.report.content import Report
 from p2pfl.report.markup import Content, bullets, note, paragraph, section, table, tag
 from p2pfl.report.notation import day, names, quoted
-from p2pfl.report.participants import participants
 from p2pfl.report.work import work
 from p2pfl.support.pinned import page_files
 
@@ -49,7 +49,7 @@ def alerts(report: Report) -> Iterator[wording.Alert]:
     if report.training is None:
         yield from wording.alerts(report)
     else:
-        yield from summed.alerts(report)
+        yield from products.summed.alerts(report)
         yield from wording.calibration_alerts(report)
 
 
@@ -71,21 +71,21 @@ def _parts(report: Report) -> Iterator[Content]:
         kind = "alert failed" if has_failed else "alert"
         yield tag("p", tag("strong", f"{alert.title}. "), alert.text, class_=kind)
     if is_summed and not has_failed:
-        yield from _first_screen(report, summed.summary(report))
-        yield from summed.sections(report)
-        yield section(_NOT_SHOWN, bullets(summed.limits(report)))
-        yield summed.protection(report)
+        yield from _first_screen(report, products.summed.summary(report))
+        yield from products.summed.sections(report)
+        yield section(_NOT_SHOWN, bullets(products.summed.limits(report)))
+        yield products.summed.protection(report)
     elif not has_failed:
         yield from _first_screen(report, wording.summary(report))
         yield from results.sections(report)
-        yield participants(report)
+        yield None if report.subject.kind == "task" else products.participants(report)
         yield work(report)
         yield method.shares(report)
         yield method.kind_of_model(report)
         yield _warnings(report)
         yield section(_NOT_SHOWN, bullets(wording.limits(report)))
         yield _protection(report)
-    yield summed.checks(report) if is_summed else _checks(report)
+    yield products.summed.checks(report) if is_summed else _checks(report)
     yield tag(
         "footer",
         f"Report on model {report.model_id}, made by {report.made_by}, {day(report.made_at)}.",

@@ -11,7 +11,6 @@ from p2pfl.core.results.seal import TRAINED, Receipt, Seal, Why
 from p2pfl.errors import WireError
 from p2pfl.report.figures import Figures
 from p2pfl.report.verification import Signature, signature_of
-from p2pfl.tables.sums.trained import Scores
 
 _ID_DIGITS = 8
 
@@ -103,25 +102,6 @@ def read_sites(seal: Seal) -> tuple[list[Site], list[Missing]]:
     ]
     sites.sort(key=lambda site: site.name.casefold())
     return sites, sorted(missing, key=lambda site: site.name.casefold())
-
-
-def all_together(scores: Scores) -> Site:
-    """The totals of secure sums, in the form of one site's receipt."""
-    errors = scores.figures.errors
-    stated = {"accuracy": scores.accuracy, "rmse": errors.rmse if errors else None}
-    return Site(
-        id="",
-        name="all sites together",
-        signature="none",
-        was_absent=False,
-        rows=0,
-        test_rows=scores.rows,
-        loss=None,
-        scores={name: value for name, value in stated.items() if value is not None},
-        facts={},
-        figures=scores.figures,
-        has_unreadable_figures=False,
-    )
 
 
 def _site(receipt: Receipt, name: str, *, was_absent: bool) -> Site:

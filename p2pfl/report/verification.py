@@ -8,16 +8,13 @@ from typing import Literal
 
 import numpy as np
 
-from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.results.seal import Receipt, Seal, model_digest
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.lan.storage import sealed_arrays
 from p2pfl.lan.storage.model_file import SavedModel
 from p2pfl.lan.storage.provenance_text import MODEL_ID, SIGNED
-from p2pfl.tables.model.network import Network
-from p2pfl.tables.spec.spec import Spec
-from p2pfl.tables.sums.trained import KEY, Training, covering_id
 
 Signature = Literal["valid", "invalid", "none"]
 
@@ -40,13 +37,13 @@ class Verification:
     unsealed_arrays: int
 
 
-def verify(saved: SavedModel, seal: Seal, spec: Spec | None) -> Verification:
-    """Check a model, whose `spec` is None unless it is that of a table."""
+def verify(saved: SavedModel, seal: Seal, table: Layout | None) -> Verification:
+    """Check a model; `table` is the layout that its spec gives, if it has one."""
     problems = []
     digest = ""
     unsealed = 0
     try:
-        layout, weights, unsealed = _weights(saved, seal, spec)
+        layout, weights, unsealed = _weights(saved, seal, table)
     except ConfigError as error:
         problems.append(f"the file's weights cannot be checked: {error}")
     else:
@@ -67,24 +64,6 @@ def verify(saved: SavedModel, seal: Seal, spec: Spec | None) -> Verification:
     return Verification("failed" if problems else status, tuple(problems), sealed, digest, unsealed)
 
 
-def verify_digest(saved: SavedModel, spec: Spec, training: Training) -> Verification:
-    """Check a model of `p2pfl train`, which has no seal, against its own digest and id."""
-    stated = training.digest
-    layout = Network(spec).layout
-    try:
-        digest = model_digest(layout.digest, layout.flatten(saved.arrays)).hex()
-    except ConfigError as error:
-        problem = f"the file's weights cannot be checked: {error}"
-        return Verification("failed", (problem,), stated, "", 0)
-    if digest != stated or saved.about.get(MODEL_ID, training.model_id) != training.model_id:
-        problem = "the weights or the columns in the file are not those that were trained"
-        return Verification("failed", (problem,), stated, digest, 0)
-    if not training.has_id_of_weights and training.model_id != covering_id(saved.about[KEY]):
-        problem = "the figures in the file are not those that the sites computed for this model"
-        return Verification("failed", (problem,), stated, digest, 0)
-    return Verification("unsigned", (), stated, digest, 0)
-
-
 def signature_of(receipt: Receipt) -> Signature:
     """Whether the key from which the site's id derives has signed all that the receipt says."""
     if not receipt.proof:
@@ -93,12 +72,11 @@ def signature_of(receipt: Receipt) -> Signature:
     return "valid" if is_valid else "invalid"
 
 
-def _weights(saved: SavedModel, seal: Seal, spec: Spec | None) -> tuple[str, Vector, int]:
+def _weights(saved: SavedModel, seal: Seal, table: Layout | None) -> tuple[str, Vector, int]:
     """The layout's digest, the weights in its order, and the number of further arrays."""
-    if spec is not None:
-        layout = Network(spec).layout
+    if table is not None:
         exact = {name: one for name, one in saved.arrays.items() if one.dtype == np.float32}
-        return layout.digest, layout.flatten(exact), 0
+        return table.digest, table.flatten(exact), 0
     parts = sealed_arrays.decode(saved.about.get(sealed_arrays.KEY, ""), saved.arrays)
     weights = np.concatenate([np.empty(0, np.float32), *parts.values()])
     return seal.candidate.layout, weights, len(saved.arrays) - len(parts)

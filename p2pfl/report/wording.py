@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from p2pfl.core.results.seal import SHORT
-from p2pfl.media import HASHED
 from p2pfl.report import calibration, method, study
 from p2pfl.report.content import Embedded, Report, Subject
 from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
@@ -207,7 +206,7 @@ def _source(embedded: Embedded) -> str:
 
 
 def _pretrained(subject: Subject) -> list[str]:
-    return sorted({one.backbone for one in subject.embedded if one.digest != HASHED.digest})
+    return sorted({one.backbone for one in subject.embedded if one.is_pretrained})
 
 
 def _origin(report: Report) -> str:

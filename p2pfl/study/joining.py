@@ -10,19 +10,20 @@ import hashlib
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from p2pfl.build import Prepared, prepare, state_path
-from p2pfl.build.next_run import DataMark, FinishedRun, finished_run
+from p2pfl.build.next_run import FinishedRun, finished_run
 from p2pfl.build.preparation import check_options
-from p2pfl.build.roster_study import StudyTerms
 from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.invitation import Access, Invitation
 from p2pfl.lan.storage.identity import LOCK, check_usable, is_in_use
 from p2pfl.lan.storage.protection import foresee
 from p2pfl.node import check_config
+from p2pfl.roster.study_site import StudySite, StudyTerms
 from p2pfl.study import approval
 from p2pfl.study.budget import Budgets, find_budgets, pays_for_questions
 from p2pfl.study.dry_check import check_data
@@ -31,6 +32,7 @@ from p2pfl.study.rosters import earlier_sums, foresee_roster
 from p2pfl.study.screen import Past, Screen, make_screen
 from p2pfl.study.settings import check_group, configure, has_roster_file, with_reading_options
 from p2pfl.study.study import Study, parse_study
+from p2pfl.tables.roles.training import mark_of
 from p2pfl.tables.sums.listed import is_affordable
 
 
@@ -121,14 +123,13 @@ class Checked:
             raise ConfigError(f"study {self.study.digest} is not approved at this site")
         approval.write_node_files(self.state_dir, self.study, self.data)
         invitation, has_code = self.invitation.text, bool(self.study.code)
-        ready = prepare(self.config, join=invitation, allow_code=has_code, terms=self._terms())
+        site = partial(StudySite, terms=self._terms()) if self.study.method == "sums" else None
+        ready = prepare(self.config, join=invitation, allow_code=has_code, make_site=site)
         ready.role.accepted = self.losses
         return ready
 
-    def _terms(self) -> StudyTerms | None:
+    def _terms(self) -> StudyTerms:
         study = self.study
-        if study.method != "sums":
-            return None
         return StudyTerms(
             study.digest,
             study.name,
@@ -184,7 +185,7 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
     )
     run = None
     if not (is_new or roster):
-        run = finished_run(state_dir, DataMark.of_table(fit.table) if fit else None)
+        run = finished_run(state_dir, mark_of(fit.table) if fit else None)
     is_spent = budgets is not None and budgets.is_spent
     past = Past(
         earlier,

@@ -7,14 +7,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.build import state_path
-from p2pfl.build.roster_study import saved_roll
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.identity import node_of
 from p2pfl.lan.storage.protection import RosterStart
-from p2pfl.lan.storage.questions_folder import QuestionsFolder
-from p2pfl.lan.storage.roster_file import read_roster
-from p2pfl.lan.storage.roster_ledger import own_ledger, user_ledgers
+from p2pfl.roster.file import read_roster
+from p2pfl.roster.ledger import own_ledger, user_ledgers
+from p2pfl.roster.questions_folder import QuestionsFolder
+from p2pfl.roster.study_site import saved_roll
 from p2pfl.study.dry_check import Fit
 from p2pfl.study.settings import has_roster_file
 from p2pfl.study.study import Study

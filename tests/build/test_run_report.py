@@ -5,11 +5,11 @@ import json
 import pytest
 
 import p2pfl
-from p2pfl.dashboard.questions import roster_view
 from p2pfl.lan.storage.state_files import FINISH_REQUEST
+from p2pfl.roster.view import roster_view
 from p2pfl.sums.rules.question import Question
-from tests.build.roster import Clinics, until
 from tests.dashboard.page_nodes import events, http_client
+from tests.roster.clinics import Clinics, until
 from tests.tables.made_up import patients, write
 
 pytestmark = pytest.mark.slow

@@ -10,10 +10,10 @@ from p2pfl.build import run_node
 from p2pfl.cli import asking
 from p2pfl.cli.roster_news import RosterNews
 from p2pfl.errors import SumError
-from p2pfl.lan.storage.questions_folder import Command
+from p2pfl.roster.questions_folder import Command
 from p2pfl.sums.rules.question import Question
-from tests.build.roster import NAMES, Clinics, until
 from tests.cli.commands import json_output, output, refusal
+from tests.roster.clinics import NAMES, Clinics, until
 from tests.tables.made_up import patients, write
 
 AGE = Question("stats", {"columns": ["age"]})

@@ -17,8 +17,8 @@ from p2pfl.join_page.server import JoinPage
 from p2pfl.lan.credentials.invitation import STUDY_FILE_BYTES_MAX
 from p2pfl.lan.worker import background
 from p2pfl.study.approval import read_approval
-from tests.build.roster import until
 from tests.join_page.studies import TABLES, invitation
+from tests.roster.clinics import until
 from tests.tables.made_up import patients, write
 
 STATE = Path("home", "p2pfl", "wards-study", "south")

@@ -12,8 +12,8 @@ import pytest
 
 import p2pfl
 from p2pfl.join_page.server import _assets
-from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
 from p2pfl.lan.storage.state_files import FINISH_REQUEST
+from p2pfl.roster.questions_folder import Command, QuestionsFolder
 from p2pfl.study import read_invitation
 from tests.join_page.studies import MARKUP, SUMS, TABLES, invitation
 from tests.page.visit import CONTRASTS, REFUSED, texts, wait

@@ -15,8 +15,8 @@ from p2pfl.errors import P2pflError
 from p2pfl.lan.storage import kept_models
 from p2pfl.lan.storage.kept_models import list_models
 from p2pfl.tables.task.resuming import earlier_history, earlier_memory
-from tests.build.roster import until
 from tests.cli.commands import output, p2pfl, refusal
+from tests.roster.clinics import until
 from tests.study.studies import checked, invitation_to
 
 pytestmark = pytest.mark.slow

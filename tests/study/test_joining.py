@@ -18,8 +18,8 @@ from p2pfl.media.backbones.catalog import DEFAULTS
 from p2pfl.media.cache import Cache
 from p2pfl.media.extra import missing_packages
 from p2pfl.study import check, parse_study, read_invitation
-from tests.build.roster import until
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
+from tests.roster.clinics import until
 from tests.study.studies import (
     LABEL,
     LOOPBACK,

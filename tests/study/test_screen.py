@@ -1,6 +1,6 @@
 """Each sentence of the screen against what a member receives, for each kind of study.
 
-The sites are real nodes on loopback. tests/build/test_roster_site.py does this for secure sums.
+The sites are real nodes on loopback. tests/roster/test_site.py does this for secure sums.
 """
 
 import json
@@ -25,7 +25,7 @@ from p2pfl.report.content import make_report
 from p2pfl.report.page import alerts, render
 from p2pfl.tables.analytics.findings import Findings
 from p2pfl.tables.spec.summary import Summary
-from tests.build.roster import until
+from tests.roster.clinics import until
 from tests.study.studies import COLUMNS, LOOPBACK, RANGES, checked, invitation_to, said
 from tests.tables.made_up import patients, write
 

@@ -8,17 +8,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
+from p2pfl import products
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import checkpoint_file, sealed_arrays, state_files
 from p2pfl.lan.storage.checkpoint_file import METADATA, CheckpointFile
 from p2pfl.lan.storage.kept_models import choose_model
 from p2pfl.lan.storage.protection import has_roster
-from p2pfl.lan.storage.questions_folder import QuestionsFolder
-from p2pfl.ports import MODEL, State, pack_json, with_prefix
+from p2pfl.ports import MODEL, State, with_prefix
 
 _UNPACKED_BYTES_MAX = 1 << 30
 
@@ -47,7 +46,7 @@ def read_model(path: Path, choice: str | None = None, *, saves_first: bool = Tru
         ConfigError: there is no model, or it is damaged.
     """
     if path.is_dir() and has_roster(path):
-        return _newest_summed(path, choice)
+        return products.newest_model(path, choice)
     if path.is_dir():
         if saves_first:
             state_files.request_export(path)
@@ -66,26 +65,6 @@ def read_model(path: Path, choice: str | None = None, *, saves_first: bool = Tru
         return SavedModel(*(_read_npz(path) if suffix == ".npz" else _read_safetensors(path)))
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror or error}") from None
-
-
-def summed_model(values: Mapping[str, Any]) -> SavedModel:
-    """The model in the result of a `train` question."""
-    model = values["model"]
-    arrays = {name: np.array(one, np.float32) for name, one in model["arrays"].items()}
-    entries = {name: pack_json(one) for name, one in model["entries"].items()}
-    return SavedModel(arrays | entries, model["about"])
-
-
-def _newest_summed(state_dir: Path, choice: str | None) -> SavedModel:
-    if choice is not None:
-        raise ConfigError(
-            f"{state_dir} has a roster, and offers its newest model; `p2pfl train --question N "
-            "--out FILE` writes an earlier one"
-        )
-    result = QuestionsFolder(state_dir).newest_result("train")
-    if result is None:
-        raise ConfigError(f"{state_dir} has a roster, and no model yet; `p2pfl train` makes one")
-    return summed_model(result.values)
 
 
 def _of_checkpoint(found: CheckpointFile) -> tuple[State, Mapping[str, str]]:

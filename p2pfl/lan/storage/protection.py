@@ -31,10 +31,11 @@ from p2pfl.lan.storage.checkpoint_file import FROZEN
 from p2pfl.lan.storage.identity import JOURNAL, QUESTIONS
 from p2pfl.support.atomic_write import atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
+from p2pfl.support.units import list_text
 
 if TYPE_CHECKING:
     from p2pfl.lan.storage.budget_file import BudgetFile, Spending
-    from p2pfl.sums.rules.question import Roster
+    from p2pfl.products import Roster
 
 log = logging.getLogger(__name__)
 
@@ -433,20 +434,31 @@ def _other_rosters(
     before: PinnedRoster | None, start: RosterStart, names: Mapping[str, str]
 ) -> Iterator[Loss]:
     """Before a roll call only other names show; other nodes under the same names show after it."""
-    from p2pfl.sums.rules.accounts import roster_change
-
     earlier = [*start.others, *([before.sites] if before and before.sites else [])]
     remedy = "give the earlier roster" if start.file else "keep the earlier sites and their keys"
     summed = {frozenset(one) for one in start.others}
     for ids, sites in {frozenset(one): one for one in earlier}.items():
         compared = sites if start.has_ids else {name: name for name in sites.values()}
-        if change := roster_change(compared, names):
+        if change := _roster_change(compared, names):
             had = "has rows like some that were summed under" if ids in summed else "had"
             text = (
                 f"{had} another roster, since which {change}: the difference between the totals "
                 "of both would show their data"
             )
             yield Loss(text, remedy=remedy, subject=f"roster {' '.join(sorted(ids))}")
+
+
+def _roster_change(before: Mapping[str, str], now: Mapping[str, str]) -> str:
+    """Who has joined and who has left, given the names by id of two rosters."""
+    shown = {
+        site: name if site == name else f"{name} ({site[:8]})"
+        for site, name in {**before, **now}.items()
+    }
+    changes = {
+        "joined": [shown[site] for site in now if site not in before],
+        "left": [shown[site] for site in before if site not in now],
+    }
+    return " and ".join(f"{list_text(who)} {verb}" for verb, who in changes.items() if who)
 
 
 def _is_other_budget(before: Protection, now: Protection, config: DeviceConfig) -> bool:

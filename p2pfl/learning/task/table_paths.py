@@ -17,6 +17,11 @@ def has_table_ending(path: str | os.PathLike[str]) -> bool:
     return os.fspath(path).lower().endswith(ENDINGS)
 
 
+def may_be_table(path: str | os.PathLike[str]) -> bool:
+    """Whether a task is a table by its name, or a folder, which may hold images or texts."""
+    return has_table_ending(path) or is_folder(path)
+
+
 def is_folder(source: Any) -> bool:
     """Whether a source is the path of a folder; the bare name of a built-in task is not."""
     is_path = isinstance(source, os.PathLike) or (

@@ -12,17 +12,17 @@ from pydantic import (
     model_validator,
 )
 
+from p2pfl import products
 from p2pfl.config import Count, NonNegative, Positive, TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import Labels, Partition, has_classes, parse_partition
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
-from p2pfl.learning.task.table_paths import is_folder
+from p2pfl.learning.task.table_paths import is_folder, may_be_table
 from p2pfl.scenario.spec.base import Probability, Table
 from p2pfl.scenario.spec.selectors import (
     Names,
     Who,
 )
-from p2pfl.tables.reading.reading import is_table
 
 MODELLED = ("averaging", "quadratic")
 """Synthetic tasks without data, available only in the simulator."""
@@ -32,7 +32,8 @@ CLINICS = "clinics"
 
 def names_table(name: str, folder: Path = Path()) -> bool:
     """Whether a task's name, seen from a folder, is a table; that of a built-in task never is."""
-    return name not in (*BUILT_IN, *MODELLED, CLINICS) and is_table(folder / name)
+    is_path = name not in (*BUILT_IN, *MODELLED, CLINICS)
+    return is_path and may_be_table(folder / name) and products.is_table(folder / name)
 
 
 class TaskSpec(Table):
@@ -103,7 +104,7 @@ class TaskSpec(Table):
         if self.tables and self.name != TaskSpec.model_fields["name"].default:
             raise ValueError("give either name or tables")
         for file in self.tables:
-            if not is_table(file):
+            if not products.is_table(file):
                 raise ValueError(
                     f"tables has '{file}', which is no csv, tsv, xlsx or parquet file, "
                     "and no folder of images"

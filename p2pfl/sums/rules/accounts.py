@@ -274,19 +274,6 @@ class Accounts:
         self.changes += 1
 
 
-def roster_change(before: Mapping[str, str], now: Mapping[str, str]) -> str:
-    """Who has joined and who has left, given the names by id of two rosters."""
-    shown = {
-        site: name if site == name else f"{name} ({site[:8]})"
-        for site, name in {**before, **now}.items()
-    }
-    changes = {
-        "joined": [shown[site] for site in now if site not in before],
-        "left": [shown[site] for site in before if site not in now],
-    }
-    return " and ".join(f"{list_text(who)} {verb}" for verb, who in changes.items() if who)
-
-
 def _row_sets(summed: Mapping[str, Hashes]) -> list[tuple[tuple[str, ...], Hashes]]:
     """Each distinct set of rows, with the columns that are summed over it."""
     columns: dict[bytes, list[str]] = {}

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Literal
 
+from p2pfl.core.replication.documents import Document
 from p2pfl.report.estimates import Verdict
 from p2pfl.support.records import CELL_ROWS, Record
 from p2pfl.tables.analytics.checks import DataWarning, columns_by_key, find_warnings
@@ -14,7 +15,7 @@ from p2pfl.tables.analytics.columns import ColumnReport, column_report
 from p2pfl.tables.analytics.comparison import verdict, verdict_text
 from p2pfl.tables.analytics.findings import Scores
 from p2pfl.tables.analytics.left_out import left_out_columns
-from p2pfl.tables.analytics.sites import KnownSite
+from p2pfl.tables.analytics.sites import KnownSite, SiteReader
 from p2pfl.tables.spec.published import TASK_LABEL
 
 FIGURES_MAX = 20_000
@@ -68,6 +69,12 @@ class Report(Record):
     label: ColumnReport | None
     columns: tuple[ColumnReport, ...]
     notes: tuple[str, ...]
+
+
+def reporter(swarm: str) -> Callable[[Collection[Document], Collection[str]], bytes]:
+    """Return a function from documents and live members to JSON; it parses a document once."""
+    read = SiteReader().read
+    return lambda held, live: make_report(swarm, read(held), live).model_dump_json().encode()
 
 
 def make_report(

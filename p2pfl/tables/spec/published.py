@@ -1,23 +1,18 @@
-"""The kinds of documents in which sites tell each other of their tables.
-
-Every node asks whether it holds such documents. So the records that they hold are imported only
-when the first one is parsed, which a node without a table never does.
-"""
+"""The kinds of documents in which sites tell each other of their tables."""
 
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TypeVar
 
+from p2pfl import products
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.replication.kinds import DocumentKind, declare
 from p2pfl.core.replication.reader import Reader
 from p2pfl.errors import WireError
 from p2pfl.support.records import Record, Text
-
-if TYPE_CHECKING:
-    from p2pfl.tables.spec.agreement import Offer
-    from p2pfl.tables.spec.summary import Summary
+from p2pfl.tables.spec.agreement import Offer
+from p2pfl.tables.spec.summary import Summary
 
 log = logging.getLogger(__name__)
 
@@ -33,23 +28,10 @@ class SiteName(Record):
     site: Text = ""
 
 
-def _parse_summary(data: bytes) -> Summary:
-    from p2pfl.tables.spec.summary import Summary
-
-    return Summary.unpack(data)
-
-
-def _parse_offer(data: bytes) -> Offer:
-    from p2pfl.tables.spec.agreement import Offer
-
-    return Offer.unpack(data)
-
-
-SUMMARY = declare("summary", _parse_summary, tells_of_data=True)
-OFFER = declare("spec", _parse_offer, tells_of_data=True)
-FINDINGS = declare("findings", SiteName.unpack, tells_of_data=True)
+SUMMARY = declare(products.SUMMARY, Summary.unpack, tells_of_data=True)
+OFFER = declare(products.OFFER, Offer.unpack, tells_of_data=True)
+FINDINGS = declare(products.FINDINGS, SiteName.unpack, tells_of_data=True)
 """This kind reads only the site's name. `analytics/sites.py` reads the whole document."""
-TABLE_KINDS: tuple[DocumentKind[Any], ...] = SUMMARY, OFFER, FINDINGS
 
 
 def reader_of(kind: DocumentKind[T]) -> Reader[T]:

@@ -16,6 +16,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 from pydantic import Field, model_validator
 
 from p2pfl.media import Backbone
+from p2pfl.products import SPEC_FACT
 from p2pfl.support.records import (
     Count,
     Extended,
@@ -30,9 +31,6 @@ from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySpec
 from p2pfl.tables.kinds.number import Deviation, NumberSpec, without_range
 from p2pfl.tables.kinds.protocol import ColumnSpec, one_of
-
-FACT = "table-spec"
-"""The name of the spec among the facts of a layout, and in a model file's metadata."""
 
 KNOTS_AND_LEVELS_MAX = 20_000
 """Of all columns together; it bounds the model that a peer's spec can ask for."""
@@ -167,7 +165,7 @@ class Spec(StrictRecord):
             "columns": ", ".join(self.kinds),
             "hidden": ", ".join(map(str, self.hidden)) or no_layers,
             "label": self.label.name,
-            FACT: self.model_dump_json(),
+            SPEC_FACT: self.model_dump_json(),
         }
 
     def for_privacy(self) -> Spec:

@@ -12,10 +12,11 @@ from pydantic import ValidationError
 
 from p2pfl.config.configuring import explain
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.products import SPEC_FACT
 from p2pfl.support.files import read_user_file
 from p2pfl.support.toml import parse_toml
 from p2pfl.tables.kinds import KINDS
-from p2pfl.tables.spec.spec import FACT, Spec, usual_hidden
+from p2pfl.tables.spec.spec import Spec, usual_hidden
 
 _WIDTH = 100
 _INTRODUCTION = """\
@@ -82,10 +83,10 @@ def spec_of_model(about: Mapping[str, str], where: Path) -> Spec | None:
     Raises:
         StateError: it is not one that this release can read.
     """
-    if FACT not in about:
+    if SPEC_FACT not in about:
         return None
     try:
-        return Spec.model_validate_json(about[FACT])
+        return Spec.model_validate_json(about[SPEC_FACT])
     except ValidationError as error:
         raise StateError(f"{explain(error, Spec, str(where))}; a newer p2pfl may read it") from None
 

@@ -1,4 +1,4 @@
-"""What `p2pfl train` says of its model; the model's file holds it as JSON, under `KEY`."""
+"""What `p2pfl train` says of its model; the model's file holds it as JSON, under `SUMS_FACT`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from p2pfl.sums.rules.question import SITES_MAX
 from p2pfl.support.records import CELL_ROWS, Count, Record, Text
 from p2pfl.support.units import count_text, figure
 
-KEY = "sums"
 Z = 1.96
 ID_DIGITS = 12
 _FIGURE_FORMAT = ".6g"

@@ -19,6 +19,7 @@ from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import SumError
 from p2pfl.lan.storage import privacy_mark
 from p2pfl.lan.storage.provenance_text import MODEL_ID
+from p2pfl.products import SUMS_FACT
 from p2pfl.sums.rules.question import EDITION, SITES_MIN, Roster, Summing
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.tables.columns.table import Numbers, Table
@@ -31,7 +32,7 @@ from p2pfl.tables.sums.descent import Descent, descend
 from p2pfl.tables.sums.private_descent import Noise, descend_privately
 from p2pfl.tables.sums.scoring import exact_scores, noised_score
 from p2pfl.tables.sums.totals import Scale, require_room, require_sites, summed, too_large
-from p2pfl.tables.sums.trained import ID_DIGITS, KEY, Privacy, Training, covering_id
+from p2pfl.tables.sums.trained import ID_DIGITS, Privacy, Training, covering_id
 
 EXACT_STEPS = 100
 PRIVATE_STEPS = 30
@@ -54,8 +55,8 @@ class Trained:
             mark = privacy_mark.private(privacy.epsilon, privacy.delta)
         about = self.network.spec.facts() | {
             MODEL_ID: self.training.model_id,
-            privacy_mark.KEY: mark,
-            KEY: self.training.model_dump_json(),
+            privacy_mark.SUMS_FACT: mark,
+            SUMS_FACT: self.training.model_dump_json(),
         }
         arrays = self.network.layout.arrays(self.weights)
         return {"about": about, "arrays": {name: one.tolist() for name, one in arrays.items()}}

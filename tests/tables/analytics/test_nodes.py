@@ -7,11 +7,11 @@ from contextlib import AsyncExitStack
 import pytest
 
 import p2pfl
+from p2pfl.products import SPEC_FACT
 from p2pfl.tables.analytics import analyst
 from p2pfl.tables.analytics.findings import Findings
 from p2pfl.tables.analytics.own_findings import load_own
 from p2pfl.tables.spec.published import FINDINGS
-from p2pfl.tables.spec.spec import FACT
 from p2pfl.tables.task import follower
 from tests.cli.commands import json_output, output, refusal
 from tests.tables.made_up import patients, write
@@ -78,7 +78,7 @@ def test_any_member_shows_all_sites_but_only_what_each_has_published(start, tmp_
                 await stack.enter_async_context(start(name, peer=address, key_file=key, **options))
             await until(lambda: all(has_scored(tmp_path / name) for name in sites))
             # it reopens its port for a caller's model, and again for the spec
-            await until(lambda: FACT in member.node.layout.facts and member.node.state.mixes)
+            await until(lambda: SPEC_FACT in member.node.layout.facts and member.node.state.mixes)
             asked = "stats", address, "--key-file", key
             await until(lambda: len(json_output(*asked)["scores"]) == 2)
             assert "give its key" in await asyncio.to_thread(refusal, "stats", address)

@@ -15,9 +15,9 @@ import pytest
 import p2pfl
 from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import TaskError
-from p2pfl.scenario.sim_engine.table_learners import TableLearners
 from p2pfl.scenario.spec import Scenario
 from p2pfl.tables.cells.options import ReadOptions
+from p2pfl.tables.scenarios.learners import TableLearners
 from p2pfl.tables.serving import formats
 from p2pfl.tables.serving.served_model import ModelSource
 from p2pfl.tables.serving.server import PredictionServer

@@ -5,7 +5,7 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from p2pfl.report.scoring import scores_of
+from p2pfl.tables.report.scoring import scores_of
 
 
 def classified(rng, rows):

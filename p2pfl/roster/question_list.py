@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from p2pfl.errors import StateError
-from p2pfl.lan.storage.questions_folder import QuestionsFolder, Status
+from p2pfl.roster.questions_folder import QuestionsFolder, Status
 from p2pfl.sums.rules import wording
 from p2pfl.sums.rules.archive import Record
 

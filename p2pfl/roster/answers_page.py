@@ -10,10 +10,10 @@ from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 from p2pfl import __version__
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.provenance_text import time_text
-from p2pfl.lan.storage.questions_folder import QuestionsFolder
 from p2pfl.report.markup import note, paragraph, section, table, tag
 from p2pfl.report.notation import day
 from p2pfl.report.page import document
+from p2pfl.roster.questions_folder import QuestionsFolder
 from p2pfl.sums.rules import calls, wording
 from p2pfl.sums.rules.archive import Record
 from p2pfl.sums.rules.question import Result

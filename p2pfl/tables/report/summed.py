@@ -181,5 +181,5 @@ def checks(report: Report) -> Element:
 
 
 def _training(report: Report) -> Training:
-    assert report.training is not None
+    assert isinstance(report.training, Training)
     return report.training

@@ -9,18 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pfl.errors import SumError
 from p2pfl.sums.rules import calls
 from p2pfl.sums.rules.archive import Record
 from p2pfl.sums.rules.messages import Request
 from p2pfl.sums.rules.wording import Waiting, names_text
+from p2pfl.sums.service import Sums
 from p2pfl.support.text import LINE_MAX, one_line
 from p2pfl.support.units import list_text
-
-if TYPE_CHECKING:
-    from p2pfl.sums.service import Sums
 
 _SHOWN = 20
 _PROGRAMS = {"stats": "statistics", "regress": "a regression", "train": "training a model"}
@@ -31,12 +29,12 @@ _ENDS = {
 }
 
 
-def roster_view(sums: Sums | None) -> dict[str, Any]:
+def roster_view(sums: Sums) -> dict[str, Any]:
     """Return the entry `roster` of the view: the ids of its sites, and the newest questions.
 
     Both are empty while the sites are still agreeing on their roster.
     """
-    if sums is None or sums.roster is None:
+    if sums.roster is None:
         return {"sites": [], "questions": []}
     overview = sums.overview
     newest = sorted(overview.records, reverse=True)[:_SHOWN]

@@ -1,7 +1,7 @@
 """The folder `questions` of a state directory, through which commands talk to a roster node.
 
     N.question, N.T.total, N.result   see `sums/rules/archive.py`
-    ledger                            see `roster_ledger.py`
+    ledger                            see `ledger.py`
     roll-call                         see `sums/rules/roll_call.py`; only in a study
     status.json                       the node's `Status`, for commands
     requests/TOKEN.request, .reply    a `Command`, and the node's `Reply` to it
@@ -13,15 +13,19 @@ from __future__ import annotations
 
 import secrets
 import threading
+from collections.abc import Mapping
 from contextlib import suppress
 from errno import EBADF
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
+import numpy as np
 from pydantic import BaseModel, ValidationError
 
-from p2pfl.errors import StateError
+from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.identity import QUESTIONS, is_in_use
+from p2pfl.lan.storage.model_file import SavedModel
+from p2pfl.ports import pack_json
 from p2pfl.sums.rules.archive import Archive
 from p2pfl.sums.rules.question import Result
 from p2pfl.sums.rules.roll_call import Standing
@@ -250,3 +254,24 @@ def _parsed(kind: type[M], path: Path) -> M | None:
         return kind.model_validate_json(read_bounded(path))
     except (OSError, ValidationError):
         return None
+
+
+def summed_model(values: Mapping[str, Any]) -> SavedModel:
+    """The model in the result of a `train` question."""
+    model = values["model"]
+    arrays = {name: np.array(one, np.float32) for name, one in model["arrays"].items()}
+    entries = {name: pack_json(one) for name, one in model["entries"].items()}
+    return SavedModel(arrays | entries, model["about"])
+
+
+def newest_model(state_dir: Path, choice: str | None) -> SavedModel:
+    """As `read_model`, for the state directory of a roster's site."""
+    if choice is not None:
+        raise ConfigError(
+            f"{state_dir} has a roster, and offers its newest model; `p2pfl train --question N "
+            "--out FILE` writes an earlier one"
+        )
+    result = QuestionsFolder(state_dir).newest_result("train")
+    if result is None:
+        raise ConfigError(f"{state_dir} has a roster, and no model yet; `p2pfl train` makes one")
+    return summed_model(result.values)

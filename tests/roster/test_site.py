@@ -22,7 +22,7 @@ from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.sim.world import World
 from p2pfl.sums.rules.messages import ANSWERS, DOCUMENTS
 from p2pfl.sums.rules.question import Question, Roster
-from tests.build.roster import NAMES, Clinics, until
+from tests.roster.clinics import NAMES, Clinics, until
 from tests.sums.simulated import start_site
 from tests.tables.made_up import patients, write
 

@@ -8,13 +8,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+from blake3 import blake3
+
 from p2pfl.build.next_run import DataMark
 from p2pfl.build.role import Job, Role
 from p2pfl.config import DeviceConfig
 from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.lan.storage.documents_file import load_documents
+from p2pfl.learning.partition import Shard
+from p2pfl.learning.task import Task
 from p2pfl.node import Node
 from p2pfl.ports import Learner
 from p2pfl.tables.analytics.analyst import Analyst
+from p2pfl.tables.columns.table import Table
+from p2pfl.tables.model.holdout import row_hashes
 from p2pfl.tables.task import resuming
 from p2pfl.tables.task.scaled_task import ScaledTask
 from p2pfl.tables.task.task import TableTask
@@ -59,7 +67,7 @@ class TableRole(Role):
 
     def data_mark(self, learner: Learner) -> DataMark:
         """Return the mark of the table as it was read last."""
-        return DataMark.of_table(self.table.site.table)
+        return mark_of(self.table.site.table)
 
     def headline(self, status: Mapping[str, Any]) -> str:
         """Return nothing, since the size of the model changes as sites join."""
@@ -77,9 +85,12 @@ class TableRole(Role):
 class ScaledRole(Role):
     """A device whose task has `swarm_scaling`, and so publishes statistics of its inputs."""
 
-    def __init__(self, config: DeviceConfig, task: ScaledTask, recipe: str, label: str) -> None:
-        super().__init__(config, task.first_learner, recipe, label, task.follower)
-        self._task = task
+    def __init__(
+        self, config: DeviceConfig, task: Task, shard: Shard | None, seed: int, path: Path
+    ) -> None:
+        found = resuming.last_checkpoint(path)
+        self._task = scaled = ScaledTask(task, shard, config, seed, found, load_documents(path))
+        super().__init__(config, scaled.first_learner, follower=scaled.follower)
         _warn_of_told_rows(config, "swarm_scaling tells it, so scale by constants to withhold it")
 
     def data_mark(self, learner: Learner) -> DataMark:
@@ -89,6 +100,12 @@ class ScaledRole(Role):
     def banner_lines(self, readers: str, *, verbose: bool) -> dict[str, str]:
         """Return the line that says what is published."""
         return self._task.banner_lines(readers, verbose=verbose)
+
+
+def mark_of(table: Table) -> DataMark:
+    """Return the mark of a table's used columns and its label, whatever the order of rows."""
+    hashes = np.sort(row_hashes(table, with_label=True))
+    return DataMark(table.rows, blake3(hashes.astype("<u8").tobytes()).hexdigest())
 
 
 def _warn_of_told_rows(config: DeviceConfig, why: str) -> None:

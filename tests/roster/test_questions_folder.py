@@ -15,8 +15,8 @@ from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy import privacy
 from p2pfl.errors import StateError
 from p2pfl.lan.storage.budget_file import BudgetFile
-from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
-from p2pfl.lan.storage.roster_ledger import LedgerFiles
+from p2pfl.roster.ledger import LedgerFiles
+from p2pfl.roster.questions_folder import Command, QuestionsFolder
 from p2pfl.sums.rules.accounts import Accounts
 from p2pfl.sums.rules.question import Plan, Question
 from p2pfl.support import atomic_write

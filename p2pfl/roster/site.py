@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pfl.build.role import Job, Role
 from p2pfl.config import DeviceConfig, PrivacyConfig, TableConfig
@@ -27,13 +27,15 @@ from p2pfl.lan.credentials.invitation import Access
 from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.protection import Protected, RosterStart, protect
-from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder, Reply, Status
-from p2pfl.lan.storage.roster_file import read_roster
-from p2pfl.lan.storage.roster_ledger import LedgerFiles
 from p2pfl.learning.no_data import NoData, opaque_layout
 from p2pfl.learning.task.table_paths import is_folder
 from p2pfl.node import Node
 from p2pfl.ports import Learner
+from p2pfl.roster.file import read_roster
+from p2pfl.roster.ledger import LedgerFiles
+from p2pfl.roster.questions_folder import Command, QuestionsFolder, Reply, Status
+from p2pfl.roster.rows import RosterRows
+from p2pfl.roster.view import roster_view
 from p2pfl.sums.rules import wording
 from p2pfl.sums.rules.accounts import Accounts
 from p2pfl.sums.rules.messages import roster_digest
@@ -42,9 +44,6 @@ from p2pfl.sums.rules.question import Plan, Question, Roster
 from p2pfl.sums.rules.respondent import Respondent
 from p2pfl.sums.service import Sums
 from p2pfl.tables.reading.reading import is_table
-
-if TYPE_CHECKING:
-    from p2pfl.build.roster_rows import RosterRows
 
 log = logging.getLogger(__name__)
 
@@ -87,9 +86,7 @@ class RosterSite(Role):
         _check_options(config, access)
         self.rows: RosterRows | None = None
         if config.task != NO_TASK:
-            from p2pfl.build import roster_rows
-
-            self.rows = roster_rows.RosterRows(config, state_dir)
+            self.rows = RosterRows(config, state_dir)
             config = config.model_copy(update={"table": self.rows.options})
         recipe, label = (self.rows.recipe, self.rows.label) if self.rows else ("", "")
         super().__init__(config, _no_learner, recipe, label)
@@ -103,6 +100,10 @@ class RosterSite(Role):
     def limits(self) -> list[str]:
         """Who sees what of this site, in plain words."""
         return self._status.limits
+
+    def roster_view(self) -> Mapping[str, Any]:
+        """What the dashboard shows of the questions."""
+        return roster_view(self.sums)
 
     def node_config(self, config: DeviceConfig) -> DeviceConfig:
         """The configuration of the node, which has no budget, and no model to keep or seal."""

@@ -15,16 +15,16 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.build.role import Job
-from p2pfl.build.roster_site import RosterSite
 from p2pfl.config import DeviceConfig
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.replication.reader import Reader
 from p2pfl.errors import ConfigError, StateError, SumError
 from p2pfl.lan.credentials.invitation import Access
 from p2pfl.lan.storage.protection import Protected, RosterStart, protect, unapproved
-from p2pfl.lan.storage.questions_folder import ROLL_CALL, Command, QuestionsFolder
-from p2pfl.lan.storage.roster_ledger import LedgerFiles, user_ledgers
 from p2pfl.node import Node
+from p2pfl.roster.ledger import LedgerFiles, user_ledgers
+from p2pfl.roster.questions_folder import ROLL_CALL, Command, QuestionsFolder
+from p2pfl.roster.site import RosterSite
 from p2pfl.sums.rules.archive import model_of, pack, unpack
 from p2pfl.sums.rules.question import Plan, Question, Roster
 from p2pfl.sums.rules.roll_call import ROLL, Roll, RollCall, Standing

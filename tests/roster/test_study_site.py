@@ -8,15 +8,15 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from p2pfl.build import run_node
-from p2pfl.build.roster_study import StudySite
 from p2pfl.errors import ConfigError, ProtectionError
 from p2pfl.lan.credentials.keys import SwarmKey
-from p2pfl.lan.storage.questions_folder import Command, QuestionsFolder
-from p2pfl.report.answers_page import answers_page
+from p2pfl.roster.answers_page import answers_page
+from p2pfl.roster.questions_folder import Command, QuestionsFolder
+from p2pfl.roster.study_site import StudySite
 from p2pfl.study import check
 from p2pfl.study.inviting import invite_to
 from p2pfl.study.study import parse_study
-from tests.build.roster import NAMES, until
+from tests.roster.clinics import NAMES, until
 from tests.study.studies import said
 from tests.tables.made_up import write
 from tests.tables.sums.hospitals import patients

@@ -4,11 +4,11 @@ import pytest
 
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.checks import passed
-from p2pfl.scenario.engine.table_files import node_tables
 from p2pfl.scenario.load import load
 from p2pfl.scenario.sim_engine.baseline import with_baselines
 from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.tables.model.site import Site
+from p2pfl.tables.scenarios.files import node_tables
 from tests.tables.made_up import patients, write
 
 READING = 'table = {label = "state", ignore = ["cost"]}'

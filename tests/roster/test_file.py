@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.keys import SwarmKey, group_digits
-from p2pfl.lan.storage.roster_file import read_roster
+from p2pfl.roster.file import read_roster
 
 A, B, C = (digit * 32 for digit in "abc")
 TWO = f'[sites]\nnorth = "{A}"\nsouth = "{B}"\n'

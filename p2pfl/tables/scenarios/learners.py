@@ -22,7 +22,6 @@ from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Evaluation, Update
-from p2pfl.scenario.engine.table_files import node_tables
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.spec.scenario import SWARM
 from p2pfl.tables.analytics.alone import STEPS_MIN, Alone
@@ -31,6 +30,7 @@ from p2pfl.tables.model import scores
 from p2pfl.tables.model.learner import TableLearner
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Site
+from p2pfl.tables.scenarios.files import node_tables
 from p2pfl.tables.spec.spec import ClassLabel, Spec
 
 _TEST_ROWS = 4000

@@ -1,0 +1,1 @@
+"""A real site of a roster: its role beside the node, its files, and its pages."""

@@ -1,0 +1,1 @@
+"""What `p2pfl.report` says only of a table's model, and the pages of other commands."""

@@ -1,0 +1,1 @@
+"""Scenarios on tables: each node's file, and the simulator's learners."""
