@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from p2pfl.tables.reading.reading import is_table as is_table
     from p2pfl.tables.report import summed as summed
     from p2pfl.tables.report.content import TableModel as TableModel
-    from p2pfl.tables.report.content import report_of_sums as report_of_sums
     from p2pfl.tables.report.participants import participants as participants
     from p2pfl.tables.roles.relay import RelaySpecs as RelaySpecs
     from p2pfl.tables.roles.training import ScaledRole as ScaledRole
@@ -44,8 +43,7 @@ _ENTRIES = {
     "TableLearners": "tables.scenarios.learners:TableLearners",  # the same in the simulator
     "TableModel": "tables.report.content:TableModel",  # a report on a model with `SPEC_FACT`
     "participants": "tables.report.participants:participants",  # its section on the records
-    "report_of_sums": "tables.report.content:report_of_sums",  # a report on one with `SUMS_FACT`
-    "summed": "tables.report.summed",  # its sentences
+    "summed": "tables.report.summed:",  # a report on a model with `SUMS_FACT`
 }
 
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
-from p2pfl.build.data_report import DataReport
 from p2pfl.build.lasting import Lasting
 from p2pfl.build.memory_check import estimate_memory
 from p2pfl.build.options import state_path
@@ -23,6 +22,7 @@ from p2pfl.build.role import Job, Role
 from p2pfl.config import DeviceConfig
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.parameters.parts import PART_VALUES
+from p2pfl.dashboard.data import DataReport
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.dashboard.view import FIELDS
@@ -37,12 +37,7 @@ from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints, may_be_of_0_1
 from p2pfl.lan.storage.documents_file import load_documents, save_documents
 from p2pfl.lan.storage.earlier_model import has_other_model, set_aside
-from p2pfl.lan.storage.identity import (
-    IDENTITY,
-    JOURNAL,
-    StateDir,
-    node_key,
-)
+from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir, node_key
 from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.lan.storage.kept_models import ModelDirectory
 from p2pfl.lan.transport.forward_proxy import configured_proxy

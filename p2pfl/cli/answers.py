@@ -131,7 +131,7 @@ def parsed(kind: type[R], values: Mapping[str, Any]) -> R:
 
 
 def _file(sheet: Sheet, suffix: str) -> bytes:
-    from p2pfl.tables.report.sheet_page import sheet_page
+    from p2pfl.tables.sums.sheet import sheet_page
 
     if suffix not in _SEPARATORS:
         return sheet_page(sheet).encode()

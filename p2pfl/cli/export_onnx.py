@@ -12,6 +12,7 @@ from p2pfl.cli.new_files import check_new, write_new
 from p2pfl.cli.options import require_packages
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, TaskError
+from p2pfl.products import SPEC_FACT
 from p2pfl.support import shell
 from p2pfl.support.units import count_text, list_text
 
@@ -42,7 +43,6 @@ def export_onnx(
     require_packages("an .onnx file", "onnx", "onnxruntime")
     from p2pfl.lan.storage.export import export_metadata
     from p2pfl.lan.storage.model_file import read_model
-    from p2pfl.products import SPEC_FACT
     from p2pfl.tables.model.predictor import predictor_of
     from p2pfl.tables.onnx.check import Checker
     from p2pfl.tables.onnx.model import AS_IN_TABLE, Conversion

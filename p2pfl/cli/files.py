@@ -16,6 +16,7 @@ from p2pfl.cli.output import echo, progress_note
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.core.generations import steps_of
 from p2pfl.errors import ConfigError
+from p2pfl.products import SPEC_FACT
 from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
@@ -149,7 +150,6 @@ def export(
         from p2pfl.learning.data.scaling import Scaling
         from p2pfl.learning.task import prepare
         from p2pfl.learning.task.personal import fine_tune
-        from p2pfl.products import SPEC_FACT
 
         if SPEC_FACT in found.about:
             raise ConfigError(

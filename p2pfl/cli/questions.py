@@ -17,6 +17,7 @@ from p2pfl.cli.options import json_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import SumError
 from p2pfl.support.text import json_text
+from p2pfl.support.units import and_list
 
 if TYPE_CHECKING:
     from p2pfl.roster.questions_folder import QuestionsFolder
@@ -107,8 +108,6 @@ def _listing(folder: QuestionsFolder) -> dict[str, Any]:
 
 
 def _lines(folder: QuestionsFolder, command: str) -> Iterator[str]:
-    from p2pfl.sums.rules.wording import names_text
-
     listing = _listing(folder)
     entries = listing["questions"]
     ended = [entry for entry in entries if entry["state"] in ("result", "ended")]
@@ -125,7 +124,7 @@ def _lines(folder: QuestionsFolder, command: str) -> Iterator[str]:
         yield from _wrapped(f"warning: {note}")
     if listing["unheard"]:
         yield from _wrapped(
-            f"Nothing has come from {names_text(listing['unheard'])} in the last day: is the node "
+            f"Nothing has come from {and_list(listing['unheard'])} in the last day: is the node "
             "there running in this swarm, and is its id in the roster right?"
         )
     if not listing["is_running"]:

@@ -11,6 +11,7 @@ from p2pfl.cli.options import json_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import StateError
 from p2pfl.support.text import json_text, one_line
+from p2pfl.support.units import and_list
 
 
 @click.command(
@@ -38,7 +39,6 @@ def roll_call(state_dir: Path, heard: tuple[str, ...], again: bool, as_json: boo
     """
     from p2pfl.cli import asking
     from p2pfl.roster.questions_folder import Command
-    from p2pfl.sums.rules.wording import names_text
 
     if again and heard:
         raise click.UsageError("--again makes new digits, so it does not go with --heard")
@@ -60,8 +60,8 @@ def roll_call(state_dir: Path, heard: tuple[str, ...], again: bool, as_json: boo
         return
     echo(one_line(standing.text))
     if standing.confirmed:
-        echo(one_line(f"The digits of {names_text(standing.confirmed)} were correct."))
+        echo(one_line(f"The digits of {and_list(standing.confirmed)} were correct."))
     if standing.unconfirmed:
-        echo(one_line(f"Those of {names_text(standing.unconfirmed)} are still to be entered."))
+        echo(one_line(f"Those of {and_list(standing.unconfirmed)} are still to be entered."))
     if not is_running:
         echo("This site's node does not run; `p2pfl join` starts it again.")

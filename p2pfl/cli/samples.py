@@ -129,12 +129,8 @@ def _show_commands(chosen: _Samples, folder: Path) -> None:
     states = {site: site if chosen.label else f"{site}-state" for site in chosen.sites}
     for site, data in chosen.sites.items():
         where = f"--name {site} --state-dir {states[site]} --members {len(chosen.sites)}"
-        echo(f"  p2pfl node {_quoted(folder / data)}{label} --swarm {chosen.swarm} {where}")
+        echo(f"  p2pfl node {shell.path(folder / data)}{label} --swarm {chosen.swarm} {where}")
     model = next(iter(states.values()))
     echo("When they have ended by themselves:")
     echo(f"  p2pfl report {model} --out report.html")
-    echo(f"  p2pfl predict {model} {_quoted(folder / chosen.new)} --out predictions.csv")
-
-
-def _quoted(path: Path) -> str:
-    return shell.quote(path.as_posix())
+    echo(f"  p2pfl predict {model} {shell.path(folder / chosen.new)} --out predictions.csv")

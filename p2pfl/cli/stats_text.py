@@ -6,12 +6,11 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
-from datetime import date, timedelta
 
 from p2pfl.cli.output import table_lines
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import one_line
-from p2pfl.support.units import figure, list_text
+from p2pfl.support.units import date_text, figure, list_text
 from p2pfl.tables.analytics.columns import PERCENTILES, ColumnReport, Figures
 from p2pfl.tables.analytics.findings import Metrics
 from p2pfl.tables.analytics.report import Report, ScoreReport, SiteReport
@@ -211,7 +210,4 @@ def _number(value: float | None) -> str:
 
 
 def _date(days: float | None) -> str:
-    try:
-        return _NONE if days is None else str(date(1970, 1, 1) + timedelta(days))
-    except OverflowError:
-        return _number(days)
+    return _NONE if days is None else date_text(days)

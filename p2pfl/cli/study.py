@@ -95,7 +95,7 @@ def study(
     elif not quiet:
         for note in draft.notes:
             echo(note)
-        echo(f"wrote {out}; {to_do}, then: p2pfl invite {_quoted(out)}")
+        echo(f"wrote {out}; {to_do}, then: p2pfl invite {shell.path(out)}")
 
 
 def invite_to_study(
@@ -141,12 +141,8 @@ def invite_to_study(
     guard = " --fault-model byzantine" if found.fault_model == "byzantine" else ""
     for host in hosts:
         name, port = parse(host)
-        echo(f"On {name}:\n  p2pfl node --no-data --join {_quoted(out)} --port {port}{guard}")
+        echo(f"On {name}:\n  p2pfl node --no-data --join {shell.path(out)} --port {port}{guard}")
     data = "" if found.task and not found.data else " DATA"
-    echo(f"At each site:\n  p2pfl join {_quoted(out)}{data} --name SITE")
+    echo(f"At each site:\n  p2pfl join {shell.path(out)}{data} --name SITE")
     if not hosts:
         echo("Without --host, the sites find each other only on one local network.")
-
-
-def _quoted(path: Path) -> str:
-    return shell.quote(path.as_posix())

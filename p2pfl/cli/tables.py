@@ -211,7 +211,7 @@ def spec(
     elif not quiet:
         for warning in warnings:
             echo(warning)
-        echo(f"wrote {out}; read it, then at every site: p2pfl node TABLE --spec {_quoted(out)}")
+        echo(f"wrote {out}; read it, then at every site: p2pfl node TABLE --spec {shell.path(out)}")
 
 
 def _table_config(options: dict[str, Any]) -> TableConfig:
@@ -254,7 +254,3 @@ def _print_table(data: bytes) -> None:
     else:
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()
-
-
-def _quoted(path: Path) -> str:
-    return shell.quote(path.as_posix())

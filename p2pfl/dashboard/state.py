@@ -18,7 +18,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any
 
 from p2pfl.core.durations import CostPause
 from p2pfl.core.events import (
@@ -38,6 +38,7 @@ from p2pfl.core.membership.reachability import VIA
 from p2pfl.core.wire.messages import Status
 from p2pfl.dashboard import wording
 from p2pfl.dashboard.curves import Curves
+from p2pfl.dashboard.data import DataReport
 from p2pfl.dashboard.view import LINK_S, listed, number, reports, view
 from p2pfl.lan.transport.cache import Cached
 from p2pfl.ports import Clock, Journal
@@ -99,19 +100,6 @@ def encode_event(kind: str, data: bytes) -> bytes:
     return b"event: " + kind.encode() + b"\ndata: " + data + b"\n\n"
 
 
-class TableReport(Protocol):
-    """What the sites have published of their tables."""
-
-    @property
-    def has_sites(self) -> bool:
-        """Whether some member has published anything."""
-        ...
-
-    async def json(self) -> bytes:
-        """The body of `/v1/data`."""
-        ...
-
-
 class DashboardState:
     """A `Journal` that also keeps what the dashboard displays.
 
@@ -139,7 +127,7 @@ class DashboardState:
     ) -> None:
         self.journal = journal
         self.status: Callable[[], Mapping[str, Any]]
-        self.data: TableReport | None = None
+        self.data: DataReport | None = None
         self.make_report: Callable[[str], str | None] = lambda model_id: None
         self.roster: Callable[[], Mapping[str, Any] | None] = lambda: None
         self.watchers: list[Watcher] = []

@@ -9,7 +9,7 @@ from p2pfl.core.wire.messages import Status
 from p2pfl.dashboard.view import progress_of
 from p2pfl.dashboard.wording import run_text
 from p2pfl.study import Study
-from p2pfl.sums.rules.wording import names_text
+from p2pfl.support.units import and_list
 
 _REACHED_WITHIN_S = 10.0
 _ADVICE_FOR_A_TERMINAL = "`p2pfl doctor"
@@ -45,7 +45,7 @@ def describe(study: Study, status: Mapping[str, Any], hosts: Sequence[str]) -> d
     if hosts and is_alone and status["uptime_s"] > _REACHED_WITHIN_S:
         warnings = [one for one in warnings if _ADVICE_FOR_A_TERMINAL not in one]
         warnings.append(
-            f"Nobody of this study answers at {names_text(hosts)}. The host may not be running "
+            f"Nobody of this study answers at {and_list(hosts)}. The host may not be running "
             "yet, or a firewall is in the way. This computer keeps trying."
         )
     return {"title": title, "text": text, "sites": sites, "warnings": warnings}
@@ -53,9 +53,9 @@ def describe(study: Study, status: Mapping[str, Any], hosts: Sequence[str]) -> d
 
 def _waiting_text(study: Study, status: Mapping[str, Any], absent: Sequence[str]) -> str:
     others = [one["name"] for one in status["members"] if one["status"] != Status.DEAD]
-    text = f"Waiting for {names_text(absent)}"
+    text = f"Waiting for {and_list(absent)}"
     if doubled := [site for site in study.sites if [status["name"], *others].count(site) > 1]:
-        text += f". Several computers have chosen the name {names_text(doubled)}"
+        text += f". Several computers have chosen the name {and_list(doubled)}"
     return text
 
 

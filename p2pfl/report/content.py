@@ -126,7 +126,7 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         StateError: its seal or its spec cannot be read.
     """
     if products.SUMS_FACT in saved.about:
-        return products.report_of_sums(saved, path, now)
+        return products.summed.make_report(saved, path, now)
     seal = _seal_of(saved, path)
     table = products.TableModel(saved, path) if products.SPEC_FACT in saved.about else None
     verification = verify(saved, seal, table.layout if table else None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from p2pfl.report.estimates import Estimate
-from p2pfl.support.units import figure, list_text
+from p2pfl.support.units import and_list, figure, list_text
 
 _NAMES_MAX = 12
 
@@ -51,9 +51,7 @@ def span(estimate: Estimate, style: Callable[[float], str]) -> str:
 
 def names(texts: Sequence[str], most: int = _NAMES_MAX) -> str:
     """As in `north, south and west`."""
-    if 1 < len(texts) <= most:
-        return f"{', '.join(texts[:-1])} and {texts[-1]}"
-    return list_text(texts, most)
+    return and_list(texts) if len(texts) <= most else list_text(texts, most)
 
 
 def quoted(text: str) -> str:

@@ -7,14 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import NormalDist
 
-from p2pfl.report.estimates import (
-    Estimate,
-    Verdict,
-    Z,
-    share,
-    verdict_of,
-    weighted_mean,
-)
+from p2pfl.report.estimates import Estimate, Verdict, Z, share, verdict_of, weighted_mean
 from p2pfl.report.sites import Site, by_test_set
 
 RARE_SHARE = 0.3
@@ -131,7 +124,19 @@ class Overall:
 def pool_scores(sites: Sequence[Site], *, is_table: bool = False) -> Overall:
     """Pool the scores of the sites that scored on rows of their own."""
     scored = [sharing[0] for sharing in by_test_set(with_own_test(sites))]
-    return Overall(sum(site.test_rows for site in scored), _scores(scored, is_table=is_table))
+    scores = {}
+    for name in dict.fromkeys(name for site in scored for name in site.scores):
+        stated = [(site.scores[name], site.test_rows) for site in scored if name in site.scores]
+        rows = [count for _, count in stated]
+        mean = weighted_mean(stated)
+        if name == "accuracy":  # the sites of a task file may all have the same test data
+            scores[name] = share(mean, sum(rows) if is_table else max(rows))
+        elif name == "rmse":
+            squares = weighted_mean((one * one, count) for one, count in stated)
+            scores[name] = Estimate(math.sqrt(squares))
+        else:
+            scores[f"mean_{name}" if is_table else name] = Estimate(mean)
+    return Overall(sum(site.test_rows for site in scored), scores)
 
 
 def with_own_test(sites: Sequence[Site]) -> list[Site]:
@@ -171,20 +176,3 @@ def site_comparisons(sites: Sequence[Site]) -> dict[str, Comparison]:
         verdict = verdict_of(one.together - one.alone, margin)
         own[name] = replace(one, margin=margin, verdict=verdict)
     return own
-
-
-def _scores(sites: Sequence[Site], *, is_table: bool) -> dict[str, Estimate]:
-    """From the receipts' scores alone."""
-    scores = {}
-    for name in dict.fromkeys(name for site in sites for name in site.scores):
-        stated = [(site.scores[name], site.test_rows) for site in sites if name in site.scores]
-        rows = [count for _, count in stated]
-        mean = weighted_mean(stated)
-        if name == "accuracy":  # the sites of a task file may all have the same test data
-            scores[name] = share(mean, sum(rows) if is_table else max(rows))
-        elif name == "rmse":
-            squares = weighted_mean((one * one, count) for one, count in stated)
-            scores[name] = Estimate(math.sqrt(squares))
-        else:
-            scores[f"mean_{name}" if is_table else name] = Estimate(mean)
-    return scores

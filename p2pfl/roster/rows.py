@@ -18,6 +18,7 @@ from p2pfl.tables.model.site import Site
 from p2pfl.tables.reading.description import describe, outline
 from p2pfl.tables.spec.spec_file import read_spec
 from p2pfl.tables.sums.cautions import outside_sentences
+from p2pfl.tables.sums.planner import plan
 from p2pfl.tables.task import resuming
 from p2pfl.tables.task.task import check_options
 
@@ -80,8 +81,6 @@ class RosterRows:
 
     def plan(self, question: Question, roster: Roster, study: str = "") -> Plan:
         """The `Planner` of these rows; `study` is the digest that the result is to name."""
-        from p2pfl.tables.sums.planner import plan
-
         return plan(question, self._site, roster, study)
 
     def refresh(self) -> bool:

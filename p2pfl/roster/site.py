@@ -28,7 +28,7 @@ from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.protection import Protected, RosterStart, protect
 from p2pfl.learning.no_data import NoData, opaque_layout
-from p2pfl.learning.task.table_paths import is_folder
+from p2pfl.learning.task.table_paths import may_be_table
 from p2pfl.node import Node
 from p2pfl.ports import Learner
 from p2pfl.roster.file import read_roster
@@ -43,7 +43,6 @@ from p2pfl.sums.rules.protocol import digest
 from p2pfl.sums.rules.question import Plan, Question, Roster
 from p2pfl.sums.rules.respondent import Respondent
 from p2pfl.sums.service import Sums
-from p2pfl.tables.reading.reading import is_table
 
 log = logging.getLogger(__name__)
 
@@ -336,7 +335,7 @@ def _check_options(config: DeviceConfig, access: Access) -> None:
             "--roster needs a swarm with a key, since an open one signs nothing; make one with "
             "`p2pfl key new` and add --key-file, or --join its invitation"
         )
-    if config.task != NO_TASK and not (is_table(config.task) or is_folder(config.task)):
+    if config.task != NO_TASK and not may_be_table(config.task):
         raise ConfigError(f"--roster is for a table or a folder of images, not {config.task}")
     if config.task == NO_TASK and config.table != TableConfig():
         raise ConfigError("the options for tables do nothing without one; add the table as task")

@@ -29,6 +29,7 @@ from p2pfl.sums.rules.archive import model_of, pack, unpack
 from p2pfl.sums.rules.question import Plan, Question, Roster
 from p2pfl.sums.rules.roll_call import ROLL, Roll, RollCall, Standing
 from p2pfl.sums.rules.succession import SUCCEEDS, has_same_sites, statement
+from p2pfl.tables.sums.listed import is_affordable, parse_listed
 
 _POLL_S = 0.2
 _RETRY_S = 5.0
@@ -83,8 +84,6 @@ class StudySite(RosterSite):
     def __init__(
         self, config: DeviceConfig, access: Access, state_dir: Path, terms: StudyTerms
     ) -> None:
-        from p2pfl.tables.sums.listed import parse_listed
-
         # Until the ids are known, the names stand in for them.
         by_name = Roster({name: name for name in terms.sites}, terms.colluding)
         super().__init__(config, access, state_dir, None if terms.has_roster_file else by_name)
@@ -146,8 +145,6 @@ class StudySite(RosterSite):
         }
 
     def _can_pay_again(self) -> bool:
-        from p2pfl.tables.sums.listed import is_affordable
-
         if self._budget is None or (epsilon := self.config.privacy.epsilon) is None:
             return True
         return is_affordable(self._listed, epsilon - self._budget.budget.spent)

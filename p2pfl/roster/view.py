@@ -15,10 +15,10 @@ from p2pfl.errors import SumError
 from p2pfl.sums.rules import calls
 from p2pfl.sums.rules.archive import Record
 from p2pfl.sums.rules.messages import Request
-from p2pfl.sums.rules.wording import Waiting, names_text
+from p2pfl.sums.rules.wording import Waiting
 from p2pfl.sums.service import Sums
 from p2pfl.support.text import LINE_MAX, one_line
-from p2pfl.support.units import list_text
+from p2pfl.support.units import and_list, list_text
 
 _SHOWN = 20
 _PROGRAMS = {"stats": "statistics", "regress": "a regression", "train": "training a model"}
@@ -71,4 +71,4 @@ def _standing(record: Record, waiting: Waiting | None) -> str:
         return "is being answered"
     missing = [] if record.secret else ["this site"]
     missing += waiting.sites if waiting else ()
-    return f"waits for the approval of {names_text(missing)}" if missing else "is approved by all"
+    return f"waits for the approval of {and_list(missing)}" if missing else "is approved by all"

@@ -20,12 +20,11 @@ from p2pfl import media
 from p2pfl.config import TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import read_study_file
-from p2pfl.learning.task.table_paths import is_folder
+from p2pfl.learning.task.table_paths import is_folder, may_be_table
 from p2pfl.study.study import ID_LINE, NAME_MAX, is_mark
 from p2pfl.tables.cells.identifiers import names_identifier
 from p2pfl.tables.model.site import Site
 from p2pfl.tables.reading.description import outline
-from p2pfl.tables.reading.reading import is_table
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import ClassLabel
 
@@ -78,7 +77,7 @@ def draft_for_data(source: Path, config: TableConfig) -> Draft:
     Raises:
         ConfigError: it cannot be read, or has no label.
     """
-    if not (is_table(source) or is_folder(source)):
+    if not may_be_table(source):
         raise ConfigError(f"{source} is no table (csv, tsv, xlsx, parquet), folder or task file")
     if config.label is None and not is_folder(source):
         raise ConfigError("name the column to predict with --label COLUMN")

@@ -13,14 +13,14 @@ from p2pfl import media
 from p2pfl.build import state_path
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
-from p2pfl.learning.task.table_paths import is_folder
+from p2pfl.learning.task.table_paths import is_folder, may_be_table
 from p2pfl.media.extra import require_extra
 from p2pfl.support.units import list_text
 from p2pfl.tables.cells.editions import EDITION
 from p2pfl.tables.cells.embedders import Embedders
 from p2pfl.tables.columns.table import Table
 from p2pfl.tables.model.site import options_under, read_options
-from p2pfl.tables.reading.reading import is_table, read_table
+from p2pfl.tables.reading.reading import read_table
 from p2pfl.tables.spec.outline import check_classes
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.task.resuming import earlier_split, with_cache
@@ -49,7 +49,7 @@ def check_data(spec: Spec, config: DeviceConfig, *, is_resumed: bool) -> Fit:
         ConfigError: it cannot be read, lacks a column, or has a class that the study lacks.
     """
     path = Path(config.task)
-    if not (is_table(path) or is_folder(path)):
+    if not may_be_table(path):
         raise ConfigError(f"{path} is no table (csv, tsv, xlsx, parquet) and no folder")
     if is_folder(path) and (len(spec.columns) > 1 or not spec.backbones):
         columns = list_text(list(spec.kinds), 12)

@@ -20,7 +20,7 @@ from p2pfl.study.settings import has_roster_file
 from p2pfl.study.study import Study
 from p2pfl.sums.rules.accounts import Accounts
 from p2pfl.sums.rules.question import Roster
-from p2pfl.sums.rules.wording import names_text
+from p2pfl.support.units import and_list
 from p2pfl.tables.model.holdout import row_hashes
 
 
@@ -51,7 +51,7 @@ def earlier_sums(config: DeviceConfig) -> Iterator[str]:
     """Say with whom this site has summed in other studies, and what is guarded of that."""
     me = node_of(state_path(config))
     rosters = {
-        names_text(sorted(one.sites.values()))
+        and_list(sorted(one.sites.values()))
         for node, one in user_ledgers().items()
         if one.rows and me not in one.sites and one.sites.get(node) == config.name
     }

@@ -22,10 +22,9 @@ from p2pfl.study.study import Study
 from p2pfl.study.task_file import foreseen_faults
 from p2pfl.sums.rules import wording
 from p2pfl.sums.rules.question import Roster
-from p2pfl.sums.rules.wording import names_text
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import printable
-from p2pfl.support.units import count_text, list_text
+from p2pfl.support.units import and_list, count_text, list_text
 from p2pfl.tables.columns.table import Categories, level_key, name_key
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.kinds.category import CategorySpec
@@ -126,7 +125,7 @@ def make_screen(
 def _amendment(earlier: Study, study: Study) -> Iterator[str]:
     before, now = earlier.model_dump(), study.model_dump()
     changed = [key.replace("task_file", "the code") for key in now if before[key] != now[key]]
-    what = f"It differs in {names_text(changed)}." if changed else "Only its wording differs."
+    what = f"It differs in {and_list(changed)}." if changed else "Only its wording differs."
     replaces = f'This replaces the study "{earlier.name}", {earlier.digest[:8]}, at this site'
     if (earlier.name, earlier.id) != (study.name, study.id):
         yield f"{replaces}, but is another study. Another --state-dir would keep both."
@@ -148,9 +147,9 @@ def _amendment(earlier: Study, study: Study) -> Iterator[str]:
 
 def _company(study: Study, config: DeviceConfig) -> Iterator[str]:
     others = [site for site in study.sites if site != config.name]
-    yield f"This site is {config.name}, and takes part with {names_text(others)}."
+    yield f"This site is {config.name}, and takes part with {and_list(others)}."
     if config.peers:
-        yield f"It connects to {names_text(list(dict.fromkeys(config.peers)))}."
+        yield f"It connects to {and_list(list(dict.fromkeys(config.peers)))}."
     if config.mdns:
         yield "It looks for the others on the local network, where it announces its name."
     if study.method == "model":
@@ -195,7 +194,7 @@ def _label(spec: Spec, fit: Fit) -> Iterator[str]:
         return
     rows = dict(zip(label.keys, label.counts.tolist(), strict=True))
     classes = [f"{name} ({rows.get(level_key(name), 0):,} here)" for name in spec.classes]
-    yield f"{spec.label.name}, with the classes {names_text(classes)}."
+    yield f"{spec.label.name}, with the classes {and_list(classes)}."
     if spec.label.negative:
         yield f"Negative is {' or '.join(spec.label.negative)}; every other value is positive."
 
@@ -258,7 +257,7 @@ def _of_model(spec: Spec, config: DeviceConfig) -> Iterator[str]:
     elif config.table.share_stats:
         yield from _statistics(spec)
         groups = config.table.subgroup
-        by_group = f", also by {names_text(groups)}" if groups else ""
+        by_group = f", also by {and_list(groups)}" if groups else ""
         yield f"The number of rows in all and in each class, and the model's scores{by_group}."
         yield (
             "For the report: each column's importance, warnings about the data, and how often or "
@@ -377,7 +376,7 @@ def _presence(config: DeviceConfig) -> Iterator[str]:
     if config.shares_stats:
         figures += ["its optimizer", "its learning rate"] if config.train.share_schedule else []
         figures.append("the size of its updates")
-    yield f"{text}, with {names_text(figures)}."
+    yield f"{text}, with {and_list(figures)}."
     if config.shares_schedule:
         yield "How far the learning rate has decayed."
 

@@ -6,6 +6,7 @@ import re
 import shlex
 import sys
 from collections.abc import Iterable
+from pathlib import PurePath
 
 _PLAIN_ON_WINDOWS = re.compile(r"[\w+=:./\\~-]+")
 _SPECIAL_TO_POWERSHELL = re.compile(r"\$(?=[\w({?^$:])|[`\u201c-\u201e]")
@@ -31,3 +32,8 @@ def quote(word: str, platform: str = sys.platform) -> str:
 def join(words: Iterable[str]) -> str:
     """Return the command line that has these words."""
     return " ".join(map(quote, words))
+
+
+def path(file: PurePath) -> str:
+    """Return a path as one argument of a command, with the slashes that every shell takes."""
+    return quote(file.as_posix())

@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import date, timedelta
 
 from p2pfl.errors import ConfigError
 
@@ -28,6 +28,11 @@ def list_text(texts: Sequence[str], most: int = 5) -> str:
     """Join at most so many texts and count the rest, as in `anna, ben and 3 more`."""
     more = f" and {len(texts) - most:,} more" if len(texts) > most else ""
     return ", ".join(texts[:most]) + more
+
+
+def and_list(texts: Sequence[str]) -> str:
+    """As in `north, south and west`."""
+    return " and ".join(filter(None, [", ".join(texts[:-1]), *texts[-1:]]))
 
 
 def count_text(count: int, noun: str) -> str:
@@ -167,3 +172,11 @@ def figure(value: float, digits: int = 4) -> str:
     if 10 ** min(digits, 3) <= abs(value) < 1e12:
         return f"{value:,.0f}"
     return f"{value:.{digits}g}"
+
+
+def date_text(days: float) -> str:
+    """Format days since 1970 as an ISO date; as a number if they are beyond the calendar."""
+    try:
+        return str(date(1970, 1, 1) + timedelta(days))
+    except OverflowError:
+        return figure(days)

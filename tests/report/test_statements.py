@@ -10,7 +10,7 @@ from p2pfl.report.sites import read_sites
 from p2pfl.results.run_status import score_text
 from p2pfl.tables.model.figures.description import describe_rows
 from p2pfl.tables.model.figures.measuring import of_two_classes
-from p2pfl.tables.report.pooling import pool
+from p2pfl.tables.report.content import pool
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.outline import outlined_summary
 from tests.cli.commands import json_output, output

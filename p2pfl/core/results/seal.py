@@ -379,14 +379,14 @@ def pack(record: Any) -> bytes:
     return bytes(msgpack.packb(astuple(record)))
 
 
-def unpacker(kind: type[T]) -> Callable[[bytes], T]:
+def unpacker(kind: type[T], list_max: int = 4 * SITES_MAX) -> Callable[[bytes | memoryview], T]:
     """Return the function that parses untrusted bytes of `pack`, or raises `WireError`."""
     check = parsed(kind)
     name = kind.__name__.lower()
 
-    def unpack(data: bytes) -> T:
+    def unpack(data: bytes | memoryview) -> T:
         try:
-            values = msgpack.unpackb(data, max_array_len=4 * SITES_MAX, max_map_len=0)
+            values = msgpack.unpackb(data, max_array_len=list_max, max_map_len=0)
         except (ValueError, RecursionError, msgpack.UnpackException) as error:
             raise WireError(f"{name} is not msgpack: {type(error).__name__}") from None
         record: T = check(name, values)

@@ -450,10 +450,8 @@ def _other_rosters(
 
 def _roster_change(before: Mapping[str, str], now: Mapping[str, str]) -> str:
     """Who has joined and who has left, given the names by id of two rosters."""
-    shown = {
-        site: name if site == name else f"{name} ({site[:8]})"
-        for site, name in {**before, **now}.items()
-    }
+    names = {**before, **now}
+    shown = {site: name if site == name else f"{name} ({site[:8]})" for site, name in names.items()}
     changes = {
         "joined": [shown[site] for site in now if site not in before],
         "left": [shown[site] for site in before if site not in now],

@@ -6,11 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
-from pydantic import (
-    ConfigDict,
-    Field,
-    model_validator,
-)
+from pydantic import ConfigDict, Field, model_validator
 
 from p2pfl import products
 from p2pfl.config import Count, NonNegative, Positive, TableConfig
@@ -19,10 +15,7 @@ from p2pfl.learning.partition import Labels, Partition, has_classes, parse_parti
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
 from p2pfl.learning.task.table_paths import is_folder, may_be_table
 from p2pfl.scenario.spec.base import Probability, Table
-from p2pfl.scenario.spec.selectors import (
-    Names,
-    Who,
-)
+from p2pfl.scenario.spec.selectors import Names, Who
 
 MODELLED = ("averaging", "quadratic")
 """Synthetic tasks without data, available only in the simulator."""

@@ -35,9 +35,9 @@ from p2pfl.sums.rules.patience import Patience
 from p2pfl.sums.rules.protocol import SECRET_BYTES, Party, digest, public_key
 from p2pfl.sums.rules.question import EDITION, Plan, Planner, Question, Result, Values
 from p2pfl.sums.rules.session import Session
-from p2pfl.sums.rules.wording import Waiting, names_text
+from p2pfl.sums.rules.wording import Waiting
 from p2pfl.support.text import one_line
-from p2pfl.support.units import count_text
+from p2pfl.support.units import and_list, count_text
 
 log = logging.getLogger(__name__)
 
@@ -508,7 +508,7 @@ class Respondent:
     def _ended_elsewhere(self, stances: dict[str, Stance]) -> str:
         left = [site for site, stance in stances.items() if stance.kind == "left"]
         if left:
-            names = names_text([self.roster.names[site] for site in left])
+            names = and_list([self.roster.names[site] for site in left])
             why = self._fault_of(left[0]) or "`p2pfl questions` there says why"
             return f"it was declined or ended at {names}; {why}"
         if any(stance.kind == "followed" for stance in stances.values()):

@@ -31,7 +31,7 @@ from p2pfl.core.replication.reader import Reader
 from p2pfl.errors import SumError
 from p2pfl.sums.rules.messages import FORMAT, parse_document
 from p2pfl.sums.rules.protocol import SECRET_BYTES, digest
-from p2pfl.sums.rules.wording import names_text
+from p2pfl.support.units import and_list
 
 DIGITS = 6
 _ATTEMPTS_MAX = 2**31
@@ -167,7 +167,7 @@ class RollCall:
             SumError: they are not those of that site, or there are none yet.
         """
         if site not in self._others:
-            raise SumError(f"type the digits of another site: {names_text(self._others)}")
+            raise SumError(f"type the digits of another site: {and_list(self._others)}")
         if (standing := self.standing()).stage in ("gathering", "stopped"):
             raise SumError(standing.text)
         heard = re.sub(r"[\s.-]", "", digits)
@@ -195,7 +195,7 @@ class RollCall:
         if not self._has_digits:
             known = self._roll.secrets if self._roll.ids else self._claims()
             missing = [site for site in self._others if site not in known]
-            text = f"The roll call waits for {names_text(missing or self._others)}."
+            text = f"The roll call waits for {and_list(missing or self._others)}."
             return Standing(stage="gathering", text=text, missing=missing)
         own = self._digits_of(self._name)
         digits = f"{own[:3]} {own[3:]}"
@@ -243,7 +243,7 @@ class RollCall:
         roll = self._roll
         later = {one.name for one in self._entries.values() if one.attempt > roll.attempt}
         if later:
-            who = names_text(sorted(later))
+            who = and_list(sorted(later))
             return f"it was started again at {who}; ask there why, then start it again here too"
         for site, nodes in self._claims().items():
             if len(nodes) > 1:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Literal, NamedTuple
 
@@ -12,6 +11,7 @@ from p2pfl.core.privacy.budget import Budget, weakened
 from p2pfl.sums.rules.archive import Record
 from p2pfl.sums.rules.calls import is_call
 from p2pfl.sums.rules.question import Roster
+from p2pfl.support.units import and_list
 
 DELTA = 1e-5
 """At which a site without a budget of its own states the epsilon of a question."""
@@ -39,7 +39,7 @@ def limits(me: str, roster: Roster, budget: Budget | None) -> list[str]:
     others = [name for site, name in roster.names.items() if site != me]
     all_others = "both others" if len(others) == 2 else f"all {len(others)} others"
     return [
-        f"with {names_text(others)}. The host and all others see the questions, who approves, and "
+        f"with {and_list(others)}. The host and all others see the questions, who approves, and "
         "the sizes and times of answers, but no figure.",
         f"These sites see totals over all {len(roster.names)}. Sites that join forces see the "
         f"total of the rest: {all_others} together see yours.",
@@ -73,12 +73,12 @@ def standing(record: Record, waiting: Waiting | None) -> str:
     if not record.is_approved:
         own = "a call of node.sum at this site" if is_call(record.request) else "your approval"
         is_last = not missing or record.secret
-        return f"waits for {own}" + ("" if is_last else f", and for {names_text(missing)}")
+        return f"waits for {own}" + ("" if is_last else f", and for {and_list(missing)}")
     if waiting is None or not missing:
         return "is approved here"
     if waiting.what == "approval":
-        return f"waits for the approval of {names_text(missing)}"
-    return f"waits for {names_text(missing)} to answer sum {record.sums + 1}"
+        return f"waits for the approval of {and_list(missing)}"
+    return f"waits for {and_list(missing)} to answer sum {record.sums + 1}"
 
 
 def progress(record: Record, waiting: Waiting | None, now: float) -> str:
@@ -86,11 +86,6 @@ def progress(record: Record, waiting: Waiting | None, now: float) -> str:
     if record.answers and not record.end and now - record.changed_at < _LATE_S:
         return f"is at sum {record.sums + 1}"
     return standing(record, waiting)
-
-
-def names_text(names: Sequence[str]) -> str:
-    """All names, as in `south, east and west`."""
-    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 
 def _guarantee(roster: Roster, budget: Budget) -> str:

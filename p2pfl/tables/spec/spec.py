@@ -17,14 +17,7 @@ from pydantic import Field, model_validator
 
 from p2pfl.media import Backbone
 from p2pfl.products import SPEC_FACT
-from p2pfl.support.records import (
-    Count,
-    Extended,
-    Number,
-    StrictRecord,
-    Text,
-    require_distinct,
-)
+from p2pfl.support.records import Count, Extended, Number, StrictRecord, Text, require_distinct
 from p2pfl.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
 from p2pfl.tables.columns.table import Kind, level_key, name_key
 from p2pfl.tables.kinds import KINDS

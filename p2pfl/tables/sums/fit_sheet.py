@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 
-from p2pfl.support.units import count_text
+from p2pfl.support.units import and_list, count_text
 from p2pfl.tables.sums.cautions import outside_note
 from p2pfl.tables.sums.fit import Fit, Term
-from p2pfl.tables.sums.sheet import Sheet, and_list, study_notes
+from p2pfl.tables.sums.sheet import Sheet, study_notes
 
 _EVENTS_PER_TERM = 10
 """A rule of thumb, below which Wald intervals are not to be trusted."""

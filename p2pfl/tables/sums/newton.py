@@ -15,7 +15,7 @@ import numpy as np
 from p2pfl.errors import SumError
 from p2pfl.sums.rules.question import Summing, Values
 from p2pfl.support.records import CELL_ROWS
-from p2pfl.tables.sums.sheet import and_list
+from p2pfl.support.units import and_list
 from p2pfl.tables.sums.terms import Factor, Quantity, term_blocks
 from p2pfl.tables.sums.totals import summed
 

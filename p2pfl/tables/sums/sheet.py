@@ -1,4 +1,4 @@
-"""A result as a table of texts, for a terminal or a spreadsheet."""
+"""A result as a table of texts, for a terminal, a spreadsheet or a word processor."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ import io
 import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
+from xml.etree.ElementTree import tostring  # nosec B405 # written, never parsed
 
+from p2pfl.report.markup import paragraph, tag
 from p2pfl.support.text import one_line
 from p2pfl.tables.model.predictions_file import as_text
 
 _WIDTH = 100
+_RULE = "1px solid black"
 
 
 @dataclass(frozen=True)
@@ -53,6 +56,28 @@ def study_notes(study: str) -> list[str]:
     return [f"The sites approved the study with the digest {study}."] if study else []
 
 
-def and_list(texts: Sequence[str]) -> str:
-    """As in `north, south and west`."""
-    return " and ".join(filter(None, [", ".join(texts[:-1]), *texts[-1:]]))
+def sheet_page(sheet: Sheet) -> str:
+    """A page that a word processor takes as a real table; only inline styles survive a paste."""
+    rows = []
+    for at, cells in enumerate((sheet.header, *sheet.rows)):
+        style = "padding:2px 8px"
+        if at == 0:
+            style += f";border-top:{_RULE}"
+        if at in (0, len(sheet.rows)):
+            style += f";border-bottom:{_RULE}"
+        sides = ["left", *["right"] * (len(cells) - 1)]
+        row = (
+            tag("td" if at else "th", cell, style=f"{style};text-align:{side}")
+            for cell, side in zip(cells, sides, strict=True)
+        )
+        rows.append(tag("tr", *row))
+    body = tag(
+        "body",
+        paragraph(tag("b", sheet.title)),
+        tag("table", *rows, style="border-collapse:collapse"),
+        *(paragraph(tag("small", note)) for note in sheet.notes),
+        style="font-family:sans-serif",
+    )
+    head = tag("head", tag("meta", charset="utf-8"), tag("title", sheet.title))
+    page = tag("html", head, body, lang="en")
+    return f"<!doctype html>\n{tostring(page, encoding='unicode', method='html')}\n"

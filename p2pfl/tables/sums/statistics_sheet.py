@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from datetime import date, timedelta
 
 from p2pfl.support.records import CELL_ROWS
-from p2pfl.support.units import list_text
+from p2pfl.support.units import and_list, date_text, list_text
 from p2pfl.tables.columns.table import Dates
 from p2pfl.tables.sums.cautions import outside_note
 from p2pfl.tables.sums.quartiles import Histogram
-from p2pfl.tables.sums.sheet import Sheet, and_list, study_notes
+from p2pfl.tables.sums.sheet import Sheet, study_notes
 from p2pfl.tables.sums.statistics import ColumnFigures, Statistics
 
 _HEADER = ("column", "rows", "share", "missing", "mean", "SD", "25%", "median", "75%")
@@ -59,17 +58,14 @@ def _numbers(column: ColumnFigures) -> list[str]:
     ):
         return []
     if column.kind == Dates.kind:
-        return [_day(column.mean), f"{column.deviation:.0f} days", *map(_day, column.quartiles)]
+        return [
+            date_text(column.mean),
+            f"{column.deviation:.0f} days",
+            *map(date_text, column.quartiles),
+        ]
     decimals = max(1 - math.floor(math.log10(2.5 * column.histogram.width)), 0)
     moments = (f"{one:z.{decimals}f}" for one in (column.mean, column.deviation))
     return [*moments, *(f"{one:z.15g}" for one in column.quartiles)]
-
-
-def _day(days: float) -> str:
-    try:
-        return str(date(1970, 1, 1) + timedelta(days))
-    except OverflowError:
-        return f"{days:g}"
 
 
 def _coarse(histogram: Histogram) -> list[int]:

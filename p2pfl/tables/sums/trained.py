@@ -9,12 +9,12 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from p2pfl.report.estimates import Z
 from p2pfl.report.figures import Figures, Rows, Share, Size
 from p2pfl.sums.rules.question import SITES_MAX
 from p2pfl.support.records import CELL_ROWS, Count, Record, Text
 from p2pfl.support.units import count_text, figure
 
-Z = 1.96
 ID_DIGITS = 12
 _FIGURE_FORMAT = ".6g"
 """Each site computes the figures for itself, and machines differ in the last digits."""

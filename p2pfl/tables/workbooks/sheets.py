@@ -29,13 +29,7 @@ from p2pfl.support.readers.grid import (
 )
 from p2pfl.support.readers.numbers import parse_number
 from p2pfl.tables.columns import limits
-from p2pfl.tables.workbooks.archive import (
-    Survey,
-    column_letters,
-    part_key,
-    survey_ods,
-    survey_xlsx,
-)
+from p2pfl.tables.workbooks.archive import Survey, column_letters, part_key, survey_ods, survey_xlsx
 
 if TYPE_CHECKING:
     from python_calamine import CalamineSheet, CalamineWorkbook

@@ -7,8 +7,7 @@ from typing import Any, TypeVar
 
 import msgpack
 
-from p2pfl.core.wire.fields import parsed
-from p2pfl.errors import WireError
+from p2pfl.core.results import seal
 
 T = TypeVar("T")
 
@@ -23,14 +22,4 @@ def pack(record: tuple[Any, ...]) -> bytes:
 
 def unpacker(kind: type[T]) -> Callable[[bytes | memoryview], T]:
     """Return the function that parses untrusted bytes of `pack`, or raises `WireError`."""
-    check, name = parsed(kind), kind.__name__.lower()
-
-    def unpack(data: bytes | memoryview) -> T:
-        try:
-            values = msgpack.unpackb(data, max_array_len=LIST_MAX, max_map_len=0)
-        except (ValueError, RecursionError, msgpack.UnpackException) as error:
-            raise WireError(f"{name} is not msgpack: {type(error).__name__}") from None
-        record: T = check(name, values)
-        return record
-
-    return unpack
+    return seal.unpacker(kind, LIST_MAX)

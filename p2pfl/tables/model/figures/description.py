@@ -9,13 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 
-from p2pfl.report.figures import (
-    DESCRIBED_MAX,
-    FEW,
-    LEVELS_MAX,
-    Description,
-    Values,
-)
+from p2pfl.report.figures import DESCRIBED_MAX, FEW, LEVELS_MAX, Description, Values
 from p2pfl.support.records import CELL_ROWS, NUMBER_MAX
 from p2pfl.tables.columns.table import level_key
 from p2pfl.tables.kinds.category import CategorySummary
