@@ -1,12 +1,13 @@
 """Loads what serves people who write no code, when a node first meets a table or a roster.
 
 Those products are `tables`, `media`, `sums`, `roster`, `study` and `join_page`. They import the
-node freely. Apart from the command line, nothing else may import them: it tells from a path, an
-option or a mark below that one is needed, and only then asks for an entry: `products.TableRole`.
+node freely. Apart from the command line, nothing else may import them: it tells from an option,
+or a mark or test below, that one is needed, and only then asks for an entry: `products.TableRole`.
 """
 
+import os
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from p2pfl.roster.questions_folder import newest_model as newest_model
@@ -30,6 +31,9 @@ SUMS_FACT = "sums"
 """The name of what `p2pfl train` says of its model, in the file's metadata."""
 TABLE_DOCUMENTS = SUMMARY, OFFER, FINDINGS = "summary", "spec", "findings"
 """The names of the documents in which sites tell each other of their tables."""
+TEXT_ENDINGS = (".csv", ".tsv", ".tab", ".txt", ".data", ".dat", ".jsonl", ".ndjson")
+TYPED_ENDINGS = (".xlsx", ".xlsm", ".xlsb", ".xltx", ".xltm", ".xls", ".ods", ".parquet", ".pq")
+ENDINGS = (*TEXT_ENDINGS, ".json", ".gz", ".zip", *TYPED_ENDINGS)
 
 _ENTRIES = {
     "is_table": "tables.reading.reading:is_table",  # a folder may hold images or texts
@@ -45,6 +49,26 @@ _ENTRIES = {
     "participants": "tables.report.participants:participants",  # its section on the records
     "summed": "tables.report.summed:",  # a report on a model with `SUMS_FACT`
 }
+
+
+def has_table_ending(path: str | os.PathLike[str]) -> bool:
+    """Whether a file's name says that it is a table."""
+    return os.fspath(path).lower().endswith(ENDINGS)
+
+
+def may_be_table(path: str | os.PathLike[str]) -> bool:
+    """Whether a task is a table by its name, or a folder, which may hold images or texts."""
+    return has_table_ending(path) or is_folder(path)
+
+
+def is_folder(source: Any) -> bool:
+    """Whether a source is the path of a folder; the bare name of a built-in task is not."""
+    from p2pfl.learning.task.built_in_tasks import BUILT_IN
+
+    is_path = isinstance(source, os.PathLike) or (
+        isinstance(source, str) and source not in BUILT_IN
+    )
+    return is_path and os.path.isdir(os.path.expanduser(source))  # noqa: PTH111 (never raises)
 
 
 def __getattr__(name: str) -> object:

@@ -22,9 +22,8 @@ from p2pfl.build.role import Job, Role
 from p2pfl.config import DeviceConfig
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.dashboard.data import DataReport
 from p2pfl.dashboard.server import DashboardServer
-from p2pfl.dashboard.state import DashboardState
+from p2pfl.dashboard.state import DashboardState, DataReport
 from p2pfl.dashboard.view import FIELDS
 from p2pfl.errors import NetworkError
 from p2pfl.lan import device

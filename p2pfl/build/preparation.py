@@ -29,7 +29,6 @@ from p2pfl.lan.storage.checkpoint_file import newest
 from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
-from p2pfl.learning.task.table_paths import may_be_table
 from p2pfl.node import check_config
 from p2pfl.node.config_checks import overruled, unused_by
 from p2pfl.node.training.kept_models import KeptModels
@@ -212,7 +211,7 @@ def _role(
         if make_learner is not None:
             raise ConfigError("a training loop has data; start a member without data by itself")
         return _without_data(config, invitation)
-    if make_learner is None and may_be_table(config.task):
+    if make_learner is None and products.may_be_table(config.task):
         return products.TableRole(config, seed, _likely_state_path(config))
     if config.table != TableConfig():
         option = min(config.table.model_fields_set).replace("_", "-")

@@ -132,9 +132,8 @@ def read_config(path: str | Path | None) -> dict[str, Any]:
 def layout_of(task: str, swarm: str | None) -> str:
     """The digest of a task's model in a swarm; a task file is executed."""
     from p2pfl.learning.task import build_learner, find_task
-    from p2pfl.learning.task.table_paths import may_be_table
 
-    if may_be_table(task) and products.is_table(task):
+    if products.may_be_table(task) and products.is_table(task):
         raise ConfigError(f"the model of {task} depends on all sites' tables; leave --task out")
     learner = build_learner(find_task(task, allow_code=True), swarm=swarm or "default", seed=0)
     return learner.layout.digest

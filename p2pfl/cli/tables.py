@@ -223,7 +223,7 @@ def _spec_of(
     sources: tuple[str, ...], config: TableConfig, *, private: bool, quiet: bool
 ) -> tuple[Spec, list[str]]:
     """Fit a spec to tables, or take that of a model; also return the warnings of their nodes."""
-    from p2pfl.learning.task.table_paths import is_folder
+    from p2pfl.products import is_folder
     from p2pfl.tables.analytics.rehearsal import fit_and_check, private_refusals
     from p2pfl.tables.model.predictor import load
     from p2pfl.tables.model.site import Site

@@ -95,6 +95,7 @@ MOVED: dict[str, str] = {
     "p2pfl.loop_thread": "p2pfl.loop.thread",
     "p2pfl.learning.loop_learner": "p2pfl.loop.learner",
     "p2pfl.learning.pytorch.loop_optimizers": "p2pfl.loop.optimizers",
+    "p2pfl.dashboard.data": "p2pfl.dashboard.state",
     "p2pfl.learning.torch_data": "p2pfl.learning.data.loader",
     "p2pfl.learning.torch_device": "p2pfl.learning.pytorch.device",
     "p2pfl.learning.torch_loss": "p2pfl.learning.pytorch.loss",
@@ -252,8 +253,8 @@ NAMES: Mapping[str, Mapping[str, str]] = {
         Sighting="PeerAnnouncement",
         Surroundings="DeviceState",
     ),
-    "p2pfl.tables.reading.folder": _from("learning.task.table_paths", "is_folder"),
-    "p2pfl.tables.reading.sources": _from("learning.task.table_paths", "ENDINGS"),
+    "p2pfl.tables.reading.folder": _from("products", "is_folder"),
+    "p2pfl.tables.reading.sources": _from("products", "ENDINGS"),
 }
 """Old names in modules that remain."""
 

@@ -6,7 +6,6 @@
     state     recent events, and their delivery to live streams
     metrics   `/metrics`, for Prometheus
     server    the HTTP routes at a node's port, including the page (assets/*)
-    data      `/v1/data`, on the sites' tables
     loopback  a server for one person's browser on this device
     proxy     local proxy to the page of a swarm with a key
 

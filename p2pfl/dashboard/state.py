@@ -16,10 +16,11 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from p2pfl import products
 from p2pfl.core.durations import CostPause
 from p2pfl.core.events import (
     ACCEPTED,
@@ -35,14 +36,17 @@ from p2pfl.core.events import (
     Stopped,
 )
 from p2pfl.core.membership.reachability import VIA
+from p2pfl.core.replication.documents import Document
 from p2pfl.core.wire.messages import Status
 from p2pfl.dashboard import wording
 from p2pfl.dashboard.curves import Curves
-from p2pfl.dashboard.data import DataReport
 from p2pfl.dashboard.view import LINK_S, listed, number, reports, view
-from p2pfl.lan.transport.cache import Cached
+from p2pfl.lan.transport.cache import TTL_FACTOR, Cached
 from p2pfl.ports import Clock, Journal
 from p2pfl.support.text import json_text
+
+if TYPE_CHECKING:
+    from p2pfl.node import Node
 
 MERGES, TIMELINE = 50, 200
 
@@ -98,6 +102,41 @@ class Watcher:
 def encode_event(kind: str, data: bytes) -> bytes:
     """Encode a server-sent event; `data` is one line."""
     return b"event: " + kind.encode() + b"\ndata: " + data + b"\n\n"
+
+
+class DataReport:
+    """Makes `/v1/data` from published documents only, off the event loop, and after a change."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._report: Callable[[Collection[Document], Collection[str]], bytes] | None = None
+        self._json = b""
+        self._made_from: tuple[int, set[str]] | None = None
+        self._fresh_until = 0.0
+        self._ttl = CostPause(TTL_FACTOR)
+        self._making = asyncio.Lock()
+
+    @property
+    def has_sites(self) -> bool:
+        """Whether some member has published anything of a table."""
+        return any(map(self._node.documents.store.named, products.TABLE_DOCUMENTS))
+
+    async def json(self) -> bytes:
+        """The `tables.analytics.report.Report`."""
+        node = self._node
+        async with self._making:
+            live = set(node.peers.present())
+            sources = node.documents.store.changes, live
+            began = node.clock()
+            if sources != self._made_from and began >= self._fresh_until:
+                self._json = await asyncio.to_thread(self._make, node.documents_of_run(), live)
+                self._made_from = sources
+                self._fresh_until = began + self._ttl.record(node.clock() - began)
+        return self._json
+
+    def _make(self, documents: Collection[Document], live: Collection[str]) -> bytes:
+        self._report = self._report or products.reporter(self._node.config.swarm)
+        return self._report(documents, live)
 
 
 class DashboardState:

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from aiohttp import web
 
 from p2pfl.errors import ConfigError
-from p2pfl.learning.task.table_paths import has_table_ending
+from p2pfl.products import has_table_ending
 from p2pfl.support.text import printable
 from p2pfl.support.units import size_text
 

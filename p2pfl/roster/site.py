@@ -28,9 +28,9 @@ from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.protection import Protected, RosterStart, protect
 from p2pfl.learning.no_data import NoData, opaque_layout
-from p2pfl.learning.task.table_paths import may_be_table
 from p2pfl.node import Node
 from p2pfl.ports import Learner
+from p2pfl.products import may_be_table
 from p2pfl.roster.file import read_roster
 from p2pfl.roster.ledger import LedgerFiles
 from p2pfl.roster.questions_folder import Command, QuestionsFolder, Reply, Status

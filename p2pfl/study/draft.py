@@ -20,7 +20,7 @@ from p2pfl import media
 from p2pfl.config import TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import read_study_file
-from p2pfl.learning.task.table_paths import is_folder, may_be_table
+from p2pfl.products import is_folder, may_be_table
 from p2pfl.study.study import ID_LINE, NAME_MAX, is_mark
 from p2pfl.tables.cells.identifiers import names_identifier
 from p2pfl.tables.model.site import Site

@@ -13,8 +13,8 @@ from p2pfl import media
 from p2pfl.build import state_path
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
-from p2pfl.learning.task.table_paths import is_folder, may_be_table
 from p2pfl.media.extra import require_extra
+from p2pfl.products import is_folder, may_be_table
 from p2pfl.support.units import list_text
 from p2pfl.tables.cells.editions import EDITION
 from p2pfl.tables.cells.embedders import Embedders

@@ -2,7 +2,7 @@
 
 import json
 
-from p2pfl.dashboard.data import DataReport
+from p2pfl.dashboard.state import DataReport
 from p2pfl.lan.discovery import host_names
 from p2pfl.sim.isolation import outside
 from p2pfl.tables.analytics.findings import Findings

@@ -1,4 +1,4 @@
-"""A site of a roster on a simulated host; the counterpart of `build/roster_site.py`."""
+"""A site of a roster on a simulated host; the counterpart of `roster/site.py`."""
 
 from __future__ import annotations
 

@@ -13,7 +13,6 @@ from p2pfl.config import Count, NonNegative, Positive, TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import Labels, Partition, has_classes, parse_partition
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
-from p2pfl.learning.task.table_paths import is_folder, may_be_table
 from p2pfl.scenario.spec.base import Probability, Table
 from p2pfl.scenario.spec.selectors import Names, Who
 
@@ -26,7 +25,7 @@ CLINICS = "clinics"
 def names_table(name: str, folder: Path = Path()) -> bool:
     """Whether a task's name, seen from a folder, is a table; that of a built-in task never is."""
     is_path = name not in (*BUILT_IN, *MODELLED, CLINICS)
-    return is_path and may_be_table(folder / name) and products.is_table(folder / name)
+    return is_path and products.may_be_table(folder / name) and products.is_table(folder / name)
 
 
 class TaskSpec(Table):
@@ -107,7 +106,9 @@ class TaskSpec(Table):
         if not self.has_tables and self.table != TableConfig():
             raise ValueError(f"[task.table] is for tables, not for {self.name}")
         has_label = self.table.label or self.table.spec or self.name == CLINICS
-        if self.has_tables and not (has_label or all(map(is_folder, self.tables or [self.name]))):
+        if self.has_tables and not (
+            has_label or all(map(products.is_folder, self.tables or [self.name]))
+        ):
             raise ValueError("name the column to predict as task.table.label")
         return self
 

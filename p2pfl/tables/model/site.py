@@ -20,7 +20,7 @@ from p2pfl.config import TableConfig
 from p2pfl.config.configuring import explain
 from p2pfl.errors import TaskError
 from p2pfl.learning.numpy_learner import Floats
-from p2pfl.learning.task.table_paths import is_folder
+from p2pfl.products import is_folder
 from p2pfl.support.atomic_write import FileWatch
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import printable

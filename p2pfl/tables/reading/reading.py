@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from p2pfl import media
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.learning.task.table_paths import has_table_ending, is_folder
+from p2pfl.products import has_table_ending, is_folder
 from p2pfl.support import shell
 from p2pfl.support.readers.delimited import read_csv
 from p2pfl.support.readers.grid import Expected, Grid, name_key, quoted

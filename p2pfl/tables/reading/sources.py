@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
-from p2pfl.learning.task.table_paths import TEXT_ENDINGS, TYPED_ENDINGS
+from p2pfl.products import TEXT_ENDINGS, TYPED_ENDINGS
 from p2pfl.support.decoding import Readable
 from p2pfl.support.files import open_bounded
 from p2pfl.support.readers.delimited import read_csv

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from p2pfl.config import TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import shards
-from p2pfl.learning.task.table_paths import is_folder
+from p2pfl.products import is_folder
 from p2pfl.scenario.spec import CLINICS, Scenario
 from p2pfl.tables.columns.table import Categories, Cells, Column, Scalars, Table, name_key
 from p2pfl.tables.model.site import Site, read_options

@@ -55,7 +55,7 @@ class Trained:
             mark = privacy_mark.private(privacy.epsilon, privacy.delta)
         about = self.network.spec.facts() | {
             MODEL_ID: self.training.model_id,
-            privacy_mark.SUMS_FACT: mark,
+            privacy_mark.KEY: mark,
             SUMS_FACT: self.training.model_dump_json(),
         }
         arrays = self.network.layout.arrays(self.weights)

@@ -22,9 +22,9 @@ from p2pfl.errors import StateError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.lan.storage.identity import is_in_use
-from p2pfl.learning.task.table_paths import is_folder
 from p2pfl.media import at_commit_of
 from p2pfl.ports import StoredModel, unpack_json
+from p2pfl.products import is_folder
 from p2pfl.support import shell
 from p2pfl.tables.cells.editions import OF_0_3
 from p2pfl.tables.columns.table import name_key

@@ -13,8 +13,8 @@ from threadpoolctl import threadpool_limits
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.private.private import Mechanism
-from p2pfl.learning.task.table_paths import is_folder
 from p2pfl.ports import Checkpoint, Learner, StoredModel
+from p2pfl.products import is_folder
 from p2pfl.support import shell
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.units import count_text
