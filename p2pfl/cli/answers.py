@@ -20,7 +20,7 @@ from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
     from p2pfl.sums.rules.question import Question
-    from p2pfl.tables.columns.schema import Record
+    from p2pfl.support.records import Record
     from p2pfl.tables.sums.sheet import Sheet
 
 R = TypeVar("R", bound="Record")
@@ -131,7 +131,7 @@ def parsed(kind: type[R], values: Mapping[str, Any]) -> R:
 
 
 def _file(sheet: Sheet, suffix: str) -> bytes:
-    from p2pfl.report.sheet_page import sheet_page
+    from p2pfl.tables.sums.sheet import sheet_page
 
     if suffix not in _SEPARATORS:
         return sheet_page(sheet).encode()

@@ -12,6 +12,7 @@ from p2pfl.cli.new_files import check_new, write_new
 from p2pfl.cli.options import require_packages
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, TaskError
+from p2pfl.products import SPEC_FACT
 from p2pfl.support import shell
 from p2pfl.support.units import count_text, list_text
 
@@ -45,11 +46,10 @@ def export_onnx(
     from p2pfl.tables.model.predictor import predictor_of
     from p2pfl.tables.onnx.check import Checker
     from p2pfl.tables.onnx.model import AS_IN_TABLE, Conversion
-    from p2pfl.tables.spec.spec import FACT
 
     check_new(out, overwrite=overwrite)
     saved = read_model(source, model)
-    if FACT not in saved.about:
+    if SPEC_FACT not in saved.about:
         raise ConfigError(
             f"{source} was not trained on a table; export it as .safetensors, load that into the "
             "task's module, and give this to torch.onnx.export"

@@ -17,9 +17,10 @@ from p2pfl.cli.options import json_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import SumError
 from p2pfl.support.text import json_text
+from p2pfl.support.units import and_list
 
 if TYPE_CHECKING:
-    from p2pfl.lan.storage.questions_folder import QuestionsFolder
+    from p2pfl.roster.questions_folder import QuestionsFolder
 
 _ENDED_SHOWN = 20
 _WIDTH_MAX = 100
@@ -56,7 +57,7 @@ def questions(
     site numbers the questions for itself.
     """
     from p2pfl.cli import asking
-    from p2pfl.lan.storage.questions_folder import Command
+    from p2pfl.roster.questions_folder import Command
 
     if sum(number is not None for number in (approve, decline, show)) > 1:
         raise click.UsageError("give only one of --approve, --decline and --show")
@@ -86,7 +87,7 @@ def questions(
 
 
 def _tell(folder: QuestionsFolder, number: int, verb: str, *, as_json: bool) -> None:
-    from p2pfl.lan.storage import question_list
+    from p2pfl.roster import question_list
 
     record = folder.archive.record(number)
     entry = question_list.entry(record, folder.status())
@@ -101,14 +102,12 @@ def _tell(folder: QuestionsFolder, number: int, verb: str, *, as_json: bool) -> 
 
 
 def _listing(folder: QuestionsFolder) -> dict[str, Any]:
-    from p2pfl.lan.storage.question_list import listing
+    from p2pfl.roster.question_list import listing
 
     return listing(folder, lambda sentence: echo(f"p2pfl: {sentence}", err=True))
 
 
 def _lines(folder: QuestionsFolder, command: str) -> Iterator[str]:
-    from p2pfl.sums.rules.wording import names_text
-
     listing = _listing(folder)
     entries = listing["questions"]
     ended = [entry for entry in entries if entry["state"] in ("result", "ended")]
@@ -125,7 +124,7 @@ def _lines(folder: QuestionsFolder, command: str) -> Iterator[str]:
         yield from _wrapped(f"warning: {note}")
     if listing["unheard"]:
         yield from _wrapped(
-            f"Nothing has come from {names_text(listing['unheard'])} in the last day: is the node "
+            f"Nothing has come from {and_list(listing['unheard'])} in the last day: is the node "
             "there running in this swarm, and is its id in the roster right?"
         )
     if not listing["is_running"]:

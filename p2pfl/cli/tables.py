@@ -211,7 +211,7 @@ def spec(
     elif not quiet:
         for warning in warnings:
             echo(warning)
-        echo(f"wrote {out}; read it, then at every site: p2pfl node TABLE --spec {_quoted(out)}")
+        echo(f"wrote {out}; read it, then at every site: p2pfl node TABLE --spec {shell.path(out)}")
 
 
 def _table_config(options: dict[str, Any]) -> TableConfig:
@@ -223,10 +223,10 @@ def _spec_of(
     sources: tuple[str, ...], config: TableConfig, *, private: bool, quiet: bool
 ) -> tuple[Spec, list[str]]:
     """Fit a spec to tables, or take that of a model; also return the warnings of their nodes."""
+    from p2pfl.products import is_folder
     from p2pfl.tables.analytics.rehearsal import fit_and_check, private_refusals
     from p2pfl.tables.model.predictor import load
     from p2pfl.tables.model.site import Site
-    from p2pfl.tables.reading.paths import is_folder
     from p2pfl.tables.reading.reading import describe, is_table
 
     if len(sources) == 1 and not is_table(sources[0]):
@@ -254,7 +254,3 @@ def _print_table(data: bytes) -> None:
     else:
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()
-
-
-def _quoted(path: Path) -> str:
-    return shell.quote(path.as_posix())

@@ -10,14 +10,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from p2pfl.core.results.seal import SHORT
-from p2pfl.media import HASHED
 from p2pfl.report import calibration, method, study
 from p2pfl.report.content import Embedded, Report, Subject
 from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
 from p2pfl.report.pooling import Comparison, site_comparisons
 from p2pfl.report.sites import Site, by_test_set
+from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.units import count_text
-from p2pfl.tables.columns.limits import CELL_ROWS
 
 _FEW_TEST_ROWS = 200
 _FAR_APART = 0.1
@@ -207,7 +206,7 @@ def _source(embedded: Embedded) -> str:
 
 
 def _pretrained(subject: Subject) -> list[str]:
-    return sorted({one.backbone for one in subject.embedded if one.digest != HASHED.digest})
+    return sorted({one.backbone for one in subject.embedded if one.is_pretrained})
 
 
 def _origin(report: Report) -> str:

@@ -7,20 +7,20 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.build import state_path
-from p2pfl.build.roster_study import saved_roll
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.identity import node_of
 from p2pfl.lan.storage.protection import RosterStart
-from p2pfl.lan.storage.questions_folder import QuestionsFolder
-from p2pfl.lan.storage.roster_file import read_roster
-from p2pfl.lan.storage.roster_ledger import own_ledger, user_ledgers
+from p2pfl.roster.file import read_roster
+from p2pfl.roster.ledger import own_ledger, user_ledgers
+from p2pfl.roster.questions_folder import QuestionsFolder
+from p2pfl.roster.study_site import saved_roll
 from p2pfl.study.dry_check import Fit
 from p2pfl.study.settings import has_roster_file
 from p2pfl.study.study import Study
 from p2pfl.sums.rules.accounts import Accounts
 from p2pfl.sums.rules.question import Roster
-from p2pfl.sums.rules.wording import names_text
+from p2pfl.support.units import and_list
 from p2pfl.tables.model.holdout import row_hashes
 
 
@@ -51,7 +51,7 @@ def earlier_sums(config: DeviceConfig) -> Iterator[str]:
     """Say with whom this site has summed in other studies, and what is guarded of that."""
     me = node_of(state_path(config))
     rosters = {
-        names_text(sorted(one.sites.values()))
+        and_list(sorted(one.sites.values()))
         for node, one in user_ledgers().items()
         if one.rows and me not in one.sites and one.sites.get(node) == config.name
     }

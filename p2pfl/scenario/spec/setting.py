@@ -6,23 +6,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
-from pydantic import (
-    ConfigDict,
-    Field,
-    model_validator,
-)
+from pydantic import ConfigDict, Field, model_validator
 
+from p2pfl import products
 from p2pfl.config import Count, NonNegative, Positive, TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import Labels, Partition, has_classes, parse_partition
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
 from p2pfl.scenario.spec.base import Probability, Table
-from p2pfl.scenario.spec.selectors import (
-    Names,
-    Who,
-)
-from p2pfl.tables.reading.paths import is_folder
-from p2pfl.tables.reading.reading import is_table
+from p2pfl.scenario.spec.selectors import Names, Who
 
 MODELLED = ("averaging", "quadratic")
 """Synthetic tasks without data, available only in the simulator."""
@@ -32,7 +24,8 @@ CLINICS = "clinics"
 
 def names_table(name: str, folder: Path = Path()) -> bool:
     """Whether a task's name, seen from a folder, is a table; that of a built-in task never is."""
-    return name not in (*BUILT_IN, *MODELLED, CLINICS) and is_table(folder / name)
+    is_path = name not in (*BUILT_IN, *MODELLED, CLINICS)
+    return is_path and products.may_be_table(folder / name) and products.is_table(folder / name)
 
 
 class TaskSpec(Table):
@@ -103,7 +96,7 @@ class TaskSpec(Table):
         if self.tables and self.name != TaskSpec.model_fields["name"].default:
             raise ValueError("give either name or tables")
         for file in self.tables:
-            if not is_table(file):
+            if not products.is_table(file):
                 raise ValueError(
                     f"tables has '{file}', which is no csv, tsv, xlsx or parquet file, "
                     "and no folder of images"
@@ -113,7 +106,9 @@ class TaskSpec(Table):
         if not self.has_tables and self.table != TableConfig():
             raise ValueError(f"[task.table] is for tables, not for {self.name}")
         has_label = self.table.label or self.table.spec or self.name == CLINICS
-        if self.has_tables and not (has_label or all(map(is_folder, self.tables or [self.name]))):
+        if self.has_tables and not (
+            has_label or all(map(products.is_folder, self.tables or [self.name]))
+        ):
             raise ValueError("name the column to predict as task.table.label")
         return self
 
