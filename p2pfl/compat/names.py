@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-# --- paths of 0.2 to 0.5 --------------------------------------------------------------------------
+# --- paths of 0.2 to 0.9 --------------------------------------------------------------------------
 
 
 def _moved(old: str, new: str, modules: str) -> dict[str, str]:
@@ -122,6 +122,21 @@ MOVED: dict[str, str] = {
     **_moved("node.lockstep", "lockstep", "links member wording"),
     **_moved("core.sums", "sums.rules", "accounts archive calls in_memory messages protocol"),
     **_moved("core.sums", "sums.rules", "question respondent roll_call session wording"),
+    **_moved("tables", "support", "readers"),
+    **_moved("tables.readers", "support.readers", "arrow columns delimited grid numbers"),
+    **_moved("tables.readers", "tables.reading", "json_lines"),
+    **_moved("report", "tables.report", "participants scoring summed"),
+    **_moved("report", "roster", "answers_page"),
+    **_moved("lan.storage", "roster", "question_list questions_folder"),
+    **{f"p2pfl.lan.storage.roster_{name}": f"p2pfl.roster.{name}" for name in ("file", "ledger")},
+    **{f"p2pfl.build.roster_{name}": f"p2pfl.roster.{name}" for name in ("rows", "site")},
+    "p2pfl.build.roster_study": "p2pfl.roster.study_site",
+    "p2pfl.build.table_roles": "p2pfl.tables.roles.training",
+    "p2pfl.dashboard.questions": "p2pfl.roster.view",
+    "p2pfl.scenario.engine.table_files": "p2pfl.tables.scenarios.files",
+    "p2pfl.scenario.sim_engine.table_learners": "p2pfl.tables.scenarios.learners",
+    "p2pfl.tables.columns.schema": "p2pfl.support.records",
+    "p2pfl.tables.model.figures.records": "p2pfl.report.figures",
 }
 """Modules that moved as a whole: old path -> new."""
 MOVED |= _under_moved_packages(MOVED)
