@@ -101,7 +101,8 @@ class ModelFollower:
                 self._specs = None
                 return NoData(opaque_layout(NO_MODEL, 1))
             if specs is None and node.documents.named(products.OFFER):
-                specs = self._specs = products.RelaySpecs(self._config)
+                # this imports the code for tables, during which the node must go on answering
+                specs = self._specs = await node.executor(lambda: products.RelaySpecs(self._config))
             if specs and await specs.takes_new_spec(node):
                 return NoData(specs.layout)
             if called := self._first_caller(node) or (specs and specs.rescaled(node)):

@@ -249,7 +249,7 @@ class PlannedLoop:
         if self.has_ended:
             return
         run, member = self.run, self.run.member
-        self._learner.notes = dict(self._learner.describe())
+        self._learner.notes = {**self._learner.notes, **self._learner.describe()}
         self._thread.call(run.on_last_step)
         is_last = False
         while not (member.has_stopped or run.last_words):

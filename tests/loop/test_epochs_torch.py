@@ -2,6 +2,7 @@
 
 import io
 from contextlib import nullcontext
+from copy import deepcopy
 from functools import partial
 
 import pytest
@@ -191,3 +192,32 @@ def test_the_score_of_a_changed_model_stays_out_of_the_seal(loops, caplog):
 
     assert loops.together(a=program) == [[2]]
     assert "this evaluation is not of the run's result" in caplog.text
+
+
+def test_after_a_finished_run_the_program_may_go_on_from_an_earlier_epoch(loops):
+    kept = {}
+
+    def program(loaded=None):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 2))
+        x, y = torch.randn(32, 16), torch.randn(32, 2)
+        if loaded:
+            model.load_state_dict(loaded)
+        optimizer = torch.optim.Adam(model.parameters(), 0.01)
+        with join(model, optimizer) as swarm:
+            kept["start"] = deepcopy(model.state_dict())
+            for epoch in swarm.epochs(4, range(10)):
+                for _ in epoch:
+                    optimizer.zero_grad()
+                    nn.functional.mse_loss(model(x), y).backward()
+                    optimizer.step()
+                    swarm.step()
+                kept[int(epoch)] = deepcopy(model.state_dict())
+
+    def twice():
+        program()
+        program(earlier := kept[2])
+        return earlier
+
+    (earlier,) = loops.together(a=twice)
+    torch.testing.assert_close(kept["start"], earlier)
