@@ -28,7 +28,7 @@ IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; at = sys.prefix; \
 	sys.exit(at not in text and shlex.quote(at) not in text)' 2>/dev/null
 
 .PHONY: install demo test test-slow test-lowest test-newest test-extended check format fuzz bench docs dist clean
-.PHONY: check-lint check-security check-types check-types-windows
+.PHONY: test-extended-pinned check-lint check-security check-types check-types-windows
 ifneq ($(wildcard $(STAMP) $(DEMO_STAMP)),)
 ifneq ($(shell $(IS_WHOLE) && echo whole),whole)
 .PHONY: $(STAMP) $(DEMO_STAMP)  # installed once, and broken since
@@ -101,9 +101,12 @@ test-newest:  ## the same tests on the newest Python, with the newest libraries;
 		hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 	$(NEWEST)/bin/pytest -n 3 --dist worksteal --durations=$(SLOWEST) -m 'not slow' $(WITHOUT_TORCH)
 
-test-extended: install  ## before a release, two to four hours of CPU: all scenarios, JAX, Keras, pretrained models
-	@$(PIP_INSTALL) $(PINS) -e '.[frameworks]'
+test-extended:  ## before a release, two to four hours of CPU: all scenarios, JAX, Keras, pretrained models, the newest Python
 	@# a part that fails does not hide the others
+	@$(MAKE) --no-print-directory --keep-going test-newest test-extended-pinned
+
+test-extended-pinned: install
+	@$(PIP_INSTALL) $(PINS) -e '.[frameworks]'
 	failed=0; \
 		$(BIN)/pytest -n 2 --dist worksteal --durations=$(SLOWEST) -m extended || failed=1; \
 		$(BIN)/pytest -n 2 --dist worksteal --durations=$(SLOWEST) tests/extended || failed=1; \

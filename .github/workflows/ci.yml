@@ -25,17 +25,6 @@ jobs:
       - uses: actions/checkout@v4
       - run: .ci/run
 
-  newest:
-    # A job of its own, since .ci/run has no time to spare.
-    runs-on: ubuntu-latest
-    timeout-minutes: 45
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.15"
-      - run: make test-newest
-
   without-torch:
     strategy:
       fail-fast: false
