@@ -10,7 +10,7 @@ from torch import nn
 from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.sim.threads import sleep
-from tests.loop.programs import STEP_S, Loops, join, meet
+from tests.loop.programs import STEP_S, Loops, join, meet, polling
 
 pytestmark = pytest.mark.slow
 RATE = 0.03
@@ -160,3 +160,32 @@ def test_loops_learn_how_far_each_others_schedulers_have_decayed():
 
     rates = Loops().together(a=lambda: program(0.2), b=lambda: program(1.0))
     assert np.allclose(rates, [5.0, 1.0], rtol=0.1)
+
+
+def test_a_loop_that_was_called_at_its_last_step_does_not_send_its_model_again():
+    size = SIZES["large"]
+    options = {"gossip": {"codec": "float32"}, "train": PLAIN | {"cycle_target_s": 20 * STEP_S}}
+    loops, closed = Loops(), []
+
+    def caller():
+        model, optimizer, swarm = joined(size, **options)
+        train(model, optimizer, swarm, [1.0, 0.0], 30)
+        sleep(2)
+        swarm.sync()
+        list(polling(lambda: closed))
+
+    def called():
+        model, optimizer, swarm = joined(size, **options)
+        train(model, optimizer, swarm, [0.0, 1.0], 30)
+        swarm.sync()
+        model.w.data += 1
+        swarm.step()
+        list(polling(lambda: swarm._learner.cues.is_called))
+        swarm.step()
+        sleep(1)
+        traffic = loops.host("b").node.transport.traffic
+        before = traffic.bytes_out
+        closed.append(swarm.close())
+        return (traffic.bytes_out - before) / (4 * size)
+
+    assert loops.together(a=caller, b=called)[1] < 0.05

@@ -294,7 +294,7 @@ class GossipState(Replica):
             return None
         x, payload = self._values(exchange.part), flow.payload
         taken = min(flow.mass_ratio, 1.0)
-        self._count(flow, peers_pace)
+        self._count(exchange.peer, flow, peers_pace, exchange.own_steps)
         watchers = self._watchers(exchange.peer, flow, taken, exchange.ranges, exchange.sent)
         subtract = subtract_flow_step(x, payload, norm, watchers, taken)
         if payload.codec == TERNARY:
@@ -514,7 +514,7 @@ class GossipState(Replica):
                 self.filter.on_mixed(norm.norm / weight)
 
         taken = min(1 / flow.mass_ratio, 1.0)
-        self._count(flow, peers_pace)
+        self._count(peer, flow, peers_pace, self.own_steps)
         ranges = near.asked_ranges(received.data) if received.codec == NEAR else None
         watchers = self._watchers(peer, flow, taken, ranges)
         if received.codec == NEAR:
@@ -549,10 +549,12 @@ class GossipState(Replica):
             self._config,
         )
 
-    def _count(self, flow: Flow, peers_pace: float) -> None:
-        """Announce a flow to the update rule."""
+    def _count(self, peer: str, flow: Flow, peers_pace: float, own_steps: int) -> None:
+        """Announce a flow that mixes the model as it was after so many own steps."""
         weight = min(flow.weight, 1) * _carried(flow.payload)
         self.rule.on_flow(peers_pace, weight * flow.payload.size / self.x.size)
+        moved = 1 + min(flow.mass_ratio, 1 / flow.mass_ratio)  # the heavier end takes less of it
+        self.link_policy.repeats.on_flow(peer, flow.payload.part, own_steps, weight * moved)
 
     def _watchers(
         self, peer: str, flow: Flow, taken: float, ranges: Bytes | None, sent: Vector | None = None

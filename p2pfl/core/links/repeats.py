@@ -1,7 +1,8 @@
 """Avoids sending a large model to a peer that has the same already.
 
-The first exchange that a node begins after its update has something to tell. Any further one,
-such as those of a node that does not train, begins with a random sample of the model, which is an
+The first exchange that a node begins after its update has something to tell, except in the parts
+that another exchange with that peer has made equal since, whoever began it. Any further one, such
+as those of a node that does not train, begins with a random sample of the model, which is an
 ordinary exchange of a part. The rest follows only if the sample shows a distance that is worth it.
 """
 
@@ -14,7 +15,7 @@ import numpy as np
 from p2pfl.core.codecs import NEAR
 from p2pfl.core.links.links import Choice
 from p2pfl.core.parameters import LARGE_VALUES
-from p2pfl.core.parameters.parts import bitmap_of, size_of, units_in
+from p2pfl.core.parameters.parts import bitmap_of, size_of, units_in, units_of
 
 _SAMPLED_UNITS = 64
 _NEGLIGIBLE = 0.05
@@ -29,6 +30,26 @@ class Repeats:
         self._told_steps = -1
         self._sample = b""
         self._distance = math.inf
+        self._latest_flow: tuple[str, int] | None = None
+        self._equal_units: set[int] = set()
+
+    def on_flow(self, peer: str, part: bytes, own_steps: int, closed: float) -> None:
+        """A flow begins to close this share of the distance in a part, after so many own steps."""
+        if self._size < LARGE_VALUES:
+            return
+        if self._latest_flow != (peer, own_steps):
+            self._latest_flow, self._equal_units = (peer, own_steps), set()
+        if closed >= 1 - _NEGLIGIBLE:
+            self._equal_units.update(units_of(self._size, part).tolist())
+
+    def has_carried(self, peer: str, part: bytes, own_steps: int) -> bool:
+        """Whether the first exchange after an update can leave this part out.
+
+        What the peer has learnt since comes with its own exchange, or with the next sample.
+        """
+        if self._latest_flow != (peer, own_steps) or own_steps == self._told_steps:
+            return False
+        return self._equal_units.issuperset(units_of(self._size, part).tolist())
 
     def sample(self, choice: Choice, own_steps: int, rng: np.random.Generator) -> bytes:
         """Return the part to exchange first; empty if the exchange needs no sample."""

@@ -208,6 +208,12 @@ class Initiator:
         state = self.state
         size = state.x.size
         policy = state.link_policy
+
+        def is_needless(part: bytes) -> bool:
+            return choice.share == 1 and policy.repeats.has_carried(peer, part, state.own_steps)
+
+        if not policy.needs_whole(peer) and is_needless(b""):
+            return Attempt.MIXED
         if policy.needs_whole(peer) or (choice.share == 1 and size <= PART_VALUES):
             return await self._exchange_part(peer, choice.codec, b"")
         codec, share, _ = policy.on_partial_exchange(choice)
@@ -223,7 +229,9 @@ class Initiator:
                 )
                 left -= size_of(size, part)
             tries = _PART_TRIES if share * size > PART_VALUES else 1
-            if not (outcome := await self._insist(peer, codec, part, tries)):
+            if is_needless(part):
+                outcome = Attempt.MIXED
+            elif not (outcome := await self._insist(peer, codec, part, tries)):
                 return best or outcome
             if left <= 0 or not state.can_initiate() or self.throttle.defers_exchange():
                 return outcome
