@@ -90,3 +90,13 @@ async def test_an_exchange_leaves_out_the_part_that_an_unfinished_one_has_mixed(
     del called.pace.busy_s
     assert await sent_by_exchange(node, peer) < 0.01
     assert np.array_equal(node.state.x, peer.state.x)
+
+
+@virtual(latency_s=0.002)
+async def test_after_a_sample_only_the_part_follows_that_a_busy_peer_has_refused(swarm):
+    node, peer = await quiet_nodes(swarm, 2, PART_VALUES + LARGE_VALUES, gossip=FLOAT32)
+    peer.pace.busy_s = lambda now: 0.01 * peer.state.mixes
+    await node.initiator.exchange(peer.id)
+    del peer.pace.busy_s
+    assert await sent_by_exchange(node, peer) < 0.25
+    assert np.array_equal(node.state.x, peer.state.x)

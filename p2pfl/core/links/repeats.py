@@ -1,9 +1,11 @@
 """Avoids sending a large model to a peer that has the same already.
 
-The first exchange that a node begins after its update has something to tell, except in the parts
-that another exchange with that peer has made equal since, whoever began it. Any further one, such
-as those of a node that does not train, begins with a random sample of the model, which is an
+The first exchange that a node begins after its update has something to tell. Any further one,
+such as those of a node that does not train, begins with a random sample of the model, which is an
 ordinary exchange of a part. The rest follows only if the sample shows a distance that is worth it.
+
+Both leave out the parts that an exchange with that peer has made equal since the update, whoever
+began it. What the peer has learnt in them comes with its own exchange, or after the next sample.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ class Repeats:
         self._distance = math.inf
         self._latest_flow: tuple[str, int] | None = None
         self._equal_units: set[int] = set()
+        self._is_explained = False
 
     def on_flow(self, peer: str, part: bytes, own_steps: int, closed: float) -> None:
         """A flow begins to close this share of the distance in a part, after so many own steps."""
@@ -39,22 +42,19 @@ class Repeats:
             return
         if self._latest_flow != (peer, own_steps):
             self._latest_flow, self._equal_units = (peer, own_steps), set()
+            self._is_explained = False
         if closed >= 1 - _NEGLIGIBLE:
             self._equal_units.update(units_of(self._size, part).tolist())
 
-    def has_carried(self, peer: str, part: bytes, own_steps: int) -> bool:
-        """Whether the first exchange after an update can leave this part out.
-
-        What the peer has learnt since comes with its own exchange, or with the next sample.
-        """
-        if self._latest_flow != (peer, own_steps) or own_steps == self._told_steps:
+    def is_needless(self, peer: str, choice: Choice, part: bytes, own_steps: int) -> bool:
+        """Whether an exchange can leave this part out."""
+        if not _is_whole(choice) or self._latest_flow != (peer, own_steps):
             return False
         return self._equal_units.issuperset(units_of(self._size, part).tolist())
 
     def sample(self, choice: Choice, own_steps: int, rng: np.random.Generator) -> bytes:
         """Return the part to exchange first; empty if the exchange needs no sample."""
-        is_whole = choice.share == 1 and choice.codec != NEAR
-        if self._size < LARGE_VALUES or not is_whole or own_steps != self._told_steps:
+        if self._size < LARGE_VALUES or not _is_whole(choice) or own_steps != self._told_steps:
             return b""
         units = rng.choice(units_in(self._size), _SAMPLED_UNITS, replace=False)
         self._sample = bitmap_of(self._size, units)
@@ -70,6 +70,16 @@ class Repeats:
         """Whether this sample showed a negligible distance, given a training update's l2 norm."""
         return sample == self._sample and self._distance <= _NEGLIGIBLE * update_norm
 
+    def on_distance(self) -> None:
+        """A sample was not equal. Units that no flow has made equal explain that, but only once."""
+        if self._is_explained or len(self._equal_units) == units_in(self._size):
+            self._equal_units.clear()
+        self._is_explained = bool(self._equal_units)
+
     def on_told(self, own_steps: int) -> None:
         """A peer has mixed the model as it was after so many own steps."""
         self._told_steps = own_steps
+
+
+def _is_whole(choice: Choice) -> bool:
+    return choice.share == 1 and choice.codec != NEAR

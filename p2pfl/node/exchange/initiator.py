@@ -187,6 +187,7 @@ class Initiator:
                 return outcome
             if not state.can_initiate():
                 return outcome
+            policy.repeats.on_distance()
         outcome = await self._exchange_share(peer, choice)
         if outcome and choice.share == 1:
             policy.repeats.on_told(own_steps)
@@ -208,11 +209,8 @@ class Initiator:
         state = self.state
         size = state.x.size
         policy = state.link_policy
-
-        def is_needless(part: bytes) -> bool:
-            return choice.share == 1 and policy.repeats.has_carried(peer, part, state.own_steps)
-
-        if not policy.needs_whole(peer) and is_needless(b""):
+        is_needless = partial(policy.repeats.is_needless, peer, choice)
+        if not policy.needs_whole(peer) and is_needless(b"", state.own_steps):
             return Attempt.MIXED
         if policy.needs_whole(peer) or (choice.share == 1 and size <= PART_VALUES):
             return await self._exchange_part(peer, choice.codec, b"")
@@ -229,7 +227,7 @@ class Initiator:
                 )
                 left -= size_of(size, part)
             tries = _PART_TRIES if share * size > PART_VALUES else 1
-            if is_needless(part):
+            if is_needless(part, state.own_steps):
                 outcome = Attempt.MIXED
             elif not (outcome := await self._insist(peer, codec, part, tries)):
                 return best or outcome
