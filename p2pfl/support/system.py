@@ -335,13 +335,14 @@ def local_time() -> time.struct_time:
 @contextmanager
 def gc_paused() -> Iterator[None]:
     """Pause the garbage collector during imports, which create many objects but little garbage."""
-    was_enabled = gc.isenabled()
+    was_enabled, modules = gc.isenabled(), len(sys.modules)
     gc.disable()
     try:
         yield
     finally:
-        # this moves the new objects to the oldest generation without scanning them
-        if not gc.get_freeze_count():
+        # This moves the new objects to the oldest generation without scanning them. Counting a
+        # program's frozen objects visits each, so it is done only if something was imported.
+        if len(sys.modules) > modules and not gc.get_freeze_count():
             gc.freeze()
             gc.unfreeze()
         if was_enabled:
