@@ -50,8 +50,9 @@ if sys.platform == "win32":  # which has no sweeps, no engine of real processes 
         )
 
 
-_SLOW_FOLDERS = [Path(__file__).with_name(name) for name in ("integration", "page")]
-_EXTENDED = Path(__file__).with_name("extended")
+_TESTS = Path(__file__).parent
+_SLOW_FOLDERS = [_TESTS / "integration", _TESTS / "page"]
+_EXTENDED = _TESTS / "extended"
 _EXTENDED_TIMEOUT_S = 6 * 3600
 """Only a test that hangs should meet this; some take many minutes on an idle machine."""
 _ALL_SLOW = re.compile(rb"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
@@ -90,6 +91,8 @@ class _FrozenImports:
     """
 
     LIBRARY_MODULES = 100
+    OBJECTS_PER_COLLECTION = 20_000
+    """With the usual 700, a library that is imported late is scanned again and again."""
     _modules = 0
 
     def pytest_collection(self) -> None:
@@ -98,18 +101,54 @@ class _FrozenImports:
         given(strategies.none())(lambda _: None)()
 
     def pytest_collection_finish(self) -> None:
-        self._freeze()
+        self._freeze()  # without a collection: no test has run, so no garbage has to warn
+        gc.set_threshold(self.OBJECTS_PER_COLLECTION)
         gc.enable()
 
     def pytest_runtest_logfinish(self) -> None:
         if len(sys.modules) >= self._modules + self.LIBRARY_MODULES:
+            gc.collect()
             self._freeze()
 
     def _freeze(self) -> None:
-        gc.collect()
         gc.freeze()
         self._modules = len(sys.modules)
 
 
+class _StaggeredCollection:
+    """Lets each worker of xdist begin to collect at another place.
+
+    In a clean clone, half of a collection goes into what is cached afterwards: bytecode, rewritten
+    assertions, and the constants that hypothesis reads from each module. Workers that went in the
+    same order would all do that for every file, at the same moment.
+
+    Args:
+        start: the share of the folder `tests` that this worker collects last.
+    """
+
+    def __init__(self, start: float) -> None:
+        self._start = start
+        self._places: dict[str, int] = {}
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_make_collect_report(self, collector: pytest.Collector):
+        report = yield
+        if collector.path == _TESTS and report.passed:
+            found = report.result
+            self._places = {one.path.name: place for place, one in enumerate(found)}
+            first = int(self._start * len(found))
+            report.result = found[first:] + found[:first]
+        return report
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]):
+        """All workers must list the tests in one order."""
+        items.sort(key=lambda item: self._places.get(item.nodeid.split("::")[0].split("/")[1], 0))
+        return (yield)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(_FrozenImports())
+    if (worker := getattr(config, "workerinput", None)) and config.args == ["tests"]:
+        number = int(worker["workerid"].removeprefix("gw"))
+        config.pluginmanager.register(_StaggeredCollection(number / worker["workercount"] % 1))
