@@ -61,6 +61,11 @@ SCRIPTS: Mapping[str, str] = {
 }
 """Started side by side, as nodes are; all must end by themselves, with the same model."""
 
+FINISHED: Mapping[str, str] = {
+    r"p2pfl node my_task\.py .*--name anna": "the tutorial waits until training brings no gain",
+}
+"""Get `p2pfl finish` once all members train together, which spares half a minute."""
+
 
 def matching(text: str, table: Mapping[str, object]) -> str | None:
     """The first pattern of a table that the command begins with."""

@@ -41,7 +41,7 @@ from p2pfl.cli.topology import resolve_rule
 from p2pfl.errors import P2pflError
 from p2pfl.scenario.load import load
 from p2pfl.scenario.sweep.sweep import plan_sweep
-from tests.docs.plan import ELSEWHERE, PARSED, SCRIPTS, SHORT, matching
+from tests.docs.plan import ELSEWHERE, FINISHED, PARSED, SCRIPTS, SHORT, matching
 from tests.docs.reading import ROOT, Cell, Command, Listing, Step
 from tests.integration.netns import Lan
 
@@ -346,12 +346,12 @@ class Session:
             node.interrupt()
             assert_printed(command, command.shown, self._relative_paths(node.stdout))
 
-    def _await(self, node: Node) -> None:
-        """Wait for the documented startup output."""
+    def _await(self, node: Node, *further: str) -> None:
+        """Wait for the documented startup output, and for further lines."""
         shown, until = list(node.command.shown or ()), time.monotonic() + TIMEOUT_S
         if _CTRL_C in shown:
             shown = shown[: shown.index(_CTRL_C)]
-        shown = [line for line in shown if not _LATER.match(line)]
+        shown = [line for line in shown if not _LATER.match(line)] + list(further)
         if node.command.text.startswith("p2pfl node"):
             shown.append("status: ...")
         while (lost := missing_lines(shown, self._relative_paths(node.stdout))) or not node.stdout:
@@ -370,6 +370,8 @@ class Session:
             is_script = matching(node.command.text, SCRIPTS)
             if not (is_script or "--members" in node.command.text):
                 continue
+            if matching(node.command.text, FINISHED):
+                self._finish(node)
             self._nodes.remove(node)
             node.ended(RUN_TIMEOUT_S)
             if is_script:
@@ -378,6 +380,12 @@ class Session:
             assert found is not None, f"{node.command}:\n{node.stdout}"
             models.add(found[1])
         assert len(models) <= 1, models
+
+    def _finish(self, node: Node) -> None:
+        self._await(node, "00:00:00  training at 3 sites ...")
+        words = node.command.text.split()
+        code, printed = _invoke(["finish", words[words.index("--name") + 1]])
+        assert code == 0, f"{node.command}:\n{printed}\n{node.stdout}"
 
     def _stop(self, host: int) -> None:
         """Press Ctrl-C in every terminal of a laptop."""

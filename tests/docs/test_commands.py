@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from p2pfl.cli import cli
 from p2pfl.errors import P2pflError
-from tests.docs.plan import ELSEWHERE, PARSED, SCRIPTS, SHORT
+from tests.docs.plan import ELSEWHERE, FINISHED, PARSED, SCRIPTS, SHORT
 from tests.docs.playing import (
     Session,
     find_command,
@@ -93,7 +93,7 @@ def test_the_tutorials_path_is_the_one_that_the_samples_suggest(tmp_path, monkey
     assert [text for text in documented if text in suggested] == suggested
 
 
-@pytest.mark.parametrize("table", [ELSEWHERE, PARSED, SCRIPTS, SHORT])
+@pytest.mark.parametrize("table", [ELSEWHERE, FINISHED, PARSED, SCRIPTS, SHORT])
 def test_every_pattern_of_the_plan_matches_a_documented_command(table: dict[str, object]) -> None:
     shown = [text for command in commands() for text in command.text.split(" && ")]
     unused = [pattern for pattern in table if not any(re.match(pattern, text) for text in shown)]
