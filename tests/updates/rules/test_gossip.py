@@ -19,7 +19,9 @@ def first_weights(seed=0, size=300):
     return (rng.normal(size=size) * 10.0 ** rng.integers(-9, 4, size)).astype(np.float32)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize(
+    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.extended) for n in range(6, 12))]
+)
 def test_equal_updates_mean_equal_bits_under_any_faults(seed, monkeypatch):
     monkeypatch.setattr(log, "_KEPT_PER_STREAM", (1, 4, 32)[seed % 3])
     rng = np.random.default_rng(seed)
