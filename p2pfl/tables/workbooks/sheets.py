@@ -5,6 +5,7 @@ This runs in the helper of `process`: the library may end the process that calls
 
 from __future__ import annotations
 
+import inspect
 import io
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -136,7 +137,10 @@ def _choose(book: CalamineWorkbook, data: bytes, expected: Expected, wanted: str
 def _load(book: CalamineWorkbook, data: bytes, name: str) -> _Sheet:
     survey = survey_xlsx(data, name)
     _check_extent(name, survey.rows, survey.columns)
-    cells = book.get_sheet_by_name(name)
+    # from 0.12 on, the library warns unless it is told whether to read merged ranges
+    known = inspect.signature(book.get_sheet_by_name).parameters
+    options = {"load_merged_cells": False} if "load_merged_cells" in known else {}
+    cells = book.get_sheet_by_name(name, **options)
     if cells.end is not None:
         _check_extent(name, cells.end[0] + 1, cells.end[1] + 1)
     return _Sheet(cells, survey)
