@@ -11,7 +11,11 @@ def flights(count, days, **options):
     """A site whose flights are late on the days of a storm."""
     found = np.random.default_rng(1).integers(days, size=count)
     rows = [
-        {"day": str(np.datetime64("2020-01-01") + at), "gate": gate % 50, "state": int(STORMS[at])}
+        {
+            "day": str(np.datetime64("2020-01-01") + np.timedelta64(at, "D")),
+            "gate": gate % 50,
+            "state": int(STORMS[at]),
+        }
         for gate, at in enumerate(found)
     ]
     return site(rows, ignore=(), **options)

@@ -65,7 +65,8 @@ def test_the_gradient_is_that_of_the_loss_and_the_private_sum_agrees_with_it(kin
 
 
 def test_the_weekday_of_a_date_can_be_learnt():
-    days = np.datetime64("2020-01-01") + np.random.default_rng(0).integers(1500, size=500)
+    offsets = np.random.default_rng(0).integers(1500, size=500).astype("timedelta64[D]")
+    days = np.datetime64("2020-01-01") + offsets
     rows = [{"day": str(day), "state": "open" if np.is_busday(day) else "shut"} for day in days]
     one = learner(site(rows, ignore=()))
     assert one.evaluate(trained(one)).accuracy == 1
