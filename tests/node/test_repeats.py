@@ -100,3 +100,13 @@ async def test_after_a_sample_only_the_part_follows_that_a_busy_peer_has_refused
     del peer.pace.busy_s
     assert await sent_by_exchange(node, peer) < 0.25
     assert np.array_equal(node.state.x, peer.state.x)
+
+
+@virtual(latency_s=0.002)
+async def test_a_sample_shows_in_which_part_of_a_mixed_model_the_peer_has_news(swarm):
+    node, peer = await quiet_nodes(swarm, 2, PART_VALUES + LARGE_VALUES, gossip=FLOAT32)
+    await node.initiator.exchange(peer.id)
+    for news, share in ((slice(-LARGE_VALUES // 2, None), 0.2), (slice(PART_VALUES // 2), 0.8)):
+        peer.state.x[news] += 1
+        assert await sent_by_exchange(node, peer) == pytest.approx(share, abs=0.03)
+        assert np.array_equal(node.state.x, peer.state.x)

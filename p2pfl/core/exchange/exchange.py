@@ -296,6 +296,7 @@ class GossipState(Replica):
         taken = min(flow.mass_ratio, 1.0)
         self._count(exchange.peer, flow, peers_pace, exchange.own_steps)
         watchers = self._watchers(exchange.peer, flow, taken, exchange.ranges, exchange.sent)
+        watchers += self.link_policy.repeats.watchers(exchange.part, flow.weight)
         subtract = subtract_flow_step(x, payload, norm, watchers, taken)
         if payload.codec == TERNARY:
             x = Part(self.x, exchange.part)

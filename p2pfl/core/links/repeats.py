@@ -4,8 +4,9 @@ The first exchange that a node begins after its update has something to tell. An
 such as those of a node that does not train, begins with a random sample of the model, which is an
 ordinary exchange of a part. The rest follows only if the sample shows a distance that is worth it.
 
-Both leave out the parts that an exchange with that peer has made equal since the update, whoever
-began it. What the peer has learnt in them comes with its own exchange, or after the next sample.
+Parts that were mixed with that peer since the update, whoever began it, are left out if they are
+equal: after a sample by what it shows of them, and else by the weight of their flow. What the peer
+has learnt since that flow comes with its own exchange, or after the next sample.
 """
 
 from __future__ import annotations
@@ -13,11 +14,12 @@ from __future__ import annotations
 import math
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.core.codecs import NEAR
 from p2pfl.core.links.links import Choice
-from p2pfl.core.parameters import LARGE_VALUES
-from p2pfl.core.parameters.parts import bitmap_of, size_of, units_in, units_of
+from p2pfl.core.parameters import LARGE_VALUES, Vector
+from p2pfl.core.parameters.parts import FlowWatcher, bitmap_of, size_of, unit_of, units_in, units_of
 
 _SAMPLED_UNITS = 64
 _NEGLIGIBLE = 0.05
@@ -33,24 +35,46 @@ class Repeats:
         self._sample = b""
         self._distance = math.inf
         self._latest_flow: tuple[str, int] | None = None
-        self._equal_units: set[int] = set()
-        self._is_explained = False
+        self._closed = np.zeros(0)  # of each unit's distance to that peer
+        self._squares: NDArray[np.float64] | None = None  # each unit's distance; NaN: not sampled
 
     def on_flow(self, peer: str, part: bytes, own_steps: int, closed: float) -> None:
         """A flow begins to close this share of the distance in a part, after so many own steps."""
         if self._size < LARGE_VALUES:
             return
         if self._latest_flow != (peer, own_steps):
-            self._latest_flow, self._equal_units = (peer, own_steps), set()
-            self._is_explained = False
-        if closed >= 1 - _NEGLIGIBLE:
-            self._equal_units.update(units_of(self._size, part).tolist())
+            self._latest_flow, self._squares = (peer, own_steps), None
+            self._closed = np.zeros(units_in(self._size))
+        units = units_of(self._size, part)
+        self._closed[units] = np.maximum(self._closed[units], closed)
 
-    def is_needless(self, peer: str, choice: Choice, part: bytes, own_steps: int) -> bool:
-        """Whether an exchange can leave this part out."""
+    def watchers(self, part: bytes, weight: float) -> list[FlowWatcher]:
+        """Return what measures each unit of a sample by its flow; nothing for another part."""
+        if not part or part != self._sample or weight <= 0:
+            return []
+        units, unit = units_of(self._size, part), unit_of(self._size)
+        squares = self._squares = np.full(units_in(self._size), np.nan)
+        squares[units] = 0
+
+        def measure(at: slice, flow: Vector, _: int) -> None:
+            places = units[(at.start + np.arange(flow.size)) // unit]
+            squares[:] += np.bincount(places, (flow.astype(float) / weight) ** 2, squares.size)
+
+        return [measure]
+
+    def is_needless(
+        self, peer: str, choice: Choice, part: bytes, own_steps: int, update_norm: float
+    ) -> bool:
+        """Whether an exchange can leave this part out, given a training update's l2 norm."""
         if not _is_whole(choice) or self._latest_flow != (peer, own_steps):
             return False
-        return self._equal_units.issuperset(units_of(self._size, part).tolist())
+        units = units_of(self._size, part)
+        if self._squares is None:
+            return bool(self._closed[units].min() >= 1 - _NEGLIGIBLE)
+        sampled = self._squares[units][~np.isnan(self._squares[units])]
+        if not (sampled.size and self._closed[units].all()):
+            return False
+        return math.sqrt(sampled.mean() * self._squares.size) <= _NEGLIGIBLE * update_norm
 
     def sample(self, choice: Choice, own_steps: int, rng: np.random.Generator) -> bytes:
         """Return the part to exchange first; empty if the exchange needs no sample."""
@@ -69,12 +93,6 @@ class Repeats:
     def is_equal(self, sample: bytes, update_norm: float) -> bool:
         """Whether this sample showed a negligible distance, given a training update's l2 norm."""
         return sample == self._sample and self._distance <= _NEGLIGIBLE * update_norm
-
-    def on_distance(self) -> None:
-        """A sample was not equal. Units that no flow has made equal explain that, but only once."""
-        if self._is_explained or len(self._equal_units) == units_in(self._size):
-            self._equal_units.clear()
-        self._is_explained = bool(self._equal_units)
 
     def on_told(self, own_steps: int) -> None:
         """A peer has mixed the model as it was after so many own steps."""

@@ -187,7 +187,6 @@ class Initiator:
                 return outcome
             if not state.can_initiate():
                 return outcome
-            policy.repeats.on_distance()
         outcome = await self._exchange_share(peer, choice)
         if outcome and choice.share == 1:
             policy.repeats.on_told(own_steps)
@@ -209,8 +208,12 @@ class Initiator:
         state = self.state
         size = state.x.size
         policy = state.link_policy
-        is_needless = partial(policy.repeats.is_needless, peer, choice)
-        if not policy.needs_whole(peer) and is_needless(b"", state.own_steps):
+
+        def is_needless(part: bytes) -> bool:
+            norm = state.distances.update_norm
+            return policy.repeats.is_needless(peer, choice, part, state.own_steps, norm)
+
+        if not policy.needs_whole(peer) and is_needless(b""):
             return Attempt.MIXED
         if policy.needs_whole(peer) or (choice.share == 1 and size <= PART_VALUES):
             return await self._exchange_part(peer, choice.codec, b"")
@@ -227,7 +230,7 @@ class Initiator:
                 )
                 left -= size_of(size, part)
             tries = _PART_TRIES if share * size > PART_VALUES else 1
-            if is_needless(part, state.own_steps):
+            if is_needless(part):
                 outcome = Attempt.MIXED
             elif not (outcome := await self._insist(peer, codec, part, tries)):
                 return best or outcome

@@ -17,12 +17,11 @@ def test_the_distance_in_a_sample_is_scaled_to_the_whole_model():
     assert not repeats.is_equal(sample, update_norm=19 * size**0.5)
 
 
-def test_a_part_that_never_becomes_equal_does_not_keep_the_others_out():
-    size, whole = 4_000_000, Choice("float32", 1.0, Basis.CONFIGURED)
+def test_only_an_exchange_of_the_whole_model_leaves_out_a_part():
+    """One of a share is followed by no sample, so it would never find the peer's news there."""
+    size = 4_000_000
     repeats, (first, _) = Repeats(size), span(size, 0, size / 2)
     repeats.on_flow("peer", first, 5, closed=1.0)
-    assert not repeats.is_needless("peer", Choice("float32", 0.5, Basis.LINK_RATE), first, 5)
-    repeats.on_distance()
-    assert repeats.is_needless("peer", whole, first, 5)
-    repeats.on_distance()
-    assert not repeats.is_needless("peer", whole, first, 5)
+    for share in (1.0, 0.5):
+        choice = Choice("float32", share, Basis.LINK_RATE)
+        assert repeats.is_needless("peer", choice, first, 5, update_norm=1.0) == (share == 1)
