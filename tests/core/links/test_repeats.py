@@ -4,7 +4,7 @@ import numpy as np
 
 from p2pfl.core.links.links import Basis, Choice
 from p2pfl.core.links.repeats import Repeats
-from p2pfl.core.parameters.parts import size_of
+from p2pfl.core.parameters.parts import size_of, span
 
 
 def test_the_distance_in_a_sample_is_scaled_to_the_whole_model():
@@ -15,3 +15,13 @@ def test_the_distance_in_a_sample_is_scaled_to_the_whole_model():
     repeats.on_result(sample, size_of(size, sample) ** 0.5)  # each value is off by 1
     assert repeats.is_equal(sample, update_norm=21 * size**0.5)
     assert not repeats.is_equal(sample, update_norm=19 * size**0.5)
+
+
+def test_only_an_exchange_of_the_whole_model_leaves_out_a_part():
+    """One of a share is followed by no sample, so it would never find the peer's news there."""
+    size = 4_000_000
+    repeats, (first, _) = Repeats(size), span(size, 0, size / 2)
+    repeats.on_flow("peer", first, 5, closed=1.0)
+    for share in (1.0, 0.5):
+        choice = Choice("float32", share, Basis.LINK_RATE)
+        assert repeats.is_needless("peer", choice, first, 5, update_norm=1.0) == (share == 1)
