@@ -5,8 +5,8 @@ import pytest
 from tests.sim.convex import Case, run
 
 FARTHEST_TOLERANCE, FINAL_TOLERANCE = 0.5, 0.15
-IN_CI = {2 * pair + (pair + pair // 6) % 2 for pair in range(18)}
-"""Each optimizer with each schedule, by turns in step and out of step."""
+IN_CI = {0, 11, 14, 21, 28, 31}
+"""Each schedule once, and each optimizer in step and out of step."""
 SEEDS = [
     pytest.param(seed, marks=[] if seed in IN_CI else pytest.mark.extended) for seed in range(144)
 ]

@@ -23,7 +23,7 @@ from tests.sim.swarm_fuzz import (
 
 pytestmark = pytest.mark.slow
 
-SEEDS = 4
+SEEDS = 2
 """`make test-extended` goes on from here."""
 REPLAYED = 12
 REGRESSIONS = Path(__file__).with_name("regressions.txt")
