@@ -215,6 +215,34 @@ def test_a_worker_that_starts_after_its_sweep_has_ended_exits_silently() -> None
     assert (done.returncode, done.stdout, done.stderr) == (1, "", "")
 
 
+LATE_FEEDER = """
+import importlib, threading, time
+from loky.backend import queues
+from p2pfl.scenario.sweep import workers
+
+synchronize = importlib.import_module("loky.backend.synchronize")
+feed, unlink, unlinked = queues.Queue._feed, synchronize.sem_unlink, threading.Event()
+def feed_late(*arguments):
+    feed(*arguments)
+    time.sleep(0.5)
+def unlink_slowly(name):
+    unlink(name)
+    if threading.current_thread().name == "QueueFeederThread":
+        unlinked.set()
+        time.sleep(0.5)
+queues.Queue._feed, synchronize.sem_unlink = staticmethod(feed_late), unlink_slowly
+workers.dump, workers.run_scenario = int, max
+with workers.workers(jobs=1) as pool:
+    pool.submit(1, 2, 3).result()
+assert unlinked.wait(20)
+"""
+
+
+def test_a_sweep_that_ends_while_a_queue_frees_its_semaphores_exits_silently() -> None:
+    done = subprocess.run([sys.executable, "-c", LATE_FEEDER], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_an_interrupted_sweep_leaves_no_process_and_resumes(
     workspace: Path, number: signal.Signals

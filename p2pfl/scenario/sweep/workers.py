@@ -13,6 +13,7 @@ import secrets
 import socket
 import sys
 import tempfile
+import threading
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
@@ -42,6 +43,8 @@ _ENVIRONMENT = {
     "VECLIB_MAXIMUM_THREADS": "1",
     "PYTHONUNBUFFERED": "1",  # keeps the output of a process that crashes
 }
+_FEEDER_WAIT_S = 5.0
+"""A queue's thread may be stuck in a write to a worker that was killed."""
 
 
 class Workers(NamedTuple):
@@ -122,6 +125,7 @@ def _local_pool(jobs: int | None) -> Iterator[Workers]:
     os.environ["PYTHONSAFEPATH"] = safe_path or "1"
     pools: dict[loky.ProcessPoolExecutor, Future[Summary]] = {}
     guard = Guard()
+    earlier_threads = set(threading.enumerate())
 
     def submit(scenario: Scenario, command: str, log: Path) -> Future[Summary]:
         pool = next((pool for pool, last in pools.items() if _is_free(last)), None)
@@ -142,6 +146,11 @@ def _local_pool(jobs: int | None) -> Iterator[Workers]:
         guard.close()
         for pool in pools:
             pool.shutdown(kill_workers=True)
+        # loky does not wait for these threads. If the process ends while one frees its semaphores,
+        # the resource tracker prints a warning below our last line.
+        for thread in set(threading.enumerate()) - earlier_threads:
+            if thread.name == "QueueFeederThread":
+                thread.join(_FEEDER_WAIT_S)
 
 
 def _is_free(last: Future[Summary]) -> bool:
