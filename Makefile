@@ -142,17 +142,16 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 	$(BIN)/python -m tests.sim.seal_fuzz --seeds $(SEEDS) --jobs 2
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 
-bench: install  ## the figures of docs/benchmarks.md that need no data of yours
-	@for script in recipes race departures weighting privacy report_auc \
-			exchange footprint memory models simulator engines small_model two_machines; do \
+bench: install  ## the benchmarks of docs/benchmarks.md that need no data of yours
+	$(BIN)/python benchmarks/recipes.py wide real-resnet --mbit 100 --runners ddp-free powersgd epochs \
+		--more-epochs 4 5 --seeds 321 322 323 324 325
+	@for script in recipes race departures privacy report_auc exchange footprint memory models simulator engines; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 	$(BIN)/python benchmarks/board.py --without stages
 	$(BIN)/python benchmarks/sealing.py --from 8700
 	$(BIN)/python benchmarks/sums.py --from 200
-	$(BIN)/python benchmarks/absence.py minilm --seed 101 --seeds 2
+	$(BIN)/python benchmarks/absence.py --seed 100 --seeds 2
 	$(BIN)/python benchmarks/absence.py --returns --seed 100 --seeds 2
-	$(BIN)/python benchmarks/pretrained.py --lockstep --runs swarm late early returns --seed 30
-	$(BIN)/python benchmarks/hostile.py --tls --seconds 2
 
 docs: install  ## the documentation as a site: site/index.html; asks nobody on the network
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict && echo "site/index.html"

@@ -101,7 +101,18 @@ def test_a_wrong_key_is_refused_before_any_run(load, command, tmp_path):
         command("recipes --set train.momentom=0")
     with pytest.raises(ConfigError, match="resnet is simulated"):
         command("recipes wide resnet --mbit 20")
+    with pytest.raises(ConfigError, match="--plot needs real processes"):
+        command(f"recipes wide resnet --plot {tmp_path / 'score.png'}")
     assert not (tmp_path / "results.jsonl").exists()
+
+
+def test_a_mean_curve_ends_at_the_mean_time_and_score_of_its_seeds(load):
+    runs = [
+        {"seconds": 10, "curve": [(5, 60), (10, 80)]},
+        {"seconds": 20, "curve": [(5, 40), (10, 70), (20, 90)]},
+    ]
+    seconds, scores = load("_recipes_picture").mean_curve(runs)
+    assert (seconds[0], scores[0], seconds[-1], scores[-1]) == (7.5, 65, 15, 85)
 
 
 BOTH_WAYS = """
