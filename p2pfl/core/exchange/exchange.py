@@ -296,7 +296,8 @@ class GossipState(Replica):
         taken = min(flow.mass_ratio, 1.0)
         self._count(exchange.peer, flow, peers_pace, exchange.own_steps)
         watchers = self._watchers(exchange.peer, flow, taken, exchange.ranges, exchange.sent)
-        watchers += self.link_policy.repeats.watchers(exchange.part, flow.weight)
+        if exchange.part:
+            watchers += self.link_policy.repeats.watchers(exchange.part, flow.weight)
         subtract = subtract_flow_step(x, payload, norm, watchers, taken)
         if payload.codec == TERNARY:
             x = Part(self.x, exchange.part)
@@ -554,8 +555,9 @@ class GossipState(Replica):
         """Announce a flow that mixes the model as it was after so many own steps."""
         weight = min(flow.weight, 1) * _carried(flow.payload)
         self.rule.on_flow(peers_pace, weight * flow.payload.size / self.x.size)
-        moved = 1 + min(flow.mass_ratio, 1 / flow.mass_ratio)  # the heavier end takes less of it
-        self.link_policy.repeats.on_flow(peer, flow.payload.part, own_steps, weight * moved)
+        if (repeats := self.link_policy.repeats).applies:
+            moved = 1 + min(flow.mass_ratio, 1 / flow.mass_ratio)  # the heavier end takes less
+            repeats.on_flow(peer, flow.payload.part, own_steps, weight * moved)
 
     def _watchers(
         self, peer: str, flow: Flow, taken: float, ranges: Bytes | None, sent: Vector | None = None

@@ -27,9 +27,14 @@ _NEGLIGIBLE = 0.05
 
 
 class Repeats:
-    """Decides whether a whole exchange of a model of `size` values would bring anything."""
+    """Decides whether a whole exchange of a model of `size` values would bring anything.
+
+    Attributes:
+        applies: the model is large. A small one always goes whole, so its flows need not be told.
+    """
 
     def __init__(self, size: int) -> None:
+        self.applies = size >= LARGE_VALUES
         self._size = size
         self._told_steps = -1
         self._sample = b""
@@ -40,8 +45,6 @@ class Repeats:
 
     def on_flow(self, peer: str, part: bytes, own_steps: int, closed: float) -> None:
         """A flow begins to close this share of the distance in a part, after so many own steps."""
-        if self._size < LARGE_VALUES:
-            return
         if self._latest_flow != (peer, own_steps):
             self._latest_flow, self._squares = (peer, own_steps), None
             self._closed = np.zeros(units_in(self._size))
@@ -78,7 +81,7 @@ class Repeats:
 
     def sample(self, choice: Choice, own_steps: int, rng: np.random.Generator) -> bytes:
         """Return the part to exchange first; empty if the exchange needs no sample."""
-        if self._size < LARGE_VALUES or not _is_whole(choice) or own_steps != self._told_steps:
+        if not self.applies or not _is_whole(choice) or own_steps != self._told_steps:
             return b""
         units = rng.choice(units_in(self._size), _SAMPLED_UNITS, replace=False)
         self._sample = bitmap_of(self._size, units)

@@ -213,7 +213,7 @@ class Initiator:
             norm = state.distances.update_norm
             return policy.repeats.is_needless(peer, choice, part, state.own_steps, norm)
 
-        if not policy.needs_whole(peer) and is_needless(b""):
+        if policy.repeats.applies and not policy.needs_whole(peer) and is_needless(b""):
             return Attempt.MIXED
         if policy.needs_whole(peer) or (choice.share == 1 and size <= PART_VALUES):
             return await self._exchange_part(peer, choice.codec, b"")
