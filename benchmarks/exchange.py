@@ -33,6 +33,7 @@ import numpy as np
 from _report import finish, progress, table
 
 from p2pfl.config import LimitsConfig, NodeConfig, TrainConfig
+from p2pfl.core.links.repeats import Repeats
 from p2pfl.core.parameters import Entry, Layout, chunks
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials.certificates import Credentials
@@ -144,8 +145,11 @@ def _node(size: int, seed: int, key: str, peers: tuple[str, ...]) -> Node:
 
 async def _exchange_whole(node: Node, peer: str) -> bool:
     """As after an update: a node that has none would send only a sample of an equal model."""
-    node.state.link_policy.repeats.on_told(-1)
-    return bool(await node.initiator.exchange(peer))
+    node.state.link_policy.repeats = Repeats(node.state.x.size)
+    traffic = node.transport.traffic
+    before = traffic.bytes_out
+    is_mixed = bool(await node.initiator.exchange(peer))
+    return is_mixed and traffic.bytes_out - before >= node.state.x.nbytes
 
 
 async def responder(size: int, key: str) -> None:
