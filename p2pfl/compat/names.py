@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-# --- paths of 0.2 to 0.9 --------------------------------------------------------------------------
+# --- paths of 0.2 to 0.10 -------------------------------------------------------------------------
 
 
 def _moved(old: str, new: str, modules: str) -> dict[str, str]:
@@ -91,10 +91,10 @@ MOVED: dict[str, str] = {
     **_moved("scenario", "scenario.output", "report progress tables wording"),
     "p2pfl.readers.text": "p2pfl.support.decoding",
     "p2pfl.learning.pytorch.data": "p2pfl.learning.data.loader",
-    "p2pfl.loop_start": "p2pfl.loop.start",
-    "p2pfl.loop_thread": "p2pfl.loop.thread",
-    "p2pfl.learning.loop_learner": "p2pfl.loop.learner",
-    "p2pfl.learning.pytorch.loop_optimizers": "p2pfl.loop.optimizers",
+    "p2pfl.loop_start": "p2pfl.loop.background.start",
+    "p2pfl.loop_thread": "p2pfl.loop.background.thread",
+    "p2pfl.learning.loop_learner": "p2pfl.loop.background.learner",
+    "p2pfl.learning.pytorch.loop_optimizers": "p2pfl.loop.watching.optimizers",
     "p2pfl.dashboard.data": "p2pfl.dashboard.state",
     "p2pfl.learning.torch_data": "p2pfl.learning.data.loader",
     "p2pfl.learning.torch_device": "p2pfl.learning.pytorch.device",
@@ -137,12 +137,22 @@ MOVED: dict[str, str] = {
     "p2pfl.scenario.sim_engine.table_learners": "p2pfl.tables.scenarios.learners",
     "p2pfl.tables.columns.schema": "p2pfl.support.records",
     "p2pfl.tables.model.figures.records": "p2pfl.report.figures",
+    **_moved("loop", "loop.background", "thread runtime simulated timing start learner arrays"),
+    **_moved("loop", "loop.background", "working_copy"),
+    **_moved("loop", "loop.watching", "contract optimizers games activity"),
+    **_moved("loop", "loop.run", "planned planning own_steps lent_weights epochs passes pending"),
+    **_moved("loop", "loop.schedules", "schedulers cadence"),
+    **_moved("loop", "loop.gossip", "private"),
+    **_moved("loop", "loop.lockstep", "remainder round_steps"),
 }
 """Modules that moved as a whole: old path -> new."""
 MOVED |= _under_moved_packages(MOVED)
 
 NOW_PACKAGES = frozenset(
     [
+        "p2pfl.loop.gossip",
+        "p2pfl.loop.lockstep",
+        "p2pfl.loop.schedules",
         "p2pfl.core.links",
         "p2pfl.core.privacy",
         "p2pfl.learning.private",

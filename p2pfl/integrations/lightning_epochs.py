@@ -20,7 +20,7 @@ from torch.utils.data import RandomSampler, SubsetRandomSampler, WeightedRandomS
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.loaders import rows_of
 from p2pfl.loop import Swarm
-from p2pfl.loop.schedulers import Scheduler
+from p2pfl.loop.schedules.schedulers import Scheduler
 from p2pfl.loop.trainer_run import TrainerPlan, TrainerRun
 
 _SHUFFLING = RandomSampler, SubsetRandomSampler, WeightedRandomSampler

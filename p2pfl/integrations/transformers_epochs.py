@@ -16,7 +16,7 @@ from transformers.trainer_utils import has_length
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.loaders import rows_of
 from p2pfl.integrations.open_end import is_open
-from p2pfl.loop.schedulers import Scheduler
+from p2pfl.loop.schedules.schedulers import Scheduler
 from p2pfl.loop.trainer_run import TrainerPlan, TrainerRun
 
 _FLAGS = "should_log", "should_evaluate", "should_save", "should_training_stop"

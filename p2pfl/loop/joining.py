@@ -1,7 +1,7 @@
 """`p2pfl.join`: checks its arguments, and makes the configuration and the learner of a loop's node.
 
-The node is the same as that of `p2pfl node`, but runs in a background thread; `loop/learner.py`
-connects the loop to it.
+The node is the same as that of `p2pfl node`, but runs in a background thread;
+`background/learner.py` connects the loop to it.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from p2pfl.learning.data.data import Schema, as_data
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.private.private_data import revealing_values
 from p2pfl.learning.task import is_module
-from p2pfl.loop.arrays import ArrayWeights
-from p2pfl.loop.gossip import GossipLoop
-from p2pfl.loop.learner import LoopLearner, as_list
-from p2pfl.loop.lockstep import lockstep_config, share_of
-from p2pfl.loop.runtime import RUNTIME
-from p2pfl.loop.start import IF_JOINT_RUN, LoopStart
+from p2pfl.loop.background.arrays import ArrayWeights
+from p2pfl.loop.background.learner import LoopLearner, as_list
+from p2pfl.loop.background.runtime import RUNTIME
+from p2pfl.loop.background.start import IF_JOINT_RUN, LoopStart
+from p2pfl.loop.gossip.gossip import GossipLoop
+from p2pfl.loop.lockstep.lockstep import lockstep_config, share_of
 from p2pfl.loop.swarm import Swarm
 
 _DEFAULTS = {"task": "a training loop", "train": {"cycle_min_s": 0.04}}
@@ -177,8 +177,8 @@ def join(
         from p2pfl.learning.pytorch.optimizer import training_bytes
         from p2pfl.learning.pytorch.second_moments import shared_moments
         from p2pfl.learning.pytorch.weights import ModuleWeights
-        from p2pfl.loop.contract import Contract
-        from p2pfl.loop.private import PrivateLoop
+        from p2pfl.loop.gossip.private import PrivateLoop
+        from p2pfl.loop.watching.contract import Contract
 
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
         weights.compare_outputs()

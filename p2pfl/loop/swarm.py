@@ -21,21 +21,21 @@ from p2pfl.build import (
 )
 from p2pfl.core.results.provenance import LATEST, Provenance
 from p2pfl.errors import ConfigError, OutOfMemoryError, RunError, TaskError, memory_errors
-from p2pfl.loop.arrays import ArrayWeights
+from p2pfl.loop.background.arrays import ArrayWeights
+from p2pfl.loop.background.learner import LoopLearner, as_list
+from p2pfl.loop.background.runtime import RUNTIME, Runtime
+from p2pfl.loop.background.start import LoopStart
+from p2pfl.loop.background.thread import WATCH_S, NodeThread
 from p2pfl.loop.failures import cause_of, new_error, standing_errors
-from p2pfl.loop.gossip import GossipLoop
-from p2pfl.loop.learner import LoopLearner, as_list
-from p2pfl.loop.lockstep import LockstepLoop, Share
+from p2pfl.loop.gossip.gossip import GossipLoop
+from p2pfl.loop.lockstep.lockstep import LockstepLoop, Share
 from p2pfl.loop.protocol import CloseCause, Loop
-from p2pfl.loop.runtime import RUNTIME, Runtime
-from p2pfl.loop.start import LoopStart
-from p2pfl.loop.thread import WATCH_S, NodeThread
 from p2pfl.ports import Evaluation
 from p2pfl.support.spool import tell
 
 if TYPE_CHECKING:
-    from p2pfl.loop.epochs import Epoch, Epochs
-    from p2pfl.loop.private import PrivateLoop
+    from p2pfl.loop.gossip.private import PrivateLoop
+    from p2pfl.loop.run.epochs import Epoch, Epochs
 
 log = logging.getLogger(__name__)
 
@@ -150,10 +150,10 @@ class Swarm:
             RunError: the members have not come within `wait_minutes`, the node has failed, or this
                 member has skipped the rest of its epochs while the others train.
         """
-        from p2pfl.loop.epochs import Epochs
-        from p2pfl.loop.planned import PlannedLoop
-        from p2pfl.loop.planning import begin_run
-        from p2pfl.loop.schedulers import Scheduler
+        from p2pfl.loop.run.epochs import Epochs
+        from p2pfl.loop.run.planned import PlannedLoop
+        from p2pfl.loop.run.planning import begin_run
+        from p2pfl.loop.schedules.schedulers import Scheduler
 
         thread, gossip, learner = self._started(), self._loop, self._learner
         if self._epochs is not None:

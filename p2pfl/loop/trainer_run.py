@@ -15,12 +15,12 @@ import numpy as np
 from p2pfl.core.parameters import Vector
 from p2pfl.core.plan import obstacle
 from p2pfl.errors import ConfigError
+from p2pfl.loop.background.start import IF_JOINT_RUN
 from p2pfl.loop.joining import join
-from p2pfl.loop.start import IF_JOINT_RUN
 
 if TYPE_CHECKING:
     from p2pfl.learning.pytorch.weights import ModuleWeights
-    from p2pfl.loop.planned import PlannedLoop
+    from p2pfl.loop.run.planned import PlannedLoop
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

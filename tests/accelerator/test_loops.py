@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 
 from p2pfl.learning.pytorch.checksums import PIECE_BYTES, checksums
 from p2pfl.learning.pytorch.weights import ModuleWeights
-from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.background.learner import LoopLearner
 from tests.accelerator.standin import NAME
 from tests.core.world import gossip_state
 from tests.learning.pytorch.test_learner import X, Y

@@ -107,7 +107,7 @@ def test_a_checkpoint_that_does_not_fit_is_not_damaged_and_stays(tmp_path, monke
 def test_a_loop_saves_its_weights_without_room_for_the_moments(tmp_path, monkeypatch, caplog):
     with p2pfl.join("tight", np.zeros(2), state_dir=tmp_path, quiet=True, **LOCAL) as swarm:
         swarm.mix(np.ones(2))
-        monkeypatch.setattr("p2pfl.loop.learner.LoopLearner.state", exhaust)
+        monkeypatch.setattr("p2pfl.loop.background.learner.LoopLearner.state", exhaust)
     assert newest(tmp_path).saved.weights.tolist() == [1, 1]
     assert "lacks the optimizer's moments" in caplog.text
 

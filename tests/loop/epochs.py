@@ -7,7 +7,7 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.learning.no_data import NoData
-from p2pfl.loop.arrays import ArrayWeights
+from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.sim.program import Program
 from tests.loop.programs import join
 

@@ -6,8 +6,8 @@ from functools import partial, wraps
 
 import p2pfl
 from p2pfl.config import NodeConfig
-from p2pfl.loop.runtime import RUNTIME
-from p2pfl.loop.simulated import runtime_of
+from p2pfl.loop.background.runtime import RUNTIME
+from p2pfl.loop.background.simulated import runtime_of
 from p2pfl.sim.threads import in_thread, sleep
 from p2pfl.sim.world import World
 from tests.sim.sites import Events

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(autouse=True)
 def small_models_are_lean(monkeypatch):
-    monkeypatch.setattr("p2pfl.loop.learner.PART_VALUES", 0)
+    monkeypatch.setattr("p2pfl.loop.background.learner.PART_VALUES", 0)
     monkeypatch.setattr("p2pfl.learning.pytorch.weights.CHUNK", 16)
 
 

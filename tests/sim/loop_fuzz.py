@@ -11,7 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 from p2pfl.core.parameters import LARGE_VALUES
-from p2pfl.loop.runtime import RUNTIME
+from p2pfl.loop.background.runtime import RUNTIME
 from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join
 from tests.sim.mishaps import Mishaps, check_disk, checked, conditions_of, pick

@@ -7,7 +7,7 @@ is (code - 8) x scale; the first of two codes is the low half of their byte. Add
 single float32 products and sums, in a fixed order, so every device gets the same bits.
 
 The rounding error is dropped: at four bits, feeding it back gains nothing for steps. For large
-edits, see `loop/remainder.py`.
+edits, see `loop/lockstep/remainder.py`.
 """
 
 from __future__ import annotations

@@ -114,7 +114,8 @@ class Note:
         adds: updates are added, not averaged; that must agree too.
         can_fall_back: it follows the others to an earlier model at the end; release 0.4 does not.
         fallback_round: the run is over, and `position` has the model of this round again; else 0.
-        averages_edits: it shortens what is no step (`loop/round_steps.py`); up to 0.7, none does.
+        averages_edits: it shortens what is no step (`loop/lockstep/round_steps.py`);
+            up to 0.7, none does.
     """
 
     node: NodeId

@@ -21,7 +21,7 @@ from p2pfl.build import Prepared
 from p2pfl.errors import ConfigError, ProgramError
 from p2pfl.learning.task.modules import late_imports
 from p2pfl.learning.torch_threads import set_torch_threads
-from p2pfl.loop.runtime import RUNTIME, Attend, Runner, Runtime, ThreadRunner
+from p2pfl.loop.background.runtime import RUNTIME, Attend, Runner, Runtime, ThreadRunner
 from p2pfl.node.status import describe
 from p2pfl.ports import Evaluation
 from p2pfl.scenario.engine.node_warnings import Taker

@@ -24,8 +24,8 @@ from p2pfl.build import Prepared
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.torch_threads import set_torch_threads
-from p2pfl.loop.runtime import RUNTIME, Attend, Runner
-from p2pfl.loop.simulated import runtime_of
+from p2pfl.loop.background.runtime import RUNTIME, Attend, Runner
+from p2pfl.loop.background.simulated import runtime_of
 from p2pfl.ports import Evaluation, State
 from p2pfl.scenario.engine.epochs import partial_seals
 from p2pfl.scenario.engine.members import are_stuck

@@ -9,7 +9,7 @@ from torch import nn
 
 from p2pfl.core.cycle.cues import LoopPlan
 from p2pfl.learning.pytorch.weights import ModuleWeights
-from p2pfl.loop.learner import LoopLearner, Timing
+from p2pfl.loop.background.learner import LoopLearner, Timing
 from tests.core.world import gossip_state
 
 

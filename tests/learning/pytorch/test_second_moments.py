@@ -9,7 +9,7 @@ from p2pfl.core.update import moments
 from p2pfl.learning.pytorch.second_moments import AdamMoments
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.learning.task import Task, build_learner
-from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.background.learner import LoopLearner
 from tests.core.world import gossip_state
 
 

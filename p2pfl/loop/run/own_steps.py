@@ -10,10 +10,10 @@ from typing import Any
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import LATEST, MEAN, SHARED
 from p2pfl.errors import LearnerError, RunError
-from p2pfl.loop.arrays import ArrayWeights
-from p2pfl.loop.learner import LoopLearner
-from p2pfl.loop.lent_weights import LentWeights
-from p2pfl.loop.thread import NodeThread
+from p2pfl.loop.background.arrays import ArrayWeights
+from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.thread import NodeThread
+from p2pfl.loop.run.lent_weights import LentWeights
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
 from p2pfl.updates.run import PlannedRun

@@ -14,8 +14,8 @@ from fractions import Fraction
 from typing import Any
 
 from p2pfl.core.plan import Plan
-from p2pfl.loop.cadence import Cadence
-from p2pfl.loop.schedulers import Scheduler
+from p2pfl.loop.schedules.cadence import Cadence
+from p2pfl.loop.schedules.schedulers import Scheduler
 
 log = logging.getLogger(__name__)
 

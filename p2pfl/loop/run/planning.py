@@ -10,8 +10,8 @@ from typing import Any
 from p2pfl.core.plan import BATCHES_MAX, Plan, obstacle
 from p2pfl.core.results.seal import SITES_MAX
 from p2pfl.errors import ConfigError, RunError
-from p2pfl.loop.learner import LoopLearner
-from p2pfl.loop.thread import NodeThread
+from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.thread import NodeThread
 from p2pfl.updates.run import PlannedRun
 
 

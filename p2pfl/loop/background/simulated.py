@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 
 from p2pfl.build import Prepared
 from p2pfl.errors import StateError
-from p2pfl.loop.runtime import Attend, Runtime
-from p2pfl.loop.timing import Timing
+from p2pfl.loop.background.runtime import Attend, Runtime
+from p2pfl.loop.background.timing import Timing
 from p2pfl.sim.host import Host, Process
 from p2pfl.sim.program import Program
 from p2pfl.sim.threads import VirtualQueue, in_thread, sleep, wait

@@ -28,10 +28,10 @@ from p2pfl.lockstep.member import Member
 from p2pfl.lockstep.rules import coding
 from p2pfl.lockstep.rules.arithmetic import is_lopsided, steps_of_round, total_factor
 from p2pfl.lockstep.rules.notes import MEMBERS_MAX, Note
-from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.thread import NodeThread
+from p2pfl.loop.lockstep.remainder import Remainder
 from p2pfl.loop.protocol import CloseCause
-from p2pfl.loop.remainder import Remainder
-from p2pfl.loop.thread import NodeThread
 from p2pfl.ports import Evaluation
 from p2pfl.support.spool import tell
 
@@ -155,7 +155,7 @@ class LockstepLoop:
         leave: Callable[[], None],
         quiet: bool,
     ) -> None:
-        from p2pfl.loop.round_steps import RoundSteps
+        from p2pfl.loop.lockstep.round_steps import RoundSteps
 
         assert learner.contract is not None
         self.steps_left = share.steps
@@ -433,7 +433,7 @@ class LockstepLoop:
             data = coding.encode(self._weights.layout, self._arrays(), start, shares)
             self._learner.after_round()
         except LearnerError as error:
-            from p2pfl.loop.optimizers import LoopOptimizers
+            from p2pfl.loop.watching.optimizers import LoopOptimizers
 
             log.warning("%s; its steps of this round are dropped", error)
             self._weights.restore(self._learner.state_without_moments())

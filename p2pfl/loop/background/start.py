@@ -22,7 +22,7 @@ from p2pfl.core.results.seal import OWN_WEIGHTS, TRAINED_BEFORE
 from p2pfl.core.update.schedule import are_alike
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.model_file import LOOP_STARTS
-from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.node import Node
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, pack_json, unpack_json

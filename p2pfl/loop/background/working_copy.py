@@ -26,8 +26,8 @@ import numpy as np
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.update.base import Base, Movement
-from p2pfl.loop.arrays import ArrayWeights
-from p2pfl.loop.timing import Channel, Timing
+from p2pfl.loop.background.arrays import ArrayWeights
+from p2pfl.loop.background.timing import Channel, Timing
 
 if TYPE_CHECKING:
     from p2pfl.learning.pytorch.weights import ModuleWeights

@@ -19,12 +19,12 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import LATEST, SEALED, Provenance
 from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import ConfigError, RunError
-from p2pfl.loop.arrays import ArrayWeights
-from p2pfl.loop.gossip import GossipLoop
-from p2pfl.loop.learner import LoopLearner
-from p2pfl.loop.own_steps import OwnSteps
+from p2pfl.loop.background.arrays import ArrayWeights
+from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
+from p2pfl.loop.gossip.gossip import GossipLoop
 from p2pfl.loop.protocol import CloseCause
-from p2pfl.loop.thread import SYNC_TIMEOUT_S, NodeThread
+from p2pfl.loop.run.own_steps import OwnSteps
 from p2pfl.ports import Evaluation
 from p2pfl.results.rules import wording
 from p2pfl.support.spool import tell

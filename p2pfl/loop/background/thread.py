@@ -16,8 +16,8 @@ from p2pfl.config import StopConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector
 from p2pfl.dashboard.attendance import Attendance
-from p2pfl.loop.learner import LoopLearner
-from p2pfl.loop.runtime import Runtime
+from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.runtime import Runtime
 from p2pfl.node import Node, member_status
 from p2pfl.node.status import describe
 from p2pfl.node.training.privacy import Spending

@@ -20,7 +20,7 @@ from p2pfl.learning.pytorch.edits import EditWatch
 from p2pfl.learning.pytorch.optimizer import group_rates, mean_rate, parameters_of, unwrapped
 from p2pfl.learning.pytorch.steps import StepWatch
 from p2pfl.learning.pytorch.weights import ModuleWeights
-from p2pfl.loop.games import GameWatch
+from p2pfl.loop.watching.games import GameWatch
 
 log = logging.getLogger(__name__)
 

@@ -13,8 +13,8 @@ from contextlib import contextmanager
 import numpy as np
 
 from p2pfl.core.parameters import Vector
-from p2pfl.loop.arrays import ArrayWeights
-from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.background.arrays import ArrayWeights
+from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.updates.rules.author import Pieces
 
 _NOTHING = np.empty(0, np.float32)

@@ -15,9 +15,9 @@ from p2pfl.learning.pytorch.device import Device
 from p2pfl.learning.pytorch.private import PrivateBackward
 from p2pfl.learning.pytorch.tensors import placement
 from p2pfl.learning.task_type import Task
-from p2pfl.loop.learner import LoopLearner
-from p2pfl.loop.timing import Timing
-from p2pfl.loop.working_copy import Weights
+from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.timing import Timing
+from p2pfl.loop.background.working_copy import Weights
 
 
 class PrivateLoop(LoopLearner):

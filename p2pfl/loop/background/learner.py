@@ -26,14 +26,14 @@ from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.update.base import Movement
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.errors import LearnerError
-from p2pfl.loop.arrays import ArrayWeights
-from p2pfl.loop.timing import Channel, Timing
-from p2pfl.loop.working_copy import Weights, WorkingCopy
+from p2pfl.loop.background.arrays import ArrayWeights
+from p2pfl.loop.background.timing import Channel, Timing
+from p2pfl.loop.background.working_copy import Weights, WorkingCopy
 from p2pfl.ports import Evaluation, Learner, State, Update
 
 if TYPE_CHECKING:
-    from p2pfl.loop.contract import Contract
-    from p2pfl.loop.optimizers import LoopOptimizers
+    from p2pfl.loop.watching.contract import Contract
+    from p2pfl.loop.watching.optimizers import LoopOptimizers
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ class LoopLearner(Learner):
         self._optimizers: LoopOptimizers | None = None
         self.contract: Contract | None = None
         if not isinstance(weights, ArrayWeights):
-            from p2pfl.loop.contract import Contract
+            from p2pfl.loop.watching.contract import Contract
 
             self.contract = Contract(
                 weights, as_list(optimizer), self.schedule, lambda: not self.has_met_peers
@@ -101,7 +101,7 @@ class LoopLearner(Learner):
         if self.contract and (optimizers := as_list(optimizer)):
             from p2pfl.learning.pytorch.optimizer import training_bytes
             from p2pfl.learning.pytorch.second_moments import shared_moments
-            from p2pfl.loop.optimizers import LoopOptimizers
+            from p2pfl.loop.watching.optimizers import LoopOptimizers
 
             self._optimizers = LoopOptimizers(self.contract.optimizers)
             self.training_bytes = sum(map(training_bytes, optimizers))

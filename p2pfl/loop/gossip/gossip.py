@@ -13,10 +13,10 @@ from typing import Any
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors_text
 from p2pfl.errors import ConfigError
-from p2pfl.loop.arrays import ArrayWeights
-from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.background.arrays import ArrayWeights
+from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.loop.protocol import CloseCause
-from p2pfl.loop.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
 from p2pfl.support.text import one_line

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pfl.learning.pytorch.edits import EditWatch
-from p2pfl.loop.contract import Contract
+from p2pfl.loop.watching.contract import Contract
 
 
 class Activity:

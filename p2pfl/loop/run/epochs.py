@@ -15,20 +15,20 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from p2pfl.errors import ConfigError, RunError
+from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.start import OF_EPOCHS
 from p2pfl.loop.failures import consumer, is_break
-from p2pfl.loop.learner import LoopLearner
-from p2pfl.loop.passes import END, Passes
-from p2pfl.loop.pending import Pending
-from p2pfl.loop.planned import PlannedLoop
 from p2pfl.loop.protocol import CloseCause
-from p2pfl.loop.schedulers import Scheduler
-from p2pfl.loop.schedules import Schedules
-from p2pfl.loop.start import OF_EPOCHS
+from p2pfl.loop.run.passes import END, Passes
+from p2pfl.loop.run.pending import Pending
+from p2pfl.loop.run.planned import PlannedLoop
+from p2pfl.loop.schedules.schedulers import Scheduler
+from p2pfl.loop.schedules.schedules import Schedules
 from p2pfl.ports import pack_json, unpack_json
 from p2pfl.updates.rules.progress import DONE
 
 if TYPE_CHECKING:
-    from p2pfl.loop.activity import Activity
+    from p2pfl.loop.watching.activity import Activity
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class Epochs:
         self._is_followed = bool(self._schedules)
         self._activity: Activity | None = None
         if learner.contract is not None:
-            from p2pfl.loop.activity import Activity
+            from p2pfl.loop.watching.activity import Activity
 
             self._activity = Activity(learner.contract, tells_turns=bool(each_step))
             learner.contract.steps.listeners.append(self)

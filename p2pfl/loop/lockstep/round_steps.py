@@ -6,7 +6,8 @@ shortens the update of an edited parameter so that the sum comes out as the aver
 bounds and masks, and asks nothing of the members that add it.
 
 Unless the program has asked for adding, steps are averaged in the same way where their sum is
-known to fail: those of an optimizer that is not like Adam, and those of a game (`games.py`).
+known to fail: those of an optimizer that is not like Adam, and those of a game (see
+`watching/games.py`).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from torch.optim import Adam, AdamW
 
 from p2pfl.learning.pytorch.edits import EditWatch
 from p2pfl.learning.pytorch.optimizer import learning_rate
-from p2pfl.loop.contract import Contract
+from p2pfl.loop.watching.contract import Contract
 
 _AVERAGED_BELOW = 1.01
 

@@ -1,0 +1,1 @@
+"""The node in its background thread, and the learner through which it reaches a script's model."""

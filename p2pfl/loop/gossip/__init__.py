@@ -1,0 +1,1 @@
+"""A script that gossips whole models, without a common end."""

@@ -1,0 +1,1 @@
+"""A script that trains in rounds; `p2pfl/lockstep/` is the node's side."""

@@ -1,0 +1,1 @@
+"""Watches what a torch script does to its model and its optimizers."""
