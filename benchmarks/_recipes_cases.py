@@ -64,6 +64,9 @@ _transformer = partial(Case, "transformer", rate=0.01, batch_size=8, epoch_steps
 _perceptron = partial(Case, "perceptron", rate=0.005, batch_size=32, epoch_steps=333)
 _minilm = partial(Case, "minilm", rate=1e-4, batch_size=8, epoch_steps=20, slowness=(1, 1), skew=1)
 _real = partial(Case, slowness=(1, 3), skew=0.8, is_real=True)
+# GPT-2 at 100 ms a step, on three devices that share 100 Mbit/s, needs 1,200 steps on the line
+_wifi = partial(Case, slowness=(1, 1.5, 3), skew=1, line_steps=1200)
+_wide3 = partial(_wifi, "wide", rate=0.001, batch_size=32, skew=0.8)
 _UNEQUAL = 1, 1.5, 2, 4
 _SIXTEEN = (1, 1, 1, 1.5, 2, 2, 4, 8) * 2
 _EACH_ONCE = (0, 0.3, 0.7), (1, 0.6, 1.1), (2, 1.0, 1.5), (3, 0.2, 0.6)
@@ -85,6 +88,14 @@ CASES = USUAL | {
     "sleepy": (_resnet(skew=0.8, slowness=_UNEQUAL, sleeps=_EACH_ONCE), "awake"),
     "perceptron": (_perceptron(skew=0.8, slowness=_UNEQUAL), "ddp"),
     "disjoint": (_perceptron(skew=1), "ddp"),
+    "thin-disjoint": (_perceptron(skew=1, line_steps=40), "ddp-free"),
+    "wide3": (_wide3(epoch_steps=100), "ddp-free"),
+    "long-wide3": (_wide3(epoch_steps=800), "ddp-free"),
+    "letters": (_wifi("letters", rate=0.004, batch_size=8, epoch_steps=130), "ddp-free"),
+    "gpt": (
+        _wifi("gpt", rate=1e-4, batch_size=2, epoch_steps=15, slowness=(1, 1), step_s=0.3),
+        "ddp-free",
+    ),
     "sixteen": (_perceptron(epoch_steps=100, skew=0.8, slowness=_SIXTEEN), "ddp"),
     "minilm": (_minilm(step_s=0.3), "lockstep"),
     "real-transformer": (_transformer(batch_size=32, slowness=(1, 3), is_real=True), "ddp"),

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+import sysconfig
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -18,6 +20,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LinearLR, LRSc
 
 _TOPICS = "computers songs-poems definitions politics science people work men-women"
 _CONTEXT = 32
+_GPT = "distilbert/distilgpt2"
 
 
 class Data(NamedTuple):
@@ -61,6 +64,22 @@ def docstrings() -> Data:
     x = torch.tensor([row["input_ids"] for rows in classes for row in rows])
     y = torch.tensor([row["labels"] for rows in classes for row in rows])
     return Data((x[~is_test], y[~is_test]), (x[is_test], y[is_test]), y[~is_test])
+
+
+@cache
+def languages() -> Data:
+    """GPT-2's tokens and their successors: 1,000 rows of Python's library, and 1,000 of sayings."""
+    from transformers import AutoTokenizer
+
+    modules = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))[:60]
+    code = b"".join(one.read_bytes()[2000:6000] for one in modules)
+    texts = [one.decode(errors="ignore") for one in (code, (FORTUNES / "people").read_bytes())]
+    tokenizer = AutoTokenizer.from_pretrained(_GPT)
+    tokens = tokenizer([" ".join(one.split()) for one in texts], verbose=False).input_ids
+    rows = torch.tensor([one[: 1000 * (_CONTEXT + 1)] for one in tokens]).view(2000, -1)
+    is_test, groups = torch.arange(2000) % 20 == 0, torch.arange(2000) // 1000
+    train, test = rows[~is_test], rows[is_test]
+    return Data((train[:, :-1], train[:, 1:]), (test[:, :-1], test[:, 1:]), groups[~is_test])
 
 
 class Residual(nn.Sequential):
@@ -143,6 +162,23 @@ def lora() -> nn.Module:
     return model
 
 
+class Gpt(nn.Module):
+    """distilgpt2 without dropout and with frozen embeddings: 43 million trained values."""
+
+    def __init__(self) -> None:
+        from transformers import AutoModelForCausalLM
+        from transformers.utils import logging
+
+        super().__init__()
+        logging.disable_progress_bar()
+        self.inner = AutoModelForCausalLM.from_pretrained(_GPT).eval()
+        for table in self.inner.transformer.wte, self.inner.transformer.wpe:
+            table.requires_grad_(False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.inner(x).logits
+
+
 def warm_cosine(optimizer: Optimizer, steps: int) -> LRScheduler:
     def factor(step: int) -> float:
         return min((step + 1) / (0.05 * steps), (1 + math.cos(math.pi * step / steps)) / 2)
@@ -184,3 +220,5 @@ RECIPES = {
     "minilm": Recipe(docstrings, MiniLM, partial(_adamw, weight_decay=0), linear, clips=True),
     "lora": Recipe(docstrings, lora, partial(_adamw, weight_decay=0), linear, clips=True),
 }
+RECIPES["letters"] = replace(RECIPES["transformer"], model=partial(Transformer, 144))
+RECIPES["gpt"] = replace(RECIPES["minilm"], data=languages, model=Gpt, score="loss")
