@@ -18,12 +18,14 @@ class Plan:
         at_least: the share of its plan that every member is to do.
         position: set by the node. Given the batches of the present cycle so far, it returns how
             many of the plan's batches the swarm's progress stands for. Schedules follow it.
+        is_by_steps: the script knows no epochs, so it is told of steps.
     """
 
     epochs: int
     epoch_batches: int
     at_least: float = 0.0
     position: Callable[[int], int] | None = None
+    is_by_steps: bool = False
 
     @property
     def batches(self) -> int:

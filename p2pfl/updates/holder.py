@@ -22,6 +22,7 @@ from p2pfl.node.work import Signal, Spawn, drive
 from p2pfl.updates.links import RETRY_S, Links
 from p2pfl.updates.rules.gossip import Gossip
 from p2pfl.updates.rules.link import Message
+from p2pfl.updates.rules.notes import Note
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster
 from p2pfl.updates.rules.snapshot import Download, Snapshot
@@ -77,6 +78,8 @@ class Holder:
                 gossip.choose_source(clock())
             is_written = self._write()
             self._move_snapshots()
+            while gossip.replica.notes:
+                self._on_note(*gossip.replica.notes.popleft())
             pause_s = self._follow()
             self.links.announce()
             if is_written or seen != (seen := (gossip.roster.seats, gossip.source)):
@@ -97,6 +100,9 @@ class Holder:
     def _after_message(self, message: Message) -> None:
         self.wake()
 
+    def _on_note(self, author: str, note: Note) -> None:
+        """Take a note that has arrived; a host only passes it on."""
+
     def _follow(self) -> float:
         """Do a member's or a host's own part; return how long that may rest."""
         return RETRY_S
@@ -107,7 +113,7 @@ class Holder:
     def _can_write(self) -> bool:
         download = self.gossip.download
         return not self._readers and bool(
-            self.gossip.replica.waiting or (download and download.is_whole)
+            self.gossip.replica.can_add or (download and download.is_whole)
         )
 
     def _write(self) -> bool:
@@ -117,7 +123,7 @@ class Holder:
         gossip, values = self.gossip, 0
         if gossip.download is not None and gossip.download.is_whole:
             self._take_download(gossip.download)
-        while gossip.replica.waiting and values < _VALUES_PER_TURN:
+        while gossip.replica.can_add and values < _VALUES_PER_TURN:
             change = gossip.replica.add_next()
             values += change.move.at.size
             self._on_added(change)

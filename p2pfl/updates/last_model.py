@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pfl.results.copies import Copies
 from p2pfl.updates.holder import Holder
-from p2pfl.updates.rules.snapshot import Snapshot
+from p2pfl.updates.rules.snapshot import History, Snapshot
 
 
 class LastModel:
@@ -25,10 +25,17 @@ class LastModel:
         """Take whether the last updates of all present members have been added."""
         replica = self._holder.gossip.replica
         if is_complete:
-            frozen = self.snapshot and self.snapshot.history._replace(age=replica.age)
-            if frozen != replica.history:
+            if self.snapshot is None or _trained(self.snapshot.history) != _trained(
+                replica.history
+            ):
                 self._copies.is_own_coming = True
                 self.snapshot = await self._holder.freeze()
                 self._digest = self._copies.pin(self.snapshot.weights)
         self.digest = self._digest if is_complete else b""
         self._copies.is_own_coming = bool(replica.origin) and not is_complete
+
+
+def _trained(history: History) -> History:
+    """Leave out what changes no weight: the age, and the notes after a member's last update."""
+    entries = (one._replace(number=0) if one.is_last else one for one in history.entries)
+    return history._replace(age=0, entries=tuple(entries))

@@ -7,6 +7,7 @@ member's own updates, one at a time, and passes the others' on to the thread tha
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import NamedTuple
 
 from p2pfl.core.parameters import Vector, squared
@@ -19,6 +20,7 @@ from p2pfl.updates.links import RETRY_S
 from p2pfl.updates.rules.common import Move
 from p2pfl.updates.rules.gossip import Delivery
 from p2pfl.updates.rules.link import Message
+from p2pfl.updates.rules.notes import Note
 from p2pfl.updates.rules.pace import UpdatePace
 from p2pfl.updates.rules.progress import SwarmProgress, Work, work_of
 from p2pfl.updates.rules.replica import Replica
@@ -65,6 +67,9 @@ class Member(Holder):
         has_stopped: its last update is published.
         received: how many updates of others it has added.
         cpu_s: for how long the node's thread has computed.
+        next_note: goes with its next update.
+        on_note: are called with the author and the note, for each that another member sends.
+        on_turn: is called whenever it has looked at everything.
     """
 
     def __init__(
@@ -87,6 +92,9 @@ class Member(Holder):
         self.is_alone = len(roster.members) == 1
         self.received = 0
         self.cpu_s = node.cpu_clock()
+        self.next_note: Note | None = None
+        self.on_note: list[Callable[[str, Note], None]] = []
+        self.on_turn: Callable[[], None] = lambda: None
         self._draft: Draft | None = None
         self._own: Change | None = None
         self._entry = Entry(*self.gossip.stream, 0)
@@ -126,11 +134,20 @@ class Member(Holder):
             self._draft = draft
             if draft.change is not None:
                 self._own = Change(self._next_entry(draft), *draft.change, b"")
-                self._publish(self._own, draft.content)
+                self._publish(self._own, draft.content._replace(note=self.next_note))
+                self.next_note = None
                 self._sent_at = self._node.clock()
                 self.links.announce()
         self._has_submitted = True
         self.wake()
+
+    def publish_note(self, note: Note) -> None:
+        """Send a note now, in an empty update; it is lost while the model is being replaced."""
+        if self._entry.stream == self.gossip.stream and not self.gossip.is_catching_up:
+            self._entry = self._entry._replace(number=self._entry.number + 1)
+            content = Content(note=note)
+            self._publish(self.gossip.replica.decode(Update(self._entry, content)), content)
+            self.wake()
 
     def _next_entry(self, draft: Draft) -> Entry:
         gossip, seat, work = self.gossip, self.seat, draft.work
@@ -187,6 +204,11 @@ class Member(Holder):
             self.inbox.put(change)
             self.received += 1
 
+    def _on_note(self, author: str, note: Note) -> None:
+        if author != self.seat.key and author in self.gossip.roster.seats:
+            for listener in self.on_note:
+                listener(author, note)
+
     def _on_replaced(self, distance: float) -> None:
         self.inbox.on_replaced()
         self._draft = self._own = None
@@ -211,6 +233,7 @@ class Member(Holder):
         node.state.adopt_age(max(node.state.age, gossip.replica.age))
         gossip.replica.age = node.state.age
         self._follow_delivery(node.clock())
+        self.on_turn()
         self.cpu_s = node.cpu_clock()
         return _WATCH_S if self.is_under_way else RETRY_S
 

@@ -36,10 +36,12 @@ from p2pfl.results.keeper import Keeper
 from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.sealing import Planned
 from p2pfl.results.sealed_run import SealedRun
+from p2pfl.updates.advice import Advice
 from p2pfl.updates.company import Company
 from p2pfl.updates.guests import Guests
 from p2pfl.updates.inbox import Lock, NoLock
 from p2pfl.updates.last_model import LastModel
+from p2pfl.updates.meetings import Meetings
 from p2pfl.updates.member import Member
 from p2pfl.updates.rules.progress import DONE
 from p2pfl.updates.rules.saved import Saved, as_text, from_text
@@ -115,6 +117,8 @@ class PlannedRun(SealedRun):
         completes = self.progress.value() == DONE or replica.attempt > earlier.history.attempt
         self.company = Company(node, member, sealing, completes=completes)
         self.guests = Guests(node, member, spawn)
+        self.meetings = Meetings(node, member, sealing.terms.wait_s)
+        self.advice = Advice(member)
         self.status = RunStatus(node, member, self.company, self.sealer)
         self.rng = rng.spawn(1)[0]
         self.task = None if lock else TaskWeights(node, member, self.guests, self.rng)
@@ -166,9 +170,9 @@ class PlannedRun(SealedRun):
     def _position(self, further: int) -> int:
         return self.progress.value(further) * self.plan.batches // DONE
 
-    async def on_last_step(self) -> None:
+    async def on_last_step(self, *, is_done: bool) -> None:
         """Take note that a loop has taken its last step; that ends the run for all."""
-        is_done = self.value == DONE
+        is_done |= self.value == DONE
         self._end(EPOCHS_DONE if is_done else f"{self._node.config.name} has stopped early")
         self._woken.set()
 
@@ -222,7 +226,8 @@ class PlannedRun(SealedRun):
 
     def describe(self) -> dict[str, Any]:
         """See `Run`."""
-        return self.status.describe(super().describe(), self.value, self.waiting)
+        waiting = self.waiting or self.meetings.waiting
+        return self.status.describe(super().describe(), self.value, waiting)
 
     # --- the course of the run -------------------------------------------------------------------
 

@@ -110,11 +110,17 @@ class Sharing:
         return not member.inbox.is_empty and (has_time or self._weights.is_direct)
 
     def share(
-        self, *, may_send: bool = True, is_closing: bool = False, is_last: bool = False
+        self,
+        *,
+        may_send: bool = True,
+        is_meeting: bool = False,
+        is_closing: bool = False,
+        is_last: bool = False,
     ) -> None:
         """Add what has arrived, and hand a draft over if one is due.
 
         Args:
+            is_meeting: make one now, with the statistics; the member must be settled.
             is_closing: make one now, and a larger one; the member must be settled.
 
         Raises:
@@ -124,8 +130,12 @@ class Sharing:
         member, began = self._member, self._cpu_clock()
         if self.is_outdated:
             self.reload()
-        is_sending = is_closing or (
-            may_send and self._node.clock() >= member.pace.due and not member.is_under_way
+        if is_meeting:
+            self._measures_due = 0
+        is_sending = (
+            is_meeting
+            or is_closing
+            or (may_send and self._node.clock() >= member.pace.due and not member.is_under_way)
         )
         draft = None
         if not (member.is_alone and member.inbox.is_empty):

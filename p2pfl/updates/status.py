@@ -105,13 +105,14 @@ class RunStatus:
             other = "" if company.has_begun else other_run_text(self._sealer)
             return found | {"state": "waiting", "text": waiting + other}
         sites = count_text(len(company.present), "site")
-        text = f"training at {sites} for {count_text(epochs, 'epoch')}"
-        text += other_run_text(self._sealer)
-        return found | {"state": "training", "text": text, "outlook": self._outlook(epoch, epochs)}
+        plan = self._node.learner.plan
+        unit, count = ("step", plan.batches) if plan and plan.is_by_steps else ("epoch", epochs)
+        text = f"training at {sites} for {count_text(count, unit)}{other_run_text(self._sealer)}"
+        outlook = self._outlook(f"{unit} {min(value * count // DONE + 1, count)} of {count}")
+        return found | {"state": "training", "text": text, "outlook": outlook}
 
-    def _outlook(self, epoch: int, epochs: int) -> str:
+    def _outlook(self, outlook: str) -> str:
         progress, now = self._member.progress, self._node.clock()
-        outlook = f"epoch {epoch} of {epochs}"
         is_awake = now - self._observed_at <= _ASLEEP_S
         if is_awake and (seconds := self._time_left.seconds(now, progress.work_left)):
             time = f"{math.ceil(seconds)} s" if seconds < 90 else rough_time(seconds)

@@ -250,7 +250,7 @@ class PlannedLoop:
             return
         run, member = self.run, self.run.member
         self._learner.notes = {**self._learner.notes, **self._learner.describe()}
-        self._thread.call(run.on_last_step)
+        self._thread.call(partial(run.on_last_step, is_done=False))
         is_last = False
         while not (member.has_stopped or run.last_words):
             if not self._settle(run.sealer.sealing.terms.wait_s):

@@ -20,9 +20,10 @@ from p2pfl.errors import WireError
 from p2pfl.support.pages import page_out
 from p2pfl.updates.rules.common import CommonModel, Move
 from p2pfl.updates.rules.log import UpdateLog
+from p2pfl.updates.rules.notes import Note
 from p2pfl.updates.rules.records import pack
 from p2pfl.updates.rules.snapshot import History, Snapshot, digest_of
-from p2pfl.updates.rules.update import Change, Entry, Update, decode, unpack_update
+from p2pfl.updates.rules.update import Change, Entry, Stream, Update, decode, unpack_update
 
 _LOG_SHARE = 0.5
 """Of the model's bytes. A member that lacks more is hardly slower to fetch the model."""
@@ -57,6 +58,8 @@ class Replica:
         origin, attempt, age: as in `History`.
         entries: by stream, of the newest update that was added.
         log: also has those that are `waiting`.
+        limit: by stream, the last update that may be added for now; None if all may.
+        notes: those that have arrived, with their authors, until the node takes them.
     """
 
     def __init__(
@@ -69,6 +72,7 @@ class Replica:
         self.weights = weights
         self._statistics = statistics
         self.waiting = deque[Change]()
+        self.notes = deque[tuple[str, Note]]()
         self._begin(history, carry)
 
     def _begin(self, history: History, carry: Vector | None) -> None:
@@ -76,6 +80,7 @@ class Replica:
         self.entries = {entry.stream: entry for entry in history.entries}
         self.log = UpdateLog(history.counts, _LOG_SHARE * self.weights.nbytes)
         self.waiting.clear()
+        self.limit: dict[Stream, int] | None = None
         self._model = CommonModel(self.weights, carry)
 
     @property
@@ -99,6 +104,8 @@ class Replica:
         if not self.log.is_next(update.entry):
             return None
         self.keep(self.decode(update), data)
+        if update.content.note is not None:
+            self.notes.append((update.entry.author, update.content.note))
         return update.entry
 
     def decode(self, update: Update) -> Change:
@@ -110,9 +117,19 @@ class Replica:
         self.log.add(change.entry, data)
         self.waiting.append(change)
 
+    @property
+    def can_add(self) -> bool:
+        """Whether an update is waiting that the limit allows."""
+        return any(map(self._is_allowed, self.waiting))
+
+    def _is_allowed(self, change: Change) -> bool:
+        return self.limit is None or change.entry.number <= self.limit.get(change.entry.stream, 0)
+
     def add_next(self) -> Change:
-        """Add the oldest waiting update to the weights."""
-        change, size = self.waiting.popleft(), self.weights.size
+        """Add the oldest such update to the weights."""
+        at = next(at for at, one in enumerate(self.waiting) if self._is_allowed(one))
+        change, size = self.waiting[at], self.weights.size
+        del self.waiting[at]
         self._model.add(change.move)
         if change.statistics.size:
             self._model.add(Move(np.arange(size - change.statistics.size, size), change.statistics))

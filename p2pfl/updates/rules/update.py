@@ -14,10 +14,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.wire.fields import count_to, flag, matches, packed, parsed
+from p2pfl.core.wire.fields import count_to, flag, matches, optional, packed, parsed
 from p2pfl.core.wire.messages import UPDATES_BYTES_MAX, Count, Real
 from p2pfl.errors import WireError
 from p2pfl.updates.rules.common import UNIT, WEIGHT_MAX, Move, on_grid
+from p2pfl.updates.rules.notes import Note
 from p2pfl.updates.rules.records import pack, unpacker
 
 VALUES_MAX = 1 << 21
@@ -78,6 +79,7 @@ class Content(NamedTuple):
     multiples: _Data = b""
     statistics: _Data = b""
     moments: _Data = b""
+    note: Annotated[Note | None, optional(parsed(Note))] = None
 
 
 class Update(NamedTuple):

@@ -1,0 +1,127 @@
+"""The node's side of `Swarm.together` and `Swarm.mean`; `loop/run/together.py` is the script's.
+
+It carries the notes of `rules/meetings.py`, and stops the common model at the updates on which a
+meeting has agreed. The node answers by itself, so a script that never meets holds nobody up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import NamedTuple
+
+from p2pfl.node.components import Components
+from p2pfl.node.work import Signal
+from p2pfl.support.units import list_text
+from p2pfl.updates.member import Member
+from p2pfl.updates.rules.meetings import NEVER, Board, Gathering
+from p2pfl.updates.rules.notes import Call, Held, Part
+from p2pfl.updates.rules.update import Stream
+
+_FINDING_S = 10.0
+"""A restarted member trains at once, while it may take so long to find the others."""
+
+
+class Pooled(NamedTuple):
+    """The result of one `Swarm.mean`.
+
+    Attributes:
+        share: of the run, at its meeting.
+        number: how many means that meeting has had before.
+        scores: by name, which is None for a single number.
+        lacking: the names of the members whose scores are not in it.
+    """
+
+    share: float
+    number: int
+    scores: dict[str | None, float]
+    lacking: tuple[str, ...]
+
+
+class Meetings:
+    """All methods run in the node's thread.
+
+    Args:
+        wait_s: how long a call waits for a member that is present.
+    """
+
+    def __init__(self, node: Components, member: Member, wait_s: float) -> None:
+        self.board = Board(member.seat.key)
+        if not node.learner.is_loop:
+            self.board.place = NEVER
+        self._node = node
+        self._member = member
+        self._wait_s = wait_s
+        self._started_at = self._called_at = node.clock()
+        self._unfound = set(member.progress.others)
+        self._changed = Signal()
+        member.on_note.append(self.board.on_note)
+        member.on_turn = self._follow
+
+    # --- calls -----------------------------------------------------------------------------------
+
+    async def call(self, call: Call, members: Collection[str] | None, own: Part) -> Gathering:
+        """Begin a call among these members, or among all that are here and have this model."""
+        if members is None:
+            work = self._member.progress.work
+            joined = (key for key, one in work.items() if one.has_joined or one.batches)
+            members = {own.member, *joined}
+        self._called_at = self._node.clock()
+        self._member.wake()
+        return self.board.begin(call, members, own)
+
+    async def wait(self, condition: Callable[[], object], timeout_s: float) -> bool:
+        """Wait until a condition on the meeting or the common model holds; False if not in time."""
+        until = self._node.clock() + timeout_s
+        while not condition() and self._node.clock() < until:
+            await self._changed.wait(timeout_s)
+        return bool(condition())
+
+    @property
+    def waiting(self) -> str:
+        """Says for whom the script waits; empty if it does not."""
+        work = self._member.progress.work
+        names = sorted(work[key].seat.name for key in self.board.awaited() if key in work)
+        return f"waiting for {list_text(names)} in swarm.together()" if names else ""
+
+    def _present(self) -> Collection[str]:
+        """Those who are still waited for."""
+        member, now = self._member, self._node.clock()
+        self._unfound -= member.present
+        present = member.present | (self._unfound if now < self._started_at + _FINDING_S else set())
+        waited_s = now - self._called_at
+        if not member.gossip.run or waited_s >= 2 * self._wait_s:
+            return ()
+        return present - self.board.awaited() if waited_s >= self._wait_s else present
+
+    def _follow(self) -> None:
+        for note in self.board.notes(self._present(), self._node.clock()):
+            self._member.publish_note(note)
+        self._changed.notify()
+
+    # --- the model of a meeting ------------------------------------------------------------------
+
+    async def hold(self) -> Part:
+        """Add no updates but those that are here, until `release`; return which those are."""
+        replica = self._member.gossip.replica
+        replica.limit = dict(replica.log.counts)
+        held = tuple(Held(*stream, count) for stream, count in replica.limit.items())
+        return Part(self._member.seat.key, origin=replica.origin, held=held)
+
+    async def add_up_to(self, counts: dict[Stream, int]) -> None:
+        """Let the common model go on to so many updates of each stream, unless it was replaced."""
+        replica = self._member.gossip.replica
+        if replica.limit is not None:
+            replica.limit = counts
+            self._member.wake()
+
+    def is_adding(self, holders: Iterable[str]) -> bool:
+        """Whether some of those updates are still to come from these members."""
+        replica, present = self._member.gossip.replica, self._present()
+        if replica.limit is None or replica.history.counts == replica.limit:
+            return False
+        return replica.can_add or all(key in present for key in holders)
+
+    def release(self) -> None:
+        """End a call or a hold, also one that Ctrl-C has interrupted."""
+        self.board.open = self._member.gossip.replica.limit = None
+        self._member.wake()

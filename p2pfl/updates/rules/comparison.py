@@ -1,0 +1,91 @@
+"""Notices scripts that decide their rates alone, or that train the same batches.
+
+Both are seen in what the members' steps do, whichever library has caused it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import pairwise
+
+import numpy as np
+
+from p2pfl.core.parameters import Vector
+from p2pfl.updates.rules.notes import SKETCH_SIZE, SPANS, Note, Rates
+from p2pfl.updates.rules.progress import DONE
+
+_APART = 1.5
+"""A plateau schedule at least halves its rate, as a rule."""
+_APART_SPANS = 3
+_ROUNDING = 1e-4
+"""Two machines compute one gradient more alike than this, and two batches differ by far more."""
+
+
+def sketch_of(values: Vector) -> tuple[float, ...]:
+    """Return a few sums of (n,) float32 with fixed signs; none unless they are finite."""
+    signs = np.random.PCG64(0).random_raw(values.size)
+    with np.errstate(invalid="ignore", over="ignore"):
+        sums = [
+            float(np.where(signs & np.uint64(1 << bit), values, -values).sum(dtype=np.float64))
+            for bit in range(SKETCH_SIZE)
+        ]
+    return tuple(sums) if all(map(math.isfinite, sums)) else ()
+
+
+class RateRecorder:
+    """Sums a member's rates up, span by span."""
+
+    def __init__(self) -> None:
+        self._open: Rates | None = None
+
+    def on_step(self, progress: int, rate: float) -> Rates | None:
+        """Take a step that began at this progress; return the span before, if it has ended."""
+        span, last = min(progress * SPANS // DONE, SPANS - 1), self._open
+        if last is not None and last.span == span:
+            self._open = Rates(span, min(last.low, rate), max(last.high, rate))
+            return None
+        self._open = Rates(span, rate, rate)
+        return last
+
+
+class Comparison:
+    """The rates and first steps of all members, by key."""
+
+    def __init__(self) -> None:
+        self._rates: dict[str, dict[int, Rates]] = {}
+        self._first_steps: dict[str, Sequence[float]] = {}
+
+    def on_note(self, author: str, note: Note) -> None:
+        """Take any member's note."""
+        self._rates.setdefault(author, {}).update((one.span, one) for one in note.rates)
+        if len(note.first_step) == SKETCH_SIZE:
+            self._first_steps[author] = note.first_step
+
+    def have_same_batches(self, one: str, other: str) -> bool:
+        """Whether two members have taken the same first step."""
+        first, second = self._first_steps.get(one), self._first_steps.get(other)
+        return bool(first and second and math.dist(first, second) < _ROUNDING * math.hypot(*first))
+
+    def rates_apart(self, one: str, other: str) -> tuple[Rates, Rates] | None:
+        """Return the rates of two members where they have stayed apart, if they have.
+
+        Members learn of the progress at different moments, so a rate is compared with the other's
+        before and after it too. A rising rate is not compared: a warm-up of so many steps ends at
+        another progress for each size of data.
+        """
+        own, theirs = (sorted(self._rates.get(key, {}).values()) for key in (one, other))
+        spans = 0
+        for earlier, rates in pairwise(theirs):
+            before = [ours for ours in own if ours.span < rates.span][-1:]
+            after = [ours for ours in own if ours.span > rates.span][:1]
+            around = [*before, *(ours for ours in own if ours.span == rates.span), *after]
+            if not (before and after):
+                continue
+            low, high = min(ours.low for ours in around), max(ours.high for ours in around)
+            is_rising = rates.high > earlier.high or after[0].high > before[0].high
+            is_apart = rates.low > _APART * high or low > _APART * rates.high
+            spans = spans + 1 if is_apart and not is_rising else 0
+            if spans == _APART_SPANS:
+                return around[1], rates
+        return None
