@@ -2,6 +2,7 @@
 
 import atexit
 import logging
+import multiprocessing
 import os
 import signal
 import sys
@@ -16,7 +17,7 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.errors import ConfigError, ProgramError
+from p2pfl.errors import ConfigError, P2pflError, ProgramError
 from p2pfl.scenario import Scenario
 from p2pfl.scenario.play import play
 from tests.scenario.test_programs import EXACT, ended, pull
@@ -203,3 +204,55 @@ def test_a_stop_calls_the_programs_own_handler_and_its_exit_ends_it_alone():
 def test_a_signal_to_the_simulators_process_is_refused():
     with pytest.raises(ProgramError, match="use --engine processes"):
         ended(lambda rank, size: signal.raise_signal(signal.SIGINT))
+
+
+@pytest.mark.parametrize("of_process", [None, "spawn"])
+def test_each_start_chooses_its_own_start_method(of_process, request):
+    def train(rank, world_size):
+        if rank < 2:
+            multiprocessing.set_start_method(chosen[rank])
+        pull(rank, world_size)
+        return multiprocessing.get_start_method()
+
+    choose = partial(multiprocessing.set_start_method, force=True)
+    request.addfinalizer(partial(choose, multiprocessing.get_start_method(allow_none=True)))
+    choose(of_process)
+    default, *_ = multiprocessing.get_all_start_methods()
+    chosen = default, "spawn"
+    churn = {"events": [{"at": 0.3, "kill": "n2"}, {"at": 0.5, "start": "n2"}]}
+    assert list(ended(train, 3, churn=churn).results.values()) == [*chosen, of_process or default]
+    assert multiprocessing.get_start_method(allow_none=True) == of_process
+
+
+def script_with(folder, *, on_import="", in_function="pass"):
+    (folder / "once.py").write_text(
+        f"from tests.scenario.test_programs import pull\n{on_import}\n"
+        f"def train(rank, size):\n    {in_function}\n    pull(rank, size)\n    return rank\n"
+    )
+    return f"{folder}/once.py:train"
+
+
+@pytest.mark.parametrize("where", ["on_import", "in_function"])
+def test_each_program_may_set_torch_up_as_its_process_would(tmp_path, where):
+    pytest.importorskip("torch")
+    calls = "torch.set_num_interop_threads(1); torch.multiprocessing.set_start_method('spawn')"
+    program = script_with(tmp_path, **{where: f"import torch; {calls}"})
+    assert ended(program).results == {"n1": 0, "n2": 1}
+
+
+@pytest.mark.parametrize("where", ["on_import", "in_function"])
+@pytest.mark.parametrize(
+    ("call", "is_of_simulator"),
+    [
+        ("import signal; signal.set_wakeup_fd(-1)", True),
+        ("raise ValueError('trying to initialize the default process group twice!')", True),
+        ("raise FileExistsError('the folder already exists')", False),
+        ("1 / 0", False),
+    ],
+)
+def test_a_call_that_needs_its_own_process_names_that_engine(
+    tmp_path, where, call, is_of_simulator
+):
+    with pytest.raises(P2pflError) as raised:
+        ended(script_with(tmp_path, **{where: call}))
+    assert ("--engine processes" in str(raised.value)) == is_of_simulator

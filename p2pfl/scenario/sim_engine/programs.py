@@ -34,6 +34,7 @@ from p2pfl.scenario.engine.program import Call, Reports, Stopped, figures_of, re
 from p2pfl.scenario.engine.stage import Undo
 from p2pfl.scenario.load import node_settings
 from p2pfl.scenario.sim_engine.hosts import HostStage
+from p2pfl.scenario.sim_engine.one_process import explaining
 from p2pfl.scenario.sim_engine.shared import SharedFiles, SharedVariables, own_copy, users_modules
 from p2pfl.scenario.sim_engine.stand_ins import StandIns, aliases_in
 from p2pfl.scenario.sim_engine.surroundings import Surroundings
@@ -236,7 +237,7 @@ class ProgramStage(HostStage):
             return runner
 
         try:
-            with running.stand_ins.at_exit, ExitStack() as exits:
+            with explaining(), running.stand_ins.at_exit, ExitStack() as exits:
                 runtime = runtime_of(self._world, host, exits, kill)
                 RUNTIME.set(
                     replace(

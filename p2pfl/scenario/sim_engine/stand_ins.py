@@ -65,9 +65,7 @@ class StandIns:
     def in_use(self) -> Iterator[None]:
         """Put them in place for a block of the program's thread."""
         _here.stand_ins, _here.pid = self, os.getpid()
-        aliases = self._aliases
-        if save := getattr(sys.modules.get("torch"), "save", None):  # it opens its file in C++
-            aliases = [*aliases, (vars(sys.modules["torch"]), "save", _watched_save(save))]
+        aliases = [*self._aliases, *_of_torch()]
         before = [names.get(name) for names, name, _ in aliases]
         for names, name, function in aliases:
             names[name] = function
@@ -153,6 +151,21 @@ def _watched_save(real: Callable[..., Any]) -> Callable[..., Any]:
             own.on_file(os.fsdecode(f), True)
 
     return _in_any_code(real, watched)
+
+
+@cache
+def _skipped(real: Callable[..., Any]) -> Callable[..., Any]:
+    return _in_any_code(real, lambda *_: None)
+
+
+def _of_torch() -> list[Alias]:
+    """None before torch is imported."""
+    names = getattr(sys.modules.get("torch"), "__dict__", {})
+    wrappers = {
+        "save": _watched_save,  # it opens its file in C++
+        "set_num_interop_threads": _skipped,  # a second call fails, and speed is not simulated
+    }
+    return [(names, name, wrap(names[name])) for name, wrap in wrappers.items() if name in names]
 
 
 def _register(own: StandIns, function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:

@@ -11,6 +11,7 @@ move along, since a loop and its node share their memory.
 from __future__ import annotations
 
 import logging
+import multiprocessing.context
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -39,7 +40,8 @@ class Surroundings:
         self._generators = generators
         self._stand_ins = stand_ins
         self._modules = _OwnModules()
-        self._values = _read() | {"argv": [script]}
+        default, chosen = _start_method()  # it can be chosen only once, so leave that open
+        self._values = _read() | {"argv": [script], "start method": (chosen or default, None)}
         if output is not None:
             root = _Logger((), logging.getLogger().level, True)
             self._values |= {"stdout": output, "stderr": output, "loggers": {"root": root}}
@@ -163,6 +165,18 @@ def _set_default_dtype(dtype: Any) -> None:
     sys.modules["torch"].set_default_dtype(dtype or sys.modules["torch"].float32)
 
 
+_PROCESSES: Any = multiprocessing.context._default_context
+
+
+def _start_method() -> tuple[object, object]:
+    """The contexts of `multiprocessing`: its default, and the chosen one or None."""
+    return _PROCESSES._default_context, _PROCESSES._actual_context
+
+
+def _set_start_method(contexts: tuple[object, object]) -> None:
+    _PROCESSES._default_context, _PROCESSES._actual_context = contexts
+
+
 _SETTINGS: dict[str, tuple[Callable[[], Any], Callable[[Any], None]]] = {
     **{name: _of_sys(name) for name in ("argv", "stdout", "stderr")},
     "directory": (_directory, _change_directory),
@@ -172,6 +186,7 @@ _SETTINGS: dict[str, tuple[Callable[[], Any], Callable[[Any], None]]] = {
     "disabled loggers": (_disabled_loggers, _disable_loggers),
     "disabled level": (lambda: logging.root.manager.disable, logging.disable),
     "default dtype": (_default_dtype, _set_default_dtype),
+    "start method": (_start_method, _set_start_method),
 }
 """How to read and to write each. All are read four times a step, so that must take microseconds."""
 
