@@ -1,4 +1,4 @@
-"""Runs by epochs that north and south made with 0.9, each as a loop and with a task file.
+"""Runs by epochs that north and south made with 0.9 or later, as a loop and with a task file.
 
 The unfinished ones were stopped at 70 %. They remember no address, which may be another's by now.
 """
@@ -22,7 +22,7 @@ NAMES = "north", "south"
 PLAN, STOPPED_AT = 160, 0.7
 WEIGHTS = "0.weight", "0.bias", "2.weight", "2.bias"
 
-pytestmark = pytest.mark.parametrize("release", ["0.9"], indirect=True)
+pytestmark = pytest.mark.parametrize("release", ["0.9", "0.10"], indirect=True)
 
 
 def members(run):
