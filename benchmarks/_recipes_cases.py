@@ -18,6 +18,8 @@ class Case(NamedTuple):
         step_s: the fastest device's step in virtual time.
         line_steps: a model in float32 needs as long on a line as so many steps; 0 for no limit.
         sleeps: a rank, from and until, as shares of the fastest device's run alone.
+        distances: the latency of the first devices' lines, in steps.
+        split: the first device trains on while it is cut off from and until such shares.
         is_real: processes on loopback, in real time.
         mbit: the rate in Mbit/s of the one line that real processes share; 0 for no limit.
         has_trainer: real processes train with Hugging Face's `Trainer`.
@@ -35,6 +37,8 @@ class Case(NamedTuple):
     step_s: float = 0.02
     line_steps: float = 0
     sleeps: tuple[tuple[int, float, float], ...] = ()
+    distances: tuple[float, ...] = ()
+    split: tuple[float, ...] = ()
     is_real: bool = False
     mbit: float = 0
     has_trainer: bool = False
@@ -45,9 +49,12 @@ class Case(NamedTuple):
         return len(self.slowness)
 
     @property
+    def run_s(self) -> float:
+        return self.epochs * self.epoch_steps * self.step_s
+
+    @property
     def sleeps_s(self) -> list[tuple[int, float, float]]:
-        run_s = self.epochs * self.epoch_steps * self.step_s
-        return [(rank, begin * run_s, end * run_s) for rank, begin, end in self.sleeps]
+        return [(rank, begin * self.run_s, end * self.run_s) for rank, begin, end in self.sleeps]
 
     def batches(self, rank: int) -> int:
         """Return those of a device's epoch."""
@@ -103,4 +110,22 @@ CASES = USUAL | {
         _real("lora", rate=0.004, batch_size=8, epoch_steps=40, mbit=100, has_trainer=True),
         "lockstep",
     ),
+}
+
+_THREE = {"slowness": (1, 1, 1), "epoch_steps": 130}
+_NEAR = {
+    "sgd": _perceptron(skew=0.8, **_THREE)._replace(recipe="perceptron-sgd", rate=0.05),
+    "adam": _perceptron(skew=0.8, **_THREE),
+    "classes": _perceptron(skew=1, **_THREE),
+    "text": _transformer(**_THREE),
+}
+_LATE = {
+    "far": {"distances": (20,)},
+    "apart": {"distances": (20, 20, 20)},
+    "split": {"split": (0.2, 0.6)},
+}
+CASES |= {
+    f"{how}-{name}": (case._replace(**fields), "near")
+    for how, fields in _LATE.items()
+    for name, case in _NEAR.items()
 }

@@ -64,14 +64,22 @@ def simulate(case: Case, runner: str, seed: int, options: Mapping[str, Any]) -> 
         RUNNERS[runner](scripts[rank], partial(p2pfl.join, "recipes", quiet=True, **options))
 
     line = scripts[0].model_bytes / (case.line_steps * case.step_s) if case.line_steps else None
-    sleeps = [{"at": at, "until": end, "pause": f"n{rank + 1}"} for rank, at, end in case.sleeps_s]
+    events = [{"at": at, "until": end, "pause": f"n{rank + 1}"} for rank, at, end in case.sleeps_s]
+    names = [f"n{rank + 1}" for rank in range(case.devices)]
+    if case.split:
+        at, until = (share * case.run_s for share in case.split)
+        events.append({"at": at, "until": until, "partition": [names[:1], names[1:]]})
+    far = [
+        {"who": [name], "latency_s": steps * case.step_s}
+        for name, steps in zip(names, case.distances, strict=False)
+    ]
     nodes = testing.Swarm(
         program,
         nodes=case.devices,
         seed=seed,
         compute={"step_s": case.step_s, "distribution": "factors", "factors": case.slowness},
-        network={"up_bytes_per_s": line, "down_bytes_per_s": line},
-        faults={"events": sleeps},
+        network={"up_bytes_per_s": line, "down_bytes_per_s": line, "nodes": far},
+        faults={"events": events},
     )
     nodes.run()
     if len(nodes.ended_s) < case.devices:

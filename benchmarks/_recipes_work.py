@@ -208,6 +208,7 @@ RECIPES = {
         fashion, resnet, partial(SGD, momentum=0.9, weight_decay=5e-4), CosineAnnealingLR
     ),
     "perceptron": Recipe(fashion, perceptron, _adamw, warm_cosine),
+    "perceptron-sgd": Recipe(fashion, perceptron, partial(SGD, momentum=0.9), CosineAnnealingLR),
     "wide": Recipe(fashion, wide, _adamw, warm_cosine),
     "transformer": Recipe(
         fortunes,

@@ -11,6 +11,7 @@
 
 epochs        the script joins a swarm, and takes its epochs from `swarm.epochs`
 awake         the same, but no device sleeps
+near          the same, but no device is far away or cut off
 joined        it joins, and keeps its own epochs
 lockstep      it joins with `members=`
 alone         the first device by itself
@@ -61,7 +62,7 @@ from p2pfl.learning.simulated.threads import one_thread
 HERE = Path(__file__).resolve().parent
 FRESH_SEEDS, TUNING_SEEDS = range(301, 306), range(10, 12)
 QUICK_CASES = "unequal-rows", "resnet", "transformer"
-GOSSIPING = "epochs", "awake", "joined"
+GOSSIPING = "epochs", "awake", "near", "joined"
 RUNNERS = *GOSSIPING, "lockstep", *_recipes_references.RUNNERS, "ddp-free", "powersgd"
 TRAINER_RUNNERS = "epochs", "joined", "lockstep", "alone"
 SWEEP_FACTORS = 1, 0.5, 2
@@ -80,6 +81,8 @@ def run(case: Case, runner: str, seed: int, keys: list[str], results: Results) -
     options = join_options(keys) if runner in GOSSIPING else {}
     if runner == "awake":
         case, runner = case._replace(sleeps=()), "epochs"
+    if runner == "near":
+        case, runner = case._replace(distances=(), split=()), "epochs"
     if runner == "ddp-free":
         case, runner = case._replace(line_steps=0, mbit=0), "ddp"
     is_computed = runner in _recipes_references.RUNNERS and not case.is_real
