@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.wire.messages import ShareUpdates
 from p2pfl.errors import WireError
@@ -50,6 +51,7 @@ class Holder:
             roster,
             self._room,
             needs_company=not node.learner.has_data,
+            nonce=node.incompatible.first_seq // SEQS_PER_INCARNATION,
         )
         self.links = Links(node, self.gossip, spawn, self._after_message, self._before_message)
         self.handlers: Handlers = {ShareUpdates: self.links}

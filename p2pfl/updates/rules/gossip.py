@@ -1,13 +1,13 @@
 """How updates reach all members: what one node says to a neighbour, and does with its words.
 
     seats      (the members' names and plans) go to every neighbour whose list of them differs
-    updates    go to those with the same origin: from their author, or from anybody who has them
+    updates    go to those with the same history: from their author, or from anybody who has them
                if the neighbour does not hear the author
-    snapshot   is fetched by a node that no log can bring up to date, or that has another origin;
-               if that holds for both of two nodes, by the one with the lower rank
+    snapshot   is fetched by a node that updates cannot bring up to date (`source.py`)
 
 A *stream* is one author's numbered updates, and an *origin* names the weights to which updates are
-added. Nothing is averaged here, unlike in the gossip of whole models (`core/exchange/`).
+added. Two nodes have the same history if they have one origin, and have not parted (`parting.py`).
+Nothing is averaged here, unlike in the gossip of whole models (`core/exchange/`).
 
 One mechanism serves the start, late members, sleepers, splits, topologies and hosts. Any message
 may be lost, repeated or overtaken.
@@ -17,26 +17,27 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
+from functools import partial
+from typing import NamedTuple
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import WireError
 from p2pfl.results.rules.trainers import key_of
 from p2pfl.updates.rules.common import fits
-from p2pfl.updates.rules.link import NO_ROW, Link, Message, Row, pack_rows, unpack_rows
+from p2pfl.updates.rules.link import NO_ROW, Link, Message, Rows, pack_rows, rows_of, unpack_rows
 from p2pfl.updates.rules.log import UpdateLog
+from p2pfl.updates.rules.parting import have_parted, is_repeated
 from p2pfl.updates.rules.progress import STARTS_PER_INCARNATION
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster
 from p2pfl.updates.rules.snapshot import Download, Snapshot, Span
+from p2pfl.updates.rules.source import best_source, can_finish
 from p2pfl.updates.rules.update import BYTES_MAX, Change, Stream, unpack_update
 
 _BACKLOG = 2
 """A node that passes a stream on holds its author back once a neighbour lacks more updates."""
 _FAR_BEHIND = 16
 """In updates of one stream."""
-_SOURCE_SILENT_S = 120.0
-_DOWNLOAD_LOG_MODELS = 4
-"""A download begins anew once the updates that follow it take so many times its bytes."""
 
 
 class Delivery(Enum):
@@ -47,6 +48,18 @@ class Delivery(Enum):
     TO_SOME = auto()
 
 
+class _Urgent(NamedTuple):
+    """What a neighbour must hear at once if it changes; the fields are those of `Message`."""
+
+    run: int
+    origin: bytes
+    is_backed_up: bool
+    has_parted: bool
+    wanted: Span | None
+    roster: bytes
+    their_roster: bytes
+
+
 class Gossip:
     """One node's side of all its conversations.
 
@@ -54,6 +67,7 @@ class Gossip:
         room: returns (d,) float32 for a snapshot that arrives.
         needs_company: the node is a host. It serves a member only once it has heard from a further
             one, since what it holds may be left over from members that have all been restarted.
+        nonce: random for each process. A backup repeats an incarnation, but must repeat no stream.
 
     Attributes:
         run: the number of the run; 0 while the node takes no part.
@@ -73,13 +87,15 @@ class Gossip:
         room: Callable[[], Vector],
         *,
         needs_company: bool = False,
+        nonce: int = 0,
     ) -> None:
         self.replica = replica
         self.roster = roster
         self.needs_company = needs_company
         self.run = 0
-        self.start = incarnation * STARTS_PER_INCARNATION
+        self.start = incarnation * STARTS_PER_INCARNATION + nonce % (STARTS_PER_INCARNATION // 2)
         self.links: dict[str, Link] = {}
+        self.source = ""
         self.download: Download | None = None
         self.offered: Snapshot | None = None
         self.is_throttled = False
@@ -87,7 +103,7 @@ class Gossip:
         self._incarnation = incarnation
         self._room = room
         self._messages = 0
-        self.source = ""
+        self._first_start = self.start
 
     @property
     def stream(self) -> Stream:
@@ -100,6 +116,23 @@ class Gossip:
         return bool(self.source)
 
     @property
+    def is_superseded(self) -> bool:
+        """Whether others know another start of this member that is no older, as after a backup."""
+        key, own = key_of(self._me), range(self._first_start, self.start + 1)
+        if (seat := self.roster.seats.get(key)) and seat.incarnation > self._incarnation:
+            return True
+        return any(
+            start // STARTS_PER_INCARNATION >= self._incarnation
+            for link in self.links.values()
+            for author, start in link.rows
+            if author == key and start not in own
+        )
+
+    @property
+    def _is_giving_up(self) -> bool:
+        return self.download is not None and self.download.is_of_other_side
+
+    @property
     def _log(self) -> UpdateLog:
         return self.download.log if self.download else self.replica.log
 
@@ -110,8 +143,9 @@ class Gossip:
     def _is_in_run(self, link: Link) -> bool:
         return link.is_served and link.said.run == self.run > 0
 
-    def _has_same_origin(self, link: Link) -> bool:
-        return self._is_in_run(link) and link.said.origin == self._origin != b""
+    def _has_same_history(self, link: Link) -> bool:
+        has_same_origin = link.said.origin == self._origin != b""
+        return self._is_in_run(link) and has_same_origin and not link.is_parted
 
     # --- what to say -----------------------------------------------------------------------------
 
@@ -141,30 +175,29 @@ class Gossip:
         link.told = facts = self._urgent_facts(peer, link, now)
         if facts is None:
             return head
-        _, origin, is_backed_up, roster, wanted, their_roster = facts
         message = head._replace(
-            run=self.run,
-            origin=origin,
+            run=facts.run,
+            origin=facts.origin,
             rank=link.told_rank,
             rows=pack_rows(self._rows(now)),
-            is_backed_up=is_backed_up,
-            roster=roster,
-            wanted=wanted,
-            seats=() if their_roster == roster else tuple(self.roster.seats.values()),
+            is_backed_up=facts.is_backed_up,
+            has_parted=facts.has_parted,
+            roster=facts.roster,
+            wanted=facts.wanted,
+            seats=() if facts.their_roster == facts.roster else tuple(self.roster.seats.values()),
         )
         return self._loaded(message, peer, most_bytes) if most_bytes else message
 
-    def _urgent_facts(
-        self, peer: str, link: Link, now: float
-    ) -> tuple[int, bytes, bool, bytes, Span | None, bytes] | None:
-        """What a neighbour must hear at once if it changes; None while there is no run for it."""
+    def _urgent_facts(self, peer: str, link: Link, now: float) -> _Urgent | None:
+        """None while there is no run for this neighbour."""
         if not (self.run and link.is_served):
             return None
         wanted = None
         if peer == self.source:
             wanted = self.download.wanted if self.download else Span()
         is_backed_up = self.is_throttled or self._is_backed_up((key_of(peer), link.said.start), now)
-        return self.run, self._origin, is_backed_up, self.roster.digest, wanted, link.said.roster
+        rosters = self.roster.digest, link.said.roster
+        return _Urgent(self.run, self._origin, is_backed_up, link.has_parted, wanted, *rosters)
 
     def _is_backed_up(self, stream: Stream, now: float) -> bool:
         held = self._log.counts.get(stream, 0)
@@ -174,20 +207,16 @@ class Gossip:
             if link.is_awaited(now) and self._gives(stream, peer, link)
         )
 
-    def _rows(self, now: float) -> dict[Stream, Row]:
-        log, direct = self._log, self._direct(now)
-        return {
-            stream: Row(count, log.floors[stream], stream in direct)
-            for stream, count in log.counts.items()
-        }
+    def _rows(self, now: float) -> Rows:
+        return rows_of(self._log, self._direct(now))
 
     def _direct(self, now: float) -> set[Stream]:
         """The streams that come from their authors."""
-        found = {self.stream}
+        found = set() if self._is_giving_up else {self.stream}
         for peer, link in self.links.items():
             stream = key_of(peer), link.said.start
             is_in_log = link.rows.get(stream, NO_ROW).floor <= self._log.counts.get(stream, 0)
-            if is_in_log and self._has_same_origin(link) and link.is_live(now):
+            if is_in_log and self._has_same_history(link) and link.is_live(now):
                 found.add(stream)
         return found
 
@@ -202,7 +231,7 @@ class Gossip:
         held = ((stream, link.rows.get(stream, NO_ROW).held) for stream in log.counts)
         return {
             stream: count
-            for stream, count in (held if self._has_same_origin(link) else ())
+            for stream, count in (held if self._has_same_history(link) else ())
             if log.can_extend(stream, count) and self._gives(stream, peer, link)
         }
 
@@ -231,15 +260,30 @@ class Gossip:
         link = self.link_to(peer, now)
         if message[:2] > link.said[:2]:
             link.said, link.rows = message._replace(updates=(), offer=None, pieces=b""), rows
+        self._compare_histories(link, now)
         link.on_heard(now)
         if self.needs_company:
             self._serve_those_with_company()
         try:
             if link.is_served and message.run == self.run > 0:
-                self._take(peer, message, now)
+                self.roster.merge(message.seats)
+                self._take_snapshot(peer, message, now)
+                # an overtaken message may be from a history that its sender has given up since
+                is_given_up = rows is not link.rows and is_repeated(rows_of(self._log), rows)
+                if message.origin == self._origin and not (link.is_parted or is_given_up):
+                    self._take_updates(message.updates, now)
         finally:
             link.owed_since = now if self._owed(peer, link) else None
             self.choose_source(now)
+
+    def _compare_histories(self, link: Link, now: float) -> None:
+        were_in_touch = not (link.has_parted or link.is_silent(now))
+        link.has_parted = link.said.origin == self._origin and have_parted(
+            rows_of(self._log) if were_in_touch else self._rows(now),
+            link.rows,
+            self.roster.seats,
+            were_in_touch=were_in_touch,
+        )
 
     def forget_if_restarted(self, peer: str, message: Message) -> None:
         """Drop the link to a neighbour whose message is from a later start."""
@@ -253,15 +297,16 @@ class Gossip:
             has_company = any(one is not link and one.heard_at >= link.since for one in of_run)
             link.is_served = link.said.run == self.run > 0 and (link.is_served or has_company)
 
-    def _take(self, peer: str, message: Message, now: float) -> None:
-        self.roster.merge(message.seats)
+    def _take_snapshot(self, peer: str, message: Message, now: float) -> None:
         download = self.download
         if message.offer is not None and peer == self.source:
             if download is None or message.offer.history != download.snapshot.history:
                 self._collect_for(Download(peer, message.offer, self._room()), now)
         elif download and message.given and message.given.name == download.name:
             download.take(message.given.first, message.pieces)
-        for data in message.updates if message.origin == self._origin else ():
+
+    def _take_updates(self, updates: tuple[bytes, ...], now: float) -> None:
+        for data in updates:
             if self.download is None:
                 entry = self.replica.receive(data)
             elif self.download.log.is_next((update := unpack_update(data)).entry):
@@ -272,6 +317,8 @@ class Gossip:
             if entry is not None:
                 self._note_owed(entry.stream, now)
 
+    # --- its own updates -------------------------------------------------------------------------
+
     def publish(self, change: Change, data: bytes, now: float) -> None:
         """Take the next update of this node's own stream."""
         self.replica.keep(change, data)
@@ -281,7 +328,7 @@ class Gossip:
         for peer, link in self.links.items():
             if (
                 link.owed_since is None
-                and self._has_same_origin(link)
+                and self._has_same_history(link)
                 and self._gives(stream, peer, link)
             ):
                 can_extend = self._log.can_extend(stream, link.rows.get(stream, NO_ROW).held)
@@ -290,7 +337,7 @@ class Gossip:
     def delivery(self, now: float) -> Delivery:
         """Say how far this node's latest update has got."""
         held = self._log.counts.get(self.stream, 0)
-        links = [link for link in self.links.values() if self._has_same_origin(link)]
+        links = [link for link in self.links.values() if self._has_same_history(link)]
         lacking = [link for link in links if link.rows.get(self.stream, NO_ROW).held < held]
         if any(link.is_awaited(now) for link in lacking):
             return Delivery.UNDER_WAY
@@ -319,9 +366,9 @@ class Gossip:
         )
 
     def _live_links(self, now: float) -> Iterator[Link]:
-        """Those with the same origin."""
+        """Those with the same history."""
         return (
-            one for one in self.links.values() if self._has_same_origin(one) and one.is_live(now)
+            one for one in self.links.values() if self._has_same_history(one) and one.is_live(now)
         )
 
     # --- snapshots -------------------------------------------------------------------------------
@@ -341,40 +388,14 @@ class Gossip:
 
     def choose_source(self, now: float) -> None:
         """Decide whose snapshot to fetch, if anybody's; call it also when time has passed."""
+        links = {peer: link for peer, link in self.links.items() if self._is_in_run(link)}
         if self.download is not None:
-            link = self.links.get(self.source)
-            most_bytes = _DOWNLOAD_LOG_MODELS * self.replica.weights.nbytes + BYTES_MAX
-            is_offering = (
-                link is not None and self._has_same_origin(link) and link.said.rank is not None
-            )
-            is_offering &= link is not None and now - link.heard_at < _SOURCE_SILENT_S
-            if self.download.is_whole or (is_offering and self.download.log.nbytes < most_bytes):
+            if can_finish(self.download, links.get(self.source), now):
                 return
             self._collect_for(None, now)
-        ahead = {
-            peer: (peer == self.source, link.said.rank)
-            for peer, link in self.links.items()
-            if self._is_in_run(link) and link.is_live(now) and self._is_ahead(peer, link, now)
-        }
-        self.source = max(ahead, key=ahead.__getitem__, default="")
-
-    def _is_ahead(self, peer: str, link: Link, now: float) -> bool:
-        """Whether only a neighbour's snapshot can bring this node together with it."""
-        log, said = self.replica.log, link.said
-        if said.rank is None or not self.replica.origin:
-            return said.rank is not None
-        if said.origin == self.replica.origin:
-            gaps = [one for one, row in link.rows.items() if row.floor > log.counts.get(one, 0)]
-            if not gaps or all(self._is_coming(stream, now) for stream in gaps):
-                return False
-            if all(floor <= link.rows.get(one, NO_ROW).held for one, floor in log.floors.items()):
-                return True  # it lacks nothing that this node's log cannot give
-        # Each compares the same two ranks, although both have grown since they were stated.
-        if link.told_rank is None:
-            return False
-        return (
-            self._me < peer if link.told_rank == said.rank else link.told_rank.yields_to(said.rank)
-        )
+        live = {peer: link for peer, link in links.items() if link.is_live(now)}
+        is_coming = partial(self._is_coming, now=now)
+        self.source = best_source(self._me, self.replica, live, self.source, is_coming)
 
     def _is_coming(self, stream: Stream, now: float) -> bool:
         held = self._log.counts.get(stream, 0)
@@ -383,8 +404,16 @@ class Gossip:
         return is_of_peer or any(row.floor <= held < row.held for row in rows)
 
     def _collect_for(self, download: Download | None, now: float) -> None:
+        """Collect updates for a download from now on, or for the replica again."""
+        changes_sides = self._is_giving_up or bool(download and self.links[self.source].is_parted)
         self.download = download
+        if download is not None:
+            download.is_of_other_side = changes_sides
+        if changes_sides:  # having been in touch with its old side counts for nothing now
+            for link in self.links.values():
+                link.has_parted = True
         for peer, link in self.links.items():
+            self._compare_histories(link, now)
             link.told_rank = None
             link.owed_since = now if self._owed(peer, link) else None
 
@@ -401,9 +430,16 @@ class Gossip:
             if not fits(download.snapshot.weights, download.snapshot.carry):
                 raise WireError("the carry of a snapshot does not fit its weights")
             before = replica.origin, replica.log.counts.get(self.stream, 0)
-            replica.take(download.snapshot, download.log)
+            replica.take(download.snapshot, [*download.log, *self._kept_beside(download)])
             # others may hold the updates that were given up, so their numbers are not used again
             if before != (replica.origin, replica.log.counts.get(self.stream, 0)):
                 self.start += 1
         finally:
             self._collect_for(None, now)
+
+    def _kept_beside(self, download: Download) -> list[bytes]:
+        """The replica's updates, if they may be added to a snapshot that lacks them."""
+        log = self.replica.log
+        if self._is_giving_up or download.snapshot.history.origin != self.replica.origin:
+            return []
+        return [] if is_repeated(rows_of(log), rows_of(download.log)) else list(log)

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, TypeAlias
 
 from p2pfl.core.wire.fields import flag, many, optional, packed, parsed, raw
 from p2pfl.core.wire.messages import Count
 from p2pfl.errors import WireError
+from p2pfl.updates.rules.log import UpdateLog
 from p2pfl.updates.rules.records import LIST_MAX, unpacker
 from p2pfl.updates.rules.replica import Rank
 from p2pfl.updates.rules.seats import Seats
@@ -26,7 +27,8 @@ IDLE_S = 1.0
 _SILENT_S = 3 * IDLE_S
 _PATIENCE, _PATIENCE_MIN_S = 4, 0.1
 _FIRST_WAIT_S, _FADING = 0.25, 0.9
-_ROW = struct.Struct("<4sQII?")
+_ROW = struct.Struct("<4sQIII?")
+_ROW_BATCHES_MAX = 2**32 - 1
 
 
 class Row(NamedTuple):
@@ -38,7 +40,11 @@ class Row(NamedTuple):
 
     held: int = 0
     floor: int = 0
+    batches: int = 0
     is_direct: bool = False
+
+
+Rows: TypeAlias = Mapping[Stream, Row]
 
 
 class Message(NamedTuple):
@@ -53,6 +59,7 @@ class Message(NamedTuple):
         rank: of that model; None while it is not whole.
         rows: see `pack_rows`.
         is_backed_up: it asks the receiver to hold its next update back.
+        has_parted: it finds that its history and the receiver's have parted.
         roster: the digest of its seats, which it sends only while the receiver's is another.
         wanted: the snapshot that it asks the receiver for.
         given, pieces: of the snapshot that the receiver has asked for.
@@ -67,6 +74,7 @@ class Message(NamedTuple):
     rank: Annotated[Rank | None, optional(parsed(Rank))] = None
     rows: Annotated[bytes, packed(LIST_MAX * _ROW.size)] = b""
     is_backed_up: Annotated[bool, flag] = False
+    has_parted: Annotated[bool, flag] = False
     roster: Annotated[bytes, packed(DIGEST_BYTES)] = b""
     wanted: Annotated[Span | None, optional(parsed(Span))] = None
     seats: Seats = ()
@@ -81,7 +89,15 @@ _UNHEARD = Message(0, 0, 0, calls=False)
 NO_ROW = Row()
 
 
-def pack_rows(rows: Mapping[Stream, Row]) -> bytes:
+def rows_of(log: UpdateLog, direct: Container[Stream] = ()) -> Rows:
+    """Return the rows of a node with this log, which gets these streams from their authors."""
+    return {
+        one: Row(count, log.floors[one], min(log.batches[one], _ROW_BATCHES_MAX), one in direct)
+        for one, count in log.counts.items()
+    }
+
+
+def pack_rows(rows: Rows) -> bytes:
     """Serialise a node's rows."""
     return b"".join(_ROW.pack(bytes.fromhex(key), at, *row) for (key, at), row in rows.items())
 
@@ -107,6 +123,7 @@ class Link:
         owed_since: since when it lacks updates that this node is to give it, and is silent.
         wait_s: about the longest of its recent such silences.
         has_failed: a call to it has failed since it was last heard.
+        has_parted: this node finds that their histories have parted; see `parting.py`.
         is_served: see `Gossip.needs_company`.
     """
 
@@ -120,6 +137,12 @@ class Link:
     owed_since: float | None = None
     wait_s: float = _FIRST_WAIT_S
     has_failed: bool = False
+    has_parted: bool = False
+
+    @property
+    def is_parted(self) -> bool:
+        """Whether either of the two finds that their histories have parted."""
+        return self.has_parted or self.said.has_parted
 
     @property
     def _patience_s(self) -> float:
@@ -131,9 +154,13 @@ class Link:
             self.wait_s = max(min(now - self.owed_since, self._patience_s), _FADING * self.wait_s)
         self.heard_at, self.has_failed = now, False
 
+    def is_silent(self, now: float) -> bool:
+        """Whether it has not been heard for longer than its line explains."""
+        return now - self.heard_at > _SILENT_S + self._patience_s
+
     def is_live(self, now: float) -> bool:
         """Whether what it has said can be relied on."""
-        return not self.has_failed and now - self.heard_at <= _SILENT_S + self._patience_s
+        return not (self.has_failed or self.is_silent(now))
 
     def is_awaited(self, now: float) -> bool:
         """Whether it lacks updates, and is about to get them.

@@ -7,7 +7,7 @@ node holds, and any update may arrive twice and by any route (van Renesse et al.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from p2pfl.updates.rules.records import LIST_MAX
 from p2pfl.updates.rules.update import Entry, Stream
@@ -21,16 +21,18 @@ class UpdateLog:
     """Packed updates, oldest first.
 
     Args:
-        counts: of the updates that were there before, and so cannot be given.
+        before: each stream's newest entry of the updates that were there, and cannot be given.
         limit_bytes: beyond it, the oldest are dropped.
 
     Attributes:
         counts, floors: by stream, the number of its newest update, and of the newest that is gone.
+        batches: by stream, those that its updates stand for.
     """
 
-    def __init__(self, counts: Mapping[Stream, int], limit_bytes: float) -> None:
-        self.counts = dict(counts)
-        self.floors = dict(counts)
+    def __init__(self, before: Collection[Entry], limit_bytes: float) -> None:
+        self.counts = {entry.stream: entry.number for entry in before}
+        self.floors = dict(self.counts)
+        self.batches = {entry.stream: entry.batches for entry in before}
         self.nbytes = 0
         self._limit_bytes = limit_bytes
         self._updates = OrderedDict[tuple[Stream, int], bytes]()
@@ -46,6 +48,7 @@ class UpdateLog:
     def add(self, entry: Entry, data: bytes) -> None:
         """Keep an update that `is_next`."""
         self.counts[entry.stream] = entry.number
+        self.batches[entry.stream] = entry.batches
         self.floors.setdefault(entry.stream, 0)
         self._updates[entry.stream, entry.number] = data
         self.nbytes += len(data)

@@ -78,7 +78,7 @@ class Replica:
     def _begin(self, history: History, carry: Vector | None) -> None:
         self.origin, self.attempt, self.age = history.origin, history.attempt, history.age
         self.entries = {entry.stream: entry for entry in history.entries}
-        self.log = UpdateLog(history.counts, _LOG_SHARE * self.weights.nbytes)
+        self.log = UpdateLog(history.entries, _LOG_SHARE * self.weights.nbytes)
         self.waiting.clear()
         self.limit: dict[Stream, int] | None = None
         self._model = CommonModel(self.weights, carry)
@@ -154,12 +154,11 @@ class Replica:
         return Snapshot(history, read_only(room), np.concatenate(carries))
 
     def take(self, snapshot: Snapshot, later: Iterable[bytes]) -> None:
-        """Go on from a snapshot, and from those of these and of the own updates that follow it."""
-        own = list(self.log) if snapshot.history.origin == self.origin else []
+        """Go on from a snapshot, and from those of these updates that follow it."""
         for at in chunks(self.weights.size):
             self.weights[at] = snapshot.weights[at]
             page_out(snapshot.weights)
         self._begin(snapshot.history, snapshot.carry)
-        for data in (*later, *own):
+        for data in later:
             with suppress(WireError):  # each was checked when it came
                 self.receive(data)
