@@ -1,11 +1,15 @@
-"""Who of a run's members is here, and for whom the others have to wait."""
+"""Who of a run's members is here, and for whom the others have to wait.
+
+Every wait has a limit. A member that has waited in vain for others ends the run without them, and
+they go on without it. One that cannot get the common model leaves, and ends nothing.
+"""
 
 from __future__ import annotations
 
 import logging
-import math
 from typing import NamedTuple
 
+from p2pfl.core.replication.reader import Reader
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.node.components import Components
 from p2pfl.results.rules.sealing import Sealing
@@ -13,15 +17,22 @@ from p2pfl.results.rules.statement import STATEMENT
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, duration_text, list_text
 from p2pfl.updates.member import Member
+from p2pfl.updates.namesakes import VOUCHING_S, Namesakes
 from p2pfl.updates.rules.progress import DONE, Work
 from p2pfl.updates.rules.seats import Seat
 from p2pfl.updates.rules.shortfall import in_sight
+from p2pfl.updates.rules.waits import Waits
 from p2pfl.updates.start import next_run_option
 
 log = logging.getLogger(__name__)
 
-_VOUCHING_S = 10.0
-"""Updates pass a host at once, while the news of who is a member takes some seconds."""
+_STAYED_AWAY, _TOOK_NO_STEP = " stayed away for ", " took no step for "
+"""Members state these in their reasons for an end."""
+
+
+def is_given_up(ending: str) -> bool:
+    """Whether a run ends for this reason since a wait has reached its limit."""
+    return _STAYED_AWAY in ending or _TOOK_NO_STEP in ending
 
 
 class _Wait(NamedTuple):
@@ -29,13 +40,13 @@ class _Wait(NamedTuple):
 
     Attributes:
         text: says why no step may be taken meanwhile; empty if steps go on.
-        mark: changes whenever the wait gets nearer to its end; None if it has no limit here.
-        failure: says what has not happened, if it stays the same for too long.
+        marks: see `Waits`; none if it has no limit here.
+        ending: says who is to blame at the limit, but for the time; empty if this node is.
     """
 
     text: str = ""
-    mark: object = None
-    failure: str = ""
+    marks: tuple[str, ...] = ()
+    ending: str = ""
 
 
 class Company:
@@ -50,6 +61,8 @@ class Company:
         has_begun: the members have met, and have the same model.
         waiting: says why no step may be taken now; else empty.
         given_up: says why the run must end, since a wait has reached its limit; else empty.
+        apart: the ids of those whom this member has given up on, or who have given up on it.
+        failure: says why this member must leave the run to the others, and the fix; else empty.
     """
 
     def __init__(
@@ -59,15 +72,18 @@ class Company:
         self.present = frozenset(self.members)
         self.has_begun = False
         self.waiting = "starting"
-        self.given_up = ""
+        self.given_up = self.failure = ""
+        self.apart: frozenset[str] = frozenset()
         self._node = node
         self._member = member
         self._sealing = sealing
         self._completes = completes
         self._is_resumed = member.progress.own.batches > 0
         self._began_at = node.clock()
-        self._awaited: object = None
-        self._awaited_since = math.inf
+        self._waits = Waits(node.clock())
+        self._namesakes = Namesakes(member.seat, node.peers, is_resumed=self._is_resumed)
+        self._is_missing_others = False
+        self._statements = Reader(STATEMENT)
         self._known_since: dict[str, int] = {}
         self._told: set[str] = set()
 
@@ -76,21 +92,26 @@ class Company:
         member, progress = self._member, self._member.progress
         seats = [one.seat for one in progress.work.values()]
         self.members = {seat.node: seat.name for seat in seats}
+        self._follow_those_who_give_up()
         here = [seat for seat in seats if self._is_present(seat)]
         self.present = frozenset(seat.node for seat in here)
         member.present = frozenset(seat.key for seat in here)
-        if not self._is_resumed:
-            self._replace_namesake(seats)
+        if replaced := self._namesakes.replaced(seats, self.present, self._node.clock()):
+            member.gossip.roster.merge(replaced)
+            member.wake()
         if not self.has_begun:
             joined = [one for one in progress.others.values() if self._has_joined(one)]
             self.has_begun = len(joined) + 1 >= self._sealing.members
         self._follow_waits()
+        self._check_identity()
         self._tell_of_old_hosts()
 
     def begin_anew(self) -> None:
         """Take note that the node has gone on to another run."""
         self.has_begun = self._completes = self._is_resumed = False
         self._began_at, self._known_since, self._told = self._node.clock(), {}, set()
+        self._waits = Waits(self._began_at)
+        self._namesakes = Namesakes(self._member.seat, self._node.peers, is_resumed=False)
 
     def unplanned(self) -> set[str]:
         """Return the ids of the trainers that have no seat in this run, nor in another."""
@@ -116,36 +137,59 @@ class Company:
         if seat.node == node.id:
             return True
         link = gossip.links.get(seat.node)
-        if link is not None and link.said.run not in (0, gossip.run):
+        if seat.node in self.apart or (link and link.said.run not in (0, gossip.run)):
             return False
         is_current = node.peers.incarnation_of(seat.node) <= seat.incarnation
         return is_current and ledger.is_member(seat.node) and not ledger.is_of_other_run(seat.node)
 
     def _has_joined(self, work: Work) -> bool:
         """One that has trained counts while it is away, unless it may merely not be known yet."""
-        is_known = self._is_resumed or self._node.clock() - self._began_at > _VOUCHING_S
+        is_known = self._is_resumed or self._node.clock() - self._began_at > VOUCHING_S
         # one that is only rumoured drops out again before a host vouches for it
         is_here = work.seat.node in self.present and work.seat.node in self._node.peers.trainers()
         return (work.has_joined and is_here) or (work.batches > 0 and (is_here or is_known))
 
-    def _replace_namesake(self, seats: list[Seat]) -> None:
-        """A site that has lost its state directory comes back under its name."""
-        peers, own = self._node.peers, self._member.seat
-        for seat in seats:
-            is_stranger = not (seat.node in self.present or peers.was_heard(seat.node))
-            if is_stranger and seat.name == own.name and seat.node in peers.acquaintances():
-                self._member.gossip.roster.merge([seat._replace(successor=own.key)])
-                self._member.wake()
+    def _check_identity(self) -> None:
+        incompatible = self._node.incompatible
+        if incompatible.is_superseded or self._member.gossip.is_superseded:
+            self.failure = (
+                "the others know a later start of this member, so its state is from a backup, or "
+                f"was copied; delete {incompatible.home} and start it again under the same name"
+            )
 
     # --- waiting ---------------------------------------------------------------------------------
 
     def _follow_waits(self) -> None:
         now, wait_s = self._node.clock(), self._sealing.terms.wait_s
-        self.waiting, mark, failure = self._wait(f"{wait_s / 60:g} min at most")
-        if mark is None or mark != self._awaited:
-            self._awaited, self._awaited_since = mark, now
-        elif now - self._awaited_since >= wait_s:
-            self.given_up = f"{failure} for {duration_text(wait_s)}"
+        self.waiting, marks, ending = self._wait(f"{wait_s / 60:g} min at most")
+        self._waits.observe(marks, now)
+        self._is_missing_others = bool(marks) and _STAYED_AWAY in ending
+        if not marks or min(map(self._waits.seconds, marks)) < wait_s or self._sealing.ending:
+            return
+        if ending:
+            self.given_up = ending + duration_text(wait_s)
+        else:
+            self.failure = (
+                f"this member got no further for {duration_text(wait_s)} in {self.waiting}, so it "
+                "leaves the run to the others; check the line, and start it again"
+            )
+
+    def _follow_those_who_give_up(self) -> None:
+        """Keep a side that has given up from ending the other's run, if they meet again."""
+        own, absent = self._sealing.ledger.own, self.members.keys() - self.present
+        if _STAYED_AWAY in own.ending:
+            self.apart |= absent
+            return
+        # the ledger lags by a tick, and would then follow their request at once
+        statements = self._statements.read(self._node.documents.store)
+        ending = {
+            node
+            for node, one in statements.items()
+            if _STAYED_AWAY in one.ending and one.epoch == own.epoch and node != self._node.id
+        }
+        if self._is_missing_others:  # it joins the end of those who have waited beside it
+            ending &= absent
+        self.apart = frozenset(ending - self.restarted())
 
     def _wait(self, at_most: str) -> _Wait:
         progress, gossip = self._member.progress, self._member.gossip
@@ -153,10 +197,12 @@ class Company:
         if gossip.is_catching_up:
             share = gossip.download.share if gossip.download else 0.0
             model = f"the model of {self._node.peers.peer(gossip.source).name}"
-            return _Wait(f"fetching {model}, {share:.0%} so far", share, f"{model} did not arrive")
+            mark = f"{share} of model {self._member.inbox.generation}"
+            return _Wait(f"fetching {model}, {share:.0%} so far", (mark,))
         if gossip.is_far_behind(self._node.clock()):
             others = list(progress.others.values())
-            return self._wait_for(others, f"catching up with the updates of {_names(others)}")
+            mark = f"{sum(gossip.replica.log.batches.values())} batches in all"
+            return _Wait(f"catching up with the updates of {_names(others)}", (mark,))
         if not self.has_begun:
             return _Wait(self._gathering())  # a loop gives up with an error, and a task waits on
         self._completes &= bool(away)
@@ -180,10 +226,9 @@ class Company:
     def _wait_for(self, members: list[Work], text: str) -> _Wait:
         """A wait that ends when these members take steps."""
         is_away = all(one.seat.node not in self.present for one in members)
-        mark = [(one.seat, one.batches) for one in members] or None
-        return _Wait(
-            text, mark, f"{_names(members)} {'stayed away' if is_away else 'took no step'}"
-        )
+        # by name, since a member may lose its state at every start
+        marks = tuple(f"{one.batches} batches of {one.seat.name}" for one in members)
+        return _Wait(text, marks, _names(members, 2) + (_STAYED_AWAY if is_away else _TOOK_NO_STEP))
 
     def _gathering(self) -> str:
         if (short := self._sealing.members - len(self.present)) <= 0:
@@ -226,5 +271,5 @@ class Company:
                 )
 
 
-def _names(members: list[Work]) -> str:
-    return list_text(sorted(one.seat.name for one in members))
+def _names(members: list[Work], most: int = 5) -> str:
+    return list_text(sorted(one.seat.name for one in members), most)

@@ -27,6 +27,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.seal import model_digest
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet, SharedUpdates, ShareUpdates
+from p2pfl.errors import RunError
 from p2pfl.node.components import Components
 from p2pfl.node.config_checks import idle_in_run_by_epochs
 from p2pfl.node.training.stop import Finished
@@ -37,7 +38,8 @@ from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.sealing import Planned
 from p2pfl.results.sealed_run import SealedRun
 from p2pfl.updates.advice import Advice
-from p2pfl.updates.company import Company
+from p2pfl.updates.arrivals import Arrivals
+from p2pfl.updates.company import Company, is_given_up
 from p2pfl.updates.guests import Guests
 from p2pfl.updates.inbox import Lock, NoLock
 from p2pfl.updates.last_model import LastModel
@@ -71,6 +73,7 @@ class PlannedRun(SealedRun):
         is_resumed: the node has been in this run before.
         waiting: says why no step may be taken yet; empty if the node trains, or the run is over.
         last_words: how the run has ended, once a loop's node may leave.
+        failure: why this member has left the run to the others; empty if it has not.
     """
 
     def __init__(
@@ -125,7 +128,8 @@ class PlannedRun(SealedRun):
         self.capabilities |= Capability.UPDATES.value
         self.handlers |= member.handlers
         self.waiting = "starting"
-        self.last_words = ""
+        self.last_words = self.failure = ""
+        self._arrivals = Arrivals(node, member)
         self._last = LastModel(member, self.sealer.copies)
         self._ending = ""
         self._waiters = 0
@@ -269,6 +273,9 @@ class PlannedRun(SealedRun):
         self._follow_run()
         self.company.observe()
         self._known = frozenset(self.progress.others)
+        if self.company.failure and self._sealing.final is None:
+            self._fail(self.company.failure)
+            return ""
         await self._follow_last_updates()
         await sealer.tick()
         self._follow_members()
@@ -283,6 +290,13 @@ class PlannedRun(SealedRun):
         is_heard = ledger.own == stated and node.documents.is_spread
         received = sealer.copies.received_values
         return sealer.departure.reason(received, node.clock(), is_heard=is_heard)
+
+    def _fail(self, why: str) -> None:
+        """Fall silent without asking for an end; a loop's own thread raises the error."""
+        self.failure = self.waiting = why
+        self.member.gossip.run = 0
+        if not self._node.learner.is_loop:
+            raise RunError(why)
 
     def _follow_run(self) -> None:
         """Forget all but the weights, if the node has gone on to the run of the others."""
@@ -302,13 +316,15 @@ class PlannedRun(SealedRun):
         await self._last.follow(is_complete=is_complete)
         if not (late or is_complete):
             late = {node.id}
+        given_up = self._ending if is_given_up(self._ending) else ""
         self.sealer.planned = Planned(
             sites=company.members,
             unfinished={one: company.members[one] for one in sorted(late)},
             restarted=company.restarted(),
+            apart=company.apart,
             trainers={one.seat.node: one.seat.name for one in work if one.batches},
             model=self._last.digest,
-            shortfall=self.status.shortfall(),
+            shortfall=self.status.shortfall() or given_up,
             facts=self.status.facts() if self._ending else (),
         )
 
@@ -320,6 +336,7 @@ class PlannedRun(SealedRun):
         self.guests.observe(set() if self._ending else company.unplanned())
         if not self._ending:
             company.warn_of_shortfalls()
+            self._arrivals.observe()
 
     def _follow_end(self) -> None:
         sealing = self._sealing

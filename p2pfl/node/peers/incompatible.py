@@ -76,6 +76,7 @@ class Incompatible:
         home: path of the identity file, for messages.
         others: incompatible peers by address.
         copy: the warning about another process with this node's id; empty if there is none.
+        is_superseded: a peer refuses this node, since it knows a later start of it.
         undescribed: addresses of peers with another model, which are yet to be asked for it.
         expects_other_layouts: the nodes are agreeing on a model, so another one is no mistake.
         is_in_run_by_epochs: this node is a member or a host of one.
@@ -95,6 +96,7 @@ class Incompatible:
     others: dict[str, IncompatiblePeer] = field(default_factory=dict)
     alone: AloneWarning = field(default_factory=lambda: AloneWarning())
     copy: str = ""
+    is_superseded: bool = False
     undescribed: dict[str, None] = field(default_factory=dict)
     expects_other_layouts: bool = False
     is_in_run_by_epochs: bool = False

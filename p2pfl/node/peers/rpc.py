@@ -467,6 +467,7 @@ class Rpc:
         was_relayed = isinstance(packet.body, Probe) and packet.body.target is not None
         refusal = reply.body.reason if isinstance(reply.body, Refused) else None
         if refusal is Reason.INCARNATION:
+            self.incompatible.is_superseded = True
             how = f"{address} knows a later start of this node"
             self.incompatible.report_copy(
                 f"{how}: its state is from a backup, or was copied", "stop this node"

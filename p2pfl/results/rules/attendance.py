@@ -36,6 +36,7 @@ class RunAttendance:
         sites: names by id of the run's sites, as far as they are known.
         roster: sorts them, and whoever else is here.
         silent: members that count as away, since they never answer.
+        apart: further such members; see `Planned`.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class RunAttendance:
         self.sites: dict[str, str] = {}
         self.roster = Roster((), {}, {}, {})
         self.silent: set[str] = set()
+        self.apart: frozenset[str] = frozenset()
         self._ledger = ledger
         self._peers = peers
         self._wait_s = wait_s
@@ -78,7 +80,7 @@ class RunAttendance:
         others = self._peers.trainers()
         apart = {n for n in others if ledger.is_of_other_run(n) or not ledger.is_member(n)}
         behind = {node for node, one in ledger.statements.items() if one.run < ledger.own.run}
-        excluded = self.silent | apart | behind
+        excluded = self.silent | self.apart | apart | behind
         self.roster = roll_call(ledger.me, ledger.statements, self._peers, self.sites, excluded)
         if not self.roster.missing:
             self._all_here_at = now

@@ -45,6 +45,7 @@ class Planned:
         sites: names by id of all that have a plan.
         unfinished: those of them that are here, and whose last updates this node lacks.
         restarted: those whose statements are from an earlier start, and so ask for nothing.
+        apart: those that end without this node, or it without them; they count as away.
         trainers: names by id of those whose steps are in the common model.
         model: the digest of that model, once nobody is `unfinished`.
         shortfall: see `seal.SHORT`.
@@ -54,6 +55,7 @@ class Planned:
     sites: Mapping[str, str]
     unfinished: Mapping[str, str]
     restarted: frozenset[str]
+    apart: frozenset[str]
     trainers: Mapping[str, str]
     model: bytes
     shortfall: str
@@ -252,6 +254,7 @@ class Sealing:
         attendance, situation = self.attendance, self.situation
         company = self.roster.company
         sites = situation.planned.sites if situation.planned else None
+        attendance.apart = situation.planned.apart if situation.planned else frozenset()
         attendance.observe(self.seals.best, situation.now, situation.today, sites)
         met = tuple(Site(node, name, 0) for node, name in attendance.met().items())
         if met != self.ledger.own.met and self.ledger.own.has_data:
@@ -293,7 +296,7 @@ class Sealing:
         return {
             node: one
             for node, one in self.ledger.present().items()
-            if one.epoch == epoch and not (planned and node in planned.restarted)
+            if one.epoch == epoch and not (planned and node in planned.restarted | planned.apart)
         }
 
     # --- what is known ---------------------------------------------------------------------------
@@ -399,7 +402,9 @@ class Sealing:
         """Whether this site will not store a seal: it has come later, or its disk is full."""
         if self.ledger.me not in seal.candidate.named:
             return True
-        return not self.situation.can_store and bool(self.ledger.holders(seal))
+        # a script must get past its epochs even if no disk has room, to save its model elsewhere
+        is_safe = bool(self.ledger.holders(seal) or self.situation.planned)
+        return is_safe and not self.situation.can_store
 
     def misses_only_visitors(self) -> bool:
         """Whether those who are away left before most of the learning, in a run without an end."""
