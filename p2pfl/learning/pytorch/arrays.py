@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -22,6 +22,11 @@ def is_dense(tensor: Tensor) -> bool:
     return tensor.layout == torch.strided
 
 
+def is_quantized(tensor: Tensor) -> bool:
+    """Whether it wraps tensors of codes and scales, as torchao's do; those know few operators."""
+    return hasattr(tensor, "__tensor_flatten__")
+
+
 def is_viewable(tensor: Tensor) -> bool:
     """Whether `as_array` shares this tensor's memory."""
     return tensor.is_cpu and is_dense(tensor) and _stored_type(tensor) == tensor.dtype
@@ -29,6 +34,8 @@ def is_viewable(tensor: Tensor) -> bool:
 
 def as_array(tensor: Tensor) -> NDArray[Any]:
     """A dense tensor as an array, sharing CPU memory; bfloat16 and float8 become float32."""
+    if is_quantized(tensor):  # NF4 has a name of its own for this
+        tensor = getattr(tensor, "get_original_weight", tensor.dequantize)()
     return tensor.detach().cpu().to(_stored_type(tensor)).resolve_conj().numpy()
 
 
@@ -74,8 +81,12 @@ def converted(tensor: Tensor, like: Tensor) -> Tensor:
 
 def bytes_of(tensor: Tensor) -> Tensor:
     """The bytes of a tensor's values, and of a sparse one's indices: (n,) uint8, on its device."""
+    if is_quantized(tensor):
+        names, _ = cast(Any, tensor).__tensor_flatten__()
+        return torch.cat([bytes_of(getattr(tensor, name)) for name in names])
     if is_dense(tensor):
-        return tensor.detach().contiguous().view(-1).view(torch.uint8)
+        values = tensor.detach().contiguous()  # which leaves a single value any stride
+        return values.as_strided([values.numel()], [1]).view(torch.uint8)
     entries = _coordinates(tensor)
     return torch.cat([bytes_of(entries.indices()), bytes_of(entries.values())])
 

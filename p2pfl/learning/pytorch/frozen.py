@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 
 from torch import Tensor
 
-from p2pfl.learning.pytorch.arrays import bytes_of, is_dense
+from p2pfl.learning.pytorch.arrays import bytes_of, is_dense, is_quantized
 from p2pfl.learning.pytorch.checksums import PIECE_BYTES, checksums
 
 _BYTES_PER_CHECK = 1 << 20
@@ -40,7 +40,8 @@ class FrozenWatch:
         self._turns = deque(sorted(pieces))
         self.originals: dict[str, Tensor] = {}
         if sum(self._bytes.values()) <= _COPIED_BYTES_MAX:
-            self.originals = {name: tensor_of(name).detach().to("cpu", copy=True) for name in names}
+            plain = (name for name in names if not is_quantized(tensor_of(name)))
+            self.originals = {name: tensor_of(name).detach().to("cpu", copy=True) for name in plain}
 
     @property
     def is_partial(self) -> bool:

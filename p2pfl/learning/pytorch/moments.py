@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from p2pfl.learning.pytorch.arrays import from_arrays, is_dense, is_viewable, to_arrays
+from p2pfl.learning.pytorch.arrays import from_arrays, is_dense, is_quantized, is_viewable, to_arrays
 from p2pfl.learning.validation import describe
 from p2pfl.ports import OPTIMIZER, State, pack_json, unpack_json, with_prefix
 
@@ -32,6 +32,7 @@ class Moments:
     def __init__(self) -> None:
         self.is_stale = False
         self._is_wanted = True
+        self._has_warned = False
         self._arrays: State = {}
         self._viewed: object = None
 
@@ -44,6 +45,9 @@ class Moments:
             return
         tensors: list[Tensor] = []
         index = [_signature(optimizer), encode(optimizer.state_dict()["state"], tensors)]
+        if any(map(is_quantized, tensors)):
+            self._give_up(optimizer)
+            return
         is_viewed = all(map(is_viewable, tensors))
         self.is_stale = not (is_viewed or must_copy or self._is_wanted)
         viewed = (index, [tensor.data_ptr() for tensor in tensors]) if is_viewed else None
@@ -56,6 +60,17 @@ class Moments:
         self._arrays = arrays
         self._is_wanted = False
 
+    def _give_up(self, optimizer: Any) -> None:
+        """Restored as floats, quantized moments would take the memory that they are to save."""
+        self._arrays, self._viewed, self.is_stale = {}, None, False
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "the moments of %s are quantized, so they are neither shared nor saved; to keep "
+                "them over a restart, save the optimizer yourself",
+                type(optimizer).__name__,
+            )
+
     def read(self) -> State:
         """The captured moments; any thread may call it. The next `capture` renews a copy."""
         self._is_wanted = self.is_stale
@@ -65,6 +80,8 @@ class Moments:
     def clear_non_finite(optimizer: Any) -> None:
         """Set the moments that are not finite to 0, after the weights were rolled back."""
         for moments in getattr(optimizer, "state", {}).values():
+            if any(map(is_quantized, moments.values())):
+                moments.clear()  # the next step makes them anew
             for moment in moments.values():
                 if isinstance(moment, Tensor):
                     values = moment if is_dense(moment) else moment._values()

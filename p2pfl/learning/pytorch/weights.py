@@ -29,7 +29,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.data.loader import as_tensor
 from p2pfl.learning.outputs import saved_settings, settings_entry
 from p2pfl.learning.pytorch.adapters import may_merge, unmerged
-from p2pfl.learning.pytorch.arrays import as_array, bytes_of, is_dense, overwrite, to_arrays
+from p2pfl.learning.pytorch.arrays import as_array, bytes_of, is_dense, is_quantized, overwrite, to_arrays
 from p2pfl.learning.pytorch.distributed import check_single_process
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.local import LocalTensors
@@ -422,6 +422,10 @@ def check_parameters(module: nn.Module) -> None:
             raise TaskError(f"model(): the shape of '{name}' is not known yet; run a batch first")
         if not parameter.is_floating_point():
             raise TaskError(f"model(): '{name}' has dtype {parameter.dtype}, expected floating")
+        if is_quantized(parameter):
+            raise TaskError(
+                f"model(): '{name}' is trained and quantized; freeze it, and train adapters"
+            )
         if not is_dense(parameter):
             raise TaskError(f"model(): '{name}' is trained and sparse; make its values a parameter")
 
