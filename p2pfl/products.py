@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from p2pfl.roster.questions_folder import newest_model as newest_model
     from p2pfl.roster.site import RosterSite as RosterSite
-    from p2pfl.sums.rules.question import Roster as Roster  # only a type, in `RosterStart`
     from p2pfl.sums.service import Sums as Sums  # only a type, behind `RunningNode.sum`
     from p2pfl.tables.analytics.report import reporter as reporter
     from p2pfl.tables.reading.reading import is_table as is_table

@@ -6,9 +6,9 @@ import time
 from pathlib import Path
 
 from p2pfl.errors import P2pflError
-from p2pfl.lan.storage.model_file import read_model
 from p2pfl.report.content import make_report
 from p2pfl.report.page import render
+from p2pfl.saved_models import read_model
 
 
 def report_page(state_dir: Path, model_id: str) -> str | None:

@@ -42,7 +42,7 @@ def export_onnx(
     """
     require_packages("an .onnx file", "onnx", "onnxruntime")
     from p2pfl.lan.storage.export import export_metadata
-    from p2pfl.lan.storage.model_file import read_model
+    from p2pfl.saved_models import read_model
     from p2pfl.tables.model.predictor import predictor_of
     from p2pfl.tables.onnx.check import Checker
     from p2pfl.tables.onnx.model import AS_IN_TABLE, Conversion

@@ -56,7 +56,7 @@ def score(models: tuple[str, ...], file: Path, as_json: bool, quiet: bool, **opt
     or a folder with a folder of images for each class.
     """
     from p2pfl.lan.storage.identity import IDENTITY
-    from p2pfl.lan.storage.model_file import read_model
+    from p2pfl.saved_models import read_model
     from p2pfl.tables.model.labelled_rows import apply_models
     from p2pfl.tables.model.predictor import embedders_for, predictor_of
     from p2pfl.tables.model.site import read_options

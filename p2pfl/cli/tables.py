@@ -79,7 +79,7 @@ def predict(
     """
     import numpy as np
 
-    from p2pfl.lan.storage.model_file import read_model
+    from p2pfl.saved_models import read_model
     from p2pfl.tables.model.predictions_file import predicted_names, predictions_csv
     from p2pfl.tables.model.predictor import embedders_for, predictor_of
     from p2pfl.tables.model.site import read_options

@@ -15,7 +15,6 @@ from p2pfl.core.results.provenance import decode_seal
 from p2pfl.errors import ConfigError, P2pflError
 from p2pfl.join_page.commands import errors_in, remarks_in, run_command
 from p2pfl.join_page.uploads import Upload
-from p2pfl.lan.storage.model_file import read_model
 from p2pfl.lan.storage.provenance_text import SEAL
 from p2pfl.report import wording
 from p2pfl.report.content import make_report
@@ -23,6 +22,7 @@ from p2pfl.report.notation import names
 from p2pfl.report.page import alerts
 from p2pfl.roster.answers_page import Answer, answers_page
 from p2pfl.roster.questions_folder import QuestionsFolder
+from p2pfl.saved_models import read_model
 from p2pfl.study import Study
 from p2pfl.support.units import count_text
 

@@ -19,8 +19,8 @@ from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.lan.storage.checkpoint_file import write
 from p2pfl.lan.storage.export import export
 from p2pfl.lan.storage.identity import STUDY_FOLDER
-from p2pfl.lan.storage.model_file import read_model
 from p2pfl.report.figures import Figures, Gain, Subgroup, Subgroups
+from p2pfl.saved_models import read_model
 from p2pfl.study.approval import STUDY_FILE
 from p2pfl.tables.task.samples import LABEL, sample_files
 from tests.cli.commands import json_output, output, p2pfl, refusal, written

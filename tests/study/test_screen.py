@@ -19,10 +19,10 @@ from p2pfl.cli.node import _with_next_step
 from p2pfl.cli.options import PARTIAL
 from p2pfl.join_page.results import result_of_training
 from p2pfl.lan.credentials.certificates import Credentials
-from p2pfl.lan.storage.model_file import read_model
 from p2pfl.lan.storage.state_files import FINISH_REQUEST
 from p2pfl.report.content import make_report
 from p2pfl.report.page import alerts, render
+from p2pfl.saved_models import read_model
 from p2pfl.tables.analytics.findings import Findings
 from p2pfl.tables.spec.summary import Summary
 from tests.roster.clinics import until

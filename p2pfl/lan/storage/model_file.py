@@ -11,12 +11,10 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pfl import products
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import checkpoint_file, sealed_arrays, state_files
 from p2pfl.lan.storage.checkpoint_file import METADATA, CheckpointFile
 from p2pfl.lan.storage.kept_models import choose_model
-from p2pfl.lan.storage.protection import has_roster
 from p2pfl.ports import MODEL, State, with_prefix
 
 _UNPACKED_BYTES_MAX = 1 << 30
@@ -35,7 +33,7 @@ class SavedModel:
     chosen: CheckpointFile | None = None
 
 
-def read_model(path: Path, choice: str | None = None, *, saves_first: bool = True) -> SavedModel:
+def read_stored(path: Path, choice: str | None = None, *, saves_first: bool = True) -> SavedModel:
     """Read a model; a node that runs in a state directory saves first.
 
     Args:
@@ -45,8 +43,6 @@ def read_model(path: Path, choice: str | None = None, *, saves_first: bool = Tru
     Raises:
         ConfigError: there is no model, or it is damaged.
     """
-    if path.is_dir() and has_roster(path):
-        return products.newest_model(path, choice)
     if path.is_dir():
         if saves_first:
             state_files.request_export(path)

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from pydantic import BaseModel, ConfigDict
 
@@ -35,7 +35,6 @@ from p2pfl.support.units import list_text
 
 if TYPE_CHECKING:
     from p2pfl.lan.storage.budget_file import BudgetFile, Spending
-    from p2pfl.products import Roster
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +47,20 @@ _MODELS = ("checkpoint*.safetensors", "models/*.safetensors")
 _LEARNT = ("checkpoint*", "models", "journal*", "documents*", "findings*")
 """All that may hold what was computed from the records."""
 _GOSSIPED = (*_MODELS, "documents*")
+
+
+class Roster(Protocol):
+    """What is pinned of the roster of secure sums."""
+
+    @property
+    def names(self) -> Mapping[str, str]:
+        """Those of its sites, by id."""
+        ...
+
+    @property
+    def colluding(self) -> int:
+        """Against how many sites together the noise must hold."""
+        ...
 
 
 class PinnedRoster(BaseModel):

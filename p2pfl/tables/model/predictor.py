@@ -18,8 +18,9 @@ from p2pfl.config.configuring import from_mapping
 from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.errors import ConfigError, StateError, TaskError
 from p2pfl.lan.storage import state_files
-from p2pfl.lan.storage.model_file import SavedModel, read_model
+from p2pfl.lan.storage.model_file import SavedModel
 from p2pfl.ports import unpack_json
+from p2pfl.saved_models import read_model
 from p2pfl.support.text import printable
 from p2pfl.tables.cells.editions import EDITION, OF_0_4
 from p2pfl.tables.cells.embedders import Embedders

@@ -14,9 +14,9 @@ from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.lan.storage.identity import StateDir
 from p2pfl.lan.storage.kept_models import ModelDirectory, choose_model, list_models
-from p2pfl.lan.storage.model_file import read_model
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint
+from p2pfl.saved_models import read_model
 from tests.cli.commands import json_output, output, refusal
 
 LAYOUT = Layout((Entry("w", (1000,)),))

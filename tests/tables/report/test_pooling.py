@@ -5,10 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfl.lan.storage.model_file import read_model
 from p2pfl.report.content import make_report
 from p2pfl.report.estimates import pooled_auc, share
 from p2pfl.report.page import render
+from p2pfl.saved_models import read_model
 from p2pfl.tables.model.figures.measuring import of_two_classes
 from p2pfl.tables.model.scores import auc, evaluate, rankable
 from tests.report.sealed import exported, seal_of, statement, trained_together

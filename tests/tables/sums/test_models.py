@@ -11,10 +11,11 @@ import pytest
 import p2pfl
 from p2pfl.errors import StateError
 from p2pfl.lan.storage import checkpoint_file
-from p2pfl.lan.storage.model_file import SavedModel, read_model
+from p2pfl.lan.storage.model_file import SavedModel
 from p2pfl.report.content import make_report
 from p2pfl.report.page import render
 from p2pfl.roster.questions_folder import summed_model
+from p2pfl.saved_models import read_model
 from p2pfl.support.text import json_text
 from p2pfl.tables.serving.served_model import ModelSource
 from p2pfl.tables.sums.arguments import Regress, Stats, Train
