@@ -28,6 +28,11 @@ class Plan:
     is_by_steps: bool = False
 
     @property
+    def unit(self) -> str:
+        """What the script counts, and so the name of its call."""
+        return "steps" if self.is_by_steps else "epochs"
+
+    @property
     def batches(self) -> int:
         """Those of all epochs."""
         return self.epochs * self.epoch_batches

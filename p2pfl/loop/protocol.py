@@ -43,10 +43,6 @@ class Loop(Protocol):
         """Put the weights that training starts from into the program's model."""
         ...
 
-    def step(self, loss: Any) -> None:
-        """Count one step of the program's optimizer."""
-        ...
-
     def sync(self) -> Any:
         """Put the swarm's current weights into the model, and return it."""
         ...

@@ -1,7 +1,7 @@
 """`Swarm`: a training loop's handle to its node, which `loop/joining.py` makes.
 
-It checks the program's calls and hands them to a `Loop`. That is a `GossipLoop` until `epochs`
-replaces it with a `PlannedLoop`, or a `LockstepLoop` if `join` was given `members`.
+It checks the program's calls and hands them to a `Loop`. That is a `GossipLoop` until `epochs` or
+`steps` replaces it with a `PlannedLoop`, or a `LockstepLoop` if `join` was given `members`.
 Once `join` has returned, only the loop's own thread touches the model.
 """
 
@@ -10,11 +10,11 @@ from __future__ import annotations
 import logging
 import math
 import os
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, SupportsFloat, cast, overload
 
 from p2pfl.build import (
     Prepared,
@@ -34,8 +34,11 @@ from p2pfl.ports import Evaluation
 from p2pfl.support.spool import tell
 
 if TYPE_CHECKING:
+    from p2pfl.core.plan import Plan
     from p2pfl.loop.gossip.private import PrivateLoop
-    from p2pfl.loop.run.epochs import Epoch, Epochs
+    from p2pfl.loop.run.counter import Counter
+    from p2pfl.loop.run.epochs import Epoch
+    from p2pfl.loop.run.together import Together
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +71,8 @@ class Swarm:
         self._identity = identity
         self._thread: NodeThread | None = None
         self._loop: Loop
-        self._epochs: Epochs | None = None
+        self._counter: Counter | None = None
+        self._together: Together | None = None
         self._trainer_steps: object = None  # if they were dropped, that would look like a `break`
         self._has_stepped = False
         self._is_closed = False
@@ -103,14 +107,14 @@ class Swarm:
 
     @property
     def progress(self) -> float:
-        """How far the swarm is through its `epochs`, from 0 to 1; it never falls.
+        """How far the swarm is through its `epochs` or `steps`, from 0 to 1; it never falls.
 
         Raises:
-            ConfigError: the loop trains without `epochs`.
+            ConfigError: the loop trains without either.
         """
-        if self._epochs is None and self._has_stepped:
-            raise ConfigError("swarm.progress needs a loop over swarm.epochs(count, loader)")
-        return 0.0 if self._epochs is None else self._epochs.progress
+        if self._counter is None and self._has_stepped:
+            raise ConfigError("swarm.progress needs a loop over swarm.epochs or swarm.steps")
+        return 0.0 if self._counter is None else self._counter.progress
 
     def epochs(
         self,
@@ -151,31 +155,89 @@ class Swarm:
                 member has skipped the rest of its epochs while the others train.
         """
         from p2pfl.loop.run.epochs import Epochs
+        from p2pfl.loop.run.planning import plan_of_epochs
+
+        plan = plan_of_epochs(count, loader, at_least)
+        counter = self._begin_run(plan, wait_for, loader, each_step, each_epoch)
+        return iter(Epochs(counter, self._learner, loader))
+
+    def steps(
+        self,
+        count: int,
+        *,
+        every: int | None = None,
+        each_step: Any = None,
+        wait_for: int | None = None,
+        at_least: float = 0.0,
+    ) -> Iterator[int]:
+        """As `epochs`, for a script that counts steps and draws its batches itself.
+
+            for step in swarm.steps(5000, every=250):
+                set_rate(step)
+                ...
+                swarm.step(loss)
+
+        Args:
+            every: each present member gets each multiple of it exactly once, and so the step
+                before each multiple, the first step and the last. Validate and save at those.
+            each_step, wait_for, at_least: as for `epochs`.
+
+        Returns:
+            The swarm's steps. Alone, that is `range(count)`. With others, a fast member gets some
+            numbers twice, and a slow one skips some.
+
+        Raises:
+            ConfigError, RunError: as `epochs`.
+        """
+        from p2pfl.loop.run.planning import plan_of_steps
+        from p2pfl.loop.run.steps import Steps
+
+        counter = self._begin_run(
+            plan_of_steps(count, every, at_least), wait_for, each_step=each_step
+        )
+        return iter(Steps(counter, every and int(every)))
+
+    def _begin_run(
+        self,
+        plan: Plan,
+        wait_for: int | None,
+        loader: Iterable[Any] = range(0),
+        each_step: Any = None,
+        each_epoch: Any = None,
+    ) -> Counter:
+        """Replace the gossip with a run, and wait for its members."""
+        from p2pfl.loop.run.counter import Counter
         from p2pfl.loop.run.planned import PlannedLoop
         from p2pfl.loop.run.planning import begin_run
+        from p2pfl.loop.run.step_notes import StepNotes
+        from p2pfl.loop.run.together import Together
         from p2pfl.loop.schedules.schedulers import Scheduler
+        from p2pfl.loop.schedules.schedules import Schedules
 
         thread, gossip, learner = self._started(), self._loop, self._learner
-        if self._epochs is not None:
+        call = f"swarm.{plan.unit}"
+        if isinstance(gossip, PlannedLoop):
             raise ConfigError(
-                "swarm.epochs was called before; call p2pfl.join again for a next run"
+                f"swarm.{gossip.run.plan.unit} was called before; call p2pfl.join again for a "
+                "next run"
             )
         if not isinstance(gossip, GossipLoop):
-            raise ConfigError("swarm.epochs is not for a lockstep; give it wait_for= for members=")
+            raise ConfigError(f"{call} is not for a lockstep; give it wait_for= for members=")
         if self._choice is not None:
-            raise ConfigError("swarm.epochs has one result, the sealed model; leave out result=")
-        by_step = [Scheduler(one, "each_step") for one in as_list(each_step)]
-        by_epoch = [Scheduler(one, "each_epoch") for one in as_list(each_epoch)]
+            raise ConfigError(f"{call} has one result, the sealed model; leave out result=")
+        by_step = [Scheduler(one, "each_step", call) for one in as_list(each_step)]
+        by_epoch = [Scheduler(one, "each_epoch", call) for one in as_list(each_epoch)]
         gossip.settle()
-        members = 1 if self._runtime.is_alone else wait_for
-        run = begin_run(thread, learner, count, loader, members, at_least)
+        run = begin_run(thread, learner, plan, loader, 1 if self._runtime.is_alone else wait_for)
         self._loop = loop = PlannedLoop(
             gossip, thread, learner, run, self._checked, quiet=self._quiet
         )
-        self._epochs = Epochs(loop, learner, loader, by_step, by_epoch)
+        schedules, notes = Schedules(plan, by_step, by_epoch), StepNotes(thread, learner, run)
+        self._counter = Counter(loop, learner, schedules, notes)
+        self._together = Together(loop, thread)
         loop.begin()
         self._origin.on_run(run.number, is_resumed=run.is_resumed)
-        return iter(self._epochs)
+        return self._counter
 
     @memory_errors()
     def step(self, loss: Any = None) -> None:
@@ -196,11 +258,13 @@ class Swarm:
             )
         if not self._is_closed:
             self._harmless_errors = standing_errors()
-            if self._epochs is not None:
-                self._epochs.before_call()
-            with self._checked(is_step=True) as loop:
-                loop.step(loss)
-            self._after_steps(1)
+            self._refuse_in_meeting("step")
+            if self._counter is not None:
+                self._counter.step(1, loss)
+            else:
+                with self._checked(is_step=True) as loop:
+                    cast(GossipLoop | LockstepLoop, loop).step(loss)
+            self._after_steps()
         else:
             self._runtime.on_steps(1)
 
@@ -257,8 +321,14 @@ class Swarm:
         if not isinstance(self._weights, ArrayWeights):
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
         self._harmless_errors = standing_errors()
-        if cast(GossipLoop, self._started_loop()).take_arrays(weights, int(steps), loss):
-            self._after_steps(int(steps))
+        self._refuse_in_meeting("mix")
+        loop = self._started_loop()
+        if self._counter is None:
+            has_trained = cast(GossipLoop, loop).take_arrays(weights, int(steps), loss)
+        elif has_trained := self._counter.loop.take_arrays(weights):
+            self._counter.step(int(steps), loss)
+        if has_trained:
+            self._after_steps()
         return self._weights.tree()
 
     @memory_errors()
@@ -273,6 +343,7 @@ class Swarm:
             The torch module, which goes on from there; or the mixed arrays, to evaluate or save,
             while training goes on from what `mix` returned.
         """
+        self._refuse_in_meeting("sync")
         with self._checked() as loop:
             return loop.sync()
 
@@ -306,6 +377,7 @@ class Swarm:
         With `epochs` that is the common model so far, and otherwise the `result`.
         """
         self._started_loop()
+        self._refuse_in_meeting("mixed")
         try:
             with memory_errors(), self._checked() as loop:
                 shown = loop.show(model)
@@ -314,6 +386,61 @@ class Swarm:
             if self.is_running:
                 with self._checked() as loop:
                     loop.put_back()
+
+    @contextmanager
+    def together(self) -> Iterator[Any]:
+        """As `mixed`, but wait for all present members, and hold the same bits as they do.
+
+            with swarm.together():
+                loss = swarm.mean(validate(model), rows=len(held_out))
+                if loss < best:
+                    best = loss
+                    torch.save(model.state_dict(), "best.pt")
+
+        All members must come here at the same epoch, or at the same multiple of `every`. One that
+        has crashed, sleeps or passes that point is left out, with a warning.
+
+        Yields:
+            The torch module; or the arrays, while training goes on from what `mix` returned.
+
+        Raises:
+            ConfigError: the loop trains without `epochs` or `steps`, or the swarm is closed.
+        """
+        if self._together is None or self._is_closed:
+            raise ConfigError(
+                "swarm.together() needs a run: use it after the call of swarm.epochs or "
+                "swarm.steps, and before the swarm is closed"
+            )
+        with self._together.meeting() as model:
+            yield model
+
+    @overload
+    def mean(self, value: Mapping[str, Any], rows: float = 1) -> dict[str, float]: ...
+
+    @overload
+    def mean(self, value: SupportsFloat, rows: float = 1) -> float: ...
+
+    def mean(self, value: Any, rows: float = 1) -> Any:
+        """Inside `together`, return the mean of the members' values; all get the same number.
+
+        Args:
+            value: a number or a scalar tensor, or a dict of them by name.
+            rows: how many samples it stands for, which is its weight. With 0, the value is ignored.
+
+        Returns:
+            A float, or a dict of floats. If a member's value is NaN, so is the mean.
+
+        Raises:
+            ConfigError: the call is outside `together`, or an argument is no number.
+        """
+        from p2pfl.loop.run.scores import shaped_as
+
+        if self._together is None or not self._together.is_open:
+            raise ConfigError(
+                "swarm.mean() needs scores of one model; validate and call it inside "
+                "`with swarm.together():`"
+            )
+        return shaped_as(value, self._together.mean(value, rows).scores)
 
     def discard_changes(self) -> None:
         """Set the torch module back to the node's latest model, as after loading other weights."""
@@ -362,8 +489,8 @@ class Swarm:
             return  # a forked DataLoader worker has no node
         del self._runtime.joined[self._identity]
         self._harmless_errors = ()
-        if self._epochs is not None:
-            cause = self._epochs.cause_to_close(cause)
+        if self._counter is not None:
+            cause = self._counter.cause_to_close(cause)
         # a program that joins again may well have rebuilt its model for that
         with suppress(TaskError) if cause == "replaced" else nullcontext():
             self._close_loop(cause, sync=sync)
@@ -391,12 +518,20 @@ class Swarm:
     def __exit__(self, *raised: Any) -> None:
         self._close(cause_of(raised[1] if raised else None), sync=True)
 
-    def _after_steps(self, steps: int) -> None:
+    def _refuse_in_meeting(self, call: str) -> None:
+        if self._together is not None and self._together.is_open:
+            raise ConfigError(
+                f"swarm.{call}() would change the model that all members hold inside "
+                "swarm.together(); move it out of that block"
+            )
+
+    def _after_steps(self) -> None:
         self._has_stepped = True
-        if self._epochs is not None:
-            self._epochs.on_steps(steps)
         if self.is_running and self._started().is_finished:
-            self.close()
+            if self._counter is None:
+                self.close()
+            else:  # the script may still meet the others, at the end of this epoch
+                self._counter.end()
 
     @contextmanager
     def _checked(self, *, is_step: bool = False) -> Iterator[Loop]:

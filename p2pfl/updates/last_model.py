@@ -24,13 +24,11 @@ class LastModel:
     async def follow(self, *, is_complete: bool) -> None:
         """Take whether the last updates of all present members have been added."""
         replica = self._holder.gossip.replica
-        if is_complete:
-            if self.snapshot is None or _trained(self.snapshot.history) != _trained(
-                replica.history
-            ):
-                self._copies.is_own_coming = True
-                self.snapshot = await self._holder.freeze()
-                self._digest = self._copies.pin(self.snapshot.weights)
+        frozen = self.snapshot and _trained(self.snapshot.history)
+        if is_complete and frozen != _trained(replica.history):
+            self._copies.is_own_coming = True
+            self.snapshot = await self._holder.freeze()
+            self._digest = self._copies.pin(self.snapshot.weights)
         self.digest = self._digest if is_complete else b""
         self._copies.is_own_coming = bool(replica.origin) and not is_complete
 

@@ -42,12 +42,16 @@ class Meetings:
 
     Args:
         wait_s: how long a call waits for a member that is present.
+
+    Attributes:
+        scores: the results of this process's means, oldest first.
     """
 
     def __init__(self, node: Components, member: Member, wait_s: float) -> None:
         self.board = Board(member.seat.key)
         if not node.learner.is_loop:
             self.board.place = NEVER
+        self.scores: list[Pooled] = []
         self._node = node
         self._member = member
         self._wait_s = wait_s
@@ -75,6 +79,10 @@ class Meetings:
         while not condition() and self._node.clock() < until:
             await self._changed.wait(timeout_s)
         return bool(condition())
+
+    def record(self, pooled: Pooled) -> None:
+        """Keep the result of a mean."""
+        self.scores.append(pooled)
 
     @property
     def waiting(self) -> str:
@@ -107,7 +115,7 @@ class Meetings:
         held = tuple(Held(*stream, count) for stream, count in replica.limit.items())
         return Part(self._member.seat.key, origin=replica.origin, held=held)
 
-    async def add_up_to(self, counts: dict[Stream, int]) -> None:
+    def add_up_to(self, counts: dict[Stream, int]) -> None:
         """Let the common model go on to so many updates of each stream, unless it was replaced."""
         replica = self._member.gossip.replica
         if replica.limit is not None:

@@ -54,7 +54,7 @@ from p2pfl.updates.task import TaskWeights
 
 log = logging.getLogger(__name__)
 
-EPOCHS_DONE = "all epochs are done"
+_ALL_DONE = {"epochs": "all epochs are done", "steps": "all steps are done"}
 _TICK_S = 0.25
 _PAUSE_S = 0.005
 
@@ -160,7 +160,7 @@ class PlannedRun(SealedRun):
     @property
     def value(self) -> int:
         """The progress; the news of the end may come before the last updates."""
-        return DONE if self._ending == EPOCHS_DONE else self.progress.value()
+        return DONE if self._ending in _ALL_DONE.values() else self.progress.value()
 
     def halts_training(self) -> bool:
         """See `Run`."""
@@ -177,7 +177,8 @@ class PlannedRun(SealedRun):
     async def on_last_step(self, *, is_done: bool) -> None:
         """Take note that a loop has taken its last step; that ends the run for all."""
         is_done |= self.value == DONE
-        self._end(EPOCHS_DONE if is_done else f"{self._node.config.name} has stopped early")
+        early = f"{self._node.config.name} has stopped early"
+        self._end(_ALL_DONE[self.plan.unit] if is_done else early)
         self._woken.set()
 
     def agreed_model(self) -> tuple[bytes, Vector] | None:
@@ -348,7 +349,7 @@ class PlannedRun(SealedRun):
         elif sealing.phase is Phase.ENDING:
             self._end(sealing.ending)
         elif self.is_over:
-            self._end(EPOCHS_DONE)
+            self._end(_ALL_DONE[self.plan.unit])
         if sealing.phase is Phase.TOO_MANY and self._last.digest:
             self.sealer.departure.on_stop(self._ending, self._node.clock())
 

@@ -275,14 +275,14 @@ def test_a_loop_without_epochs_is_named_and_holds_nobody_up(loops, caplog):
     [
         ({}, {"count": 0}, "count is 0, expected a number of epochs"),
         ({}, {"count": 2.5}, "count is 2.5"),
-        ({}, {"loader": iter([1])}, "has no length; give range"),
+        ({}, {"loader": iter([1])}, "has no length; use swarm.steps"),
         ({}, {"loader": []}, "have 0 batches"),
         ({}, {"wait_for": 51}, "expected 1 to 50 members"),
         ({}, {"each_step": 0.1}, "each_step is float, expected a scheduler"),
         ({"result": "best"}, {}, "leave out result="),
         ({"seal": False}, {}, "needs seal = true"),
         ({"fault_model": "byzantine"}, {}, "in robust mode"),
-        ({"train": {"weighting": "equal"}}, {}, "give all members the same range"),
+        ({"train": {"weighting": "equal"}}, {}, "withholds; use swarm.steps"),
     ],
 )
 def test_what_cannot_work_gets_one_sentence(loops, options, arguments, sentence):

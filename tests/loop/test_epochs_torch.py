@@ -167,18 +167,6 @@ def test_a_restored_scheduler_in_a_new_run_is_named(loops, caplog):
     assert "the OneCycleLR has had 7 steps already" in caplog.text
 
 
-def test_a_scheduler_that_was_not_given_is_named(loops, caplog):
-    def program():
-        model, optimizer, loader = parts()
-        one_cycle(optimizer)
-        with join(model, optimizer) as swarm:
-            for epoch in swarm.epochs(2, loader):
-                steps(swarm, model, optimizer, epoch)
-
-    loops.together(a=program)
-    assert caplog.text.count("a scheduler that does not follow the swarm") == 1
-
-
 def test_the_score_of_a_changed_model_stays_out_of_the_seal(loops, caplog):
     def program():
         model, optimizer, loader = parts()

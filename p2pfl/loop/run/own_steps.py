@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
+
+import numpy as np
 
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import LATEST, MEAN, SHARED
@@ -16,6 +18,7 @@ from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.run.lent_weights import LentWeights
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
+from p2pfl.updates.rules.snapshot import Snapshot
 from p2pfl.updates.run import PlannedRun
 from p2pfl.updates.sharing import Sharing
 
@@ -24,6 +27,7 @@ _CYCLE_S = 0.25
 _FAILURES_MAX = 10
 """Steps that diverge are not counted, so without a limit the run would never end."""
 _LOAD_S = 120.0
+_NORM_BATCHES = "num_batches_tracked"
 
 
 class OwnSteps:
@@ -31,6 +35,7 @@ class OwnSteps:
 
     Args:
         checked: gives a block in which the model may be written outside a call of `Swarm`.
+        on_steps: is told of the program's steps; see `Runtime`.
     """
 
     def __init__(
@@ -39,6 +44,7 @@ class OwnSteps:
         learner: LoopLearner,
         run: PlannedRun,
         checked: Callable[[], AbstractContextManager[object]],
+        on_steps: Callable[[int], None],
     ) -> None:
         self._thread = thread
         self._node = thread.node
@@ -46,6 +52,7 @@ class OwnSteps:
         self._weights = learner.weights
         self._run = run
         self._checked = checked
+        self._on_steps = on_steps
         learner.stop_mixing()
         self._sharing = Sharing(
             thread.node,
@@ -60,18 +67,31 @@ class OwnSteps:
         self._cycle_due = 0.0
         self._failures, self._failed_at = 0, -1
         self._set_aside: Vector | None = None
+        self._at_meeting: Vector | None = None  # the trained weights, until the next step
+        self._owed: Vector | None = None  # what a meeting has added to the program's arrays
         self._last_shown: Checkpoint | None = None  # a report after `mixed` is still of that one
 
     # --- training --------------------------------------------------------------------------------
 
-    def on_steps(self, steps: int, loss: Any) -> None:
-        """Take note of steps of the program's optimizer."""
-        self.put_back()
-        self._last_shown = None
-        self._learner.count(steps, loss)
+    def take_arrays(self, arrays: Any) -> None:
+        """Take the arrays that a program has trained, since it got them from `Swarm.mix`."""
+        assert isinstance(self._weights, ArrayWeights)
+        self._weights.take(arrays)
+        if self._owed is not None:
+            self._weights.write(self._weights.read() + self._owed)
+            self._owed = None
 
-    def after_step(self) -> None:
+    def on_steps(self, steps: int, loss: Any) -> float:
+        """Take note of steps of the program's optimizer, and return their rate."""
+        self._on_steps(steps)
+        self.put_back()
+        self._last_shown = self._at_meeting = None
+        return self._learner.count(steps, loss)
+
+    def share(self) -> None:
         """Share what is due, once the step's batches are counted."""
+        if not self._thread.is_running:
+            return
         is_due = self._sharing.is_due()
         if is_due or self._node.clock() >= self._cycle_due:
             with self._checked():
@@ -90,7 +110,7 @@ class OwnSteps:
 
     def reload(self) -> None:
         """Set the program's model to the common one."""
-        self._set_aside = None
+        self._set_aside = self._at_meeting = None
         self._weights.restore(self._learner.state_without_moments())
         self._sharing.reload()
 
@@ -147,6 +167,9 @@ class OwnSteps:
         load = self._common if is_common else partial(self._thread.keeper.frozen_model, model or "")
         if (kept := self._thread.call(load, _LOAD_S)) is None:
             return None
+        return self._write(kept, is_common=is_common)
+
+    def _write(self, kept: Checkpoint, *, is_common: bool) -> Any:
         self._last_shown = kept
         if isinstance(self._weights, ArrayWeights):
             return self._weights.tree(kept.weights)
@@ -157,8 +180,8 @@ class OwnSteps:
             self._weights.restore(kept.learner)
         return None
 
-    async def _common(self) -> Checkpoint:
-        snapshot, keeper = await self._run.member.freeze(), self._thread.keeper
+    async def _common(self, snapshot: Snapshot | None = None) -> Checkpoint:
+        snapshot, keeper = snapshot or await self._run.member.freeze(), self._thread.keeper
         return keeper.results.model(snapshot.weights, self._run.provenance(keeper.latest()))
 
     def put_back(self) -> None:
@@ -180,3 +203,64 @@ class OwnSteps:
         if weights is None and self._thread.keeper.is_best(found):
             weights = self._copy()
         self._thread.report(found, weights, None)
+
+    # --- meetings --------------------------------------------------------------------------------
+
+    def share_for_meeting(self) -> None:
+        """Send an update now, unless no step has followed the last meeting; see `close`."""
+        self.put_back()
+        if self._at_meeting is not None:
+            return
+        before = self._weights.read() if isinstance(self._weights, ArrayWeights) else None
+        self._guarded(partial(self._sharing.share, is_meeting=True))
+        if before is not None:
+            added = self._weights.read() - before
+            self._owed = added if self._owed is None else self._owed + added
+
+    def show_common(self, snapshot: Snapshot) -> Any:
+        """As `show`, for the model of a meeting."""
+        kept = self._thread.call(partial(self._common, snapshot), _LOAD_S)
+        return None if kept is None else self._write(kept, is_common=True)
+
+    @property
+    def norm_batches(self) -> int:
+        """How many batches the model's BatchNorm layers have counted."""
+        state = self._learner.state_without_moments()
+        return max(
+            (int(state[key].max()) for key in state if key.endswith(_NORM_BATCHES)), default=0
+        )
+
+    def show_norm_batches(self, batches: int) -> None:
+        """Set that count until `put_back`, since it alone would make the members' files differ."""
+        state = self._weights.state() if batches else {}
+        counts = {
+            key: np.full_like(state[key], batches) for key in state if key.endswith(_NORM_BATCHES)
+        }
+        if counts:
+            self._weights.restore({**state, **counts})
+
+    def after_meeting(self) -> None:
+        """Undo `show_common`, unless the program has loaded other weights, as it could alone."""
+        own, shown = self._set_aside, self._last_shown
+        if own is not None and shown is not None:
+            self._at_meeting = own if self._at_meeting is None else self._at_meeting
+            if self._differs_from(shown.weights):
+                self._set_aside = None
+            self.put_back()
+
+    @contextmanager
+    def without_loaded(self, *, puts_back: bool) -> Iterator[None]:
+        """A block for the last updates: what was loaded since the last meeting is no training."""
+        self.put_back()
+        trained, self._at_meeting = self._at_meeting, None
+        if trained is None or not self._differs_from(trained):
+            yield
+            return
+        assert not isinstance(self._weights, ArrayWeights)
+        with self._weights.undoing() if puts_back else nullcontext():
+            self._set_aside = trained
+            self.put_back()
+            yield
+
+    def _differs_from(self, written: Vector) -> bool:
+        return not isinstance(self._weights, ArrayWeights) and bool(self._weights.edits(written))

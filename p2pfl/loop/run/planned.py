@@ -1,4 +1,4 @@
-"""The loop's side of a run by epochs: it waits only at the start, in a pause and for the seal.
+"""The start and the end of a script's run; `counter.py` has the steps between them.
 
 Such a run is called *planned*, since each member has a plan: the batches that it would take alone.
 """
@@ -6,7 +6,6 @@ Such a run is called *planned*, since each member has a plan: the batches that i
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -19,32 +18,27 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import LATEST, SEALED, Provenance
 from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import ConfigError, RunError
-from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.loop.gossip.gossip import GossipLoop
 from p2pfl.loop.protocol import CloseCause
+from p2pfl.loop.run.news import News
 from p2pfl.loop.run.own_steps import OwnSteps
+from p2pfl.loop.run.place import Place
 from p2pfl.ports import Evaluation
 from p2pfl.results.rules import wording
 from p2pfl.support.spool import tell
-from p2pfl.support.text import printable
+from p2pfl.updates.rules.meetings import AFTER_END
 from p2pfl.updates.rules.progress import DONE
 from p2pfl.updates.run import PlannedRun
 
 log = logging.getLogger(__name__)
 
-_POLL_S = 1.0
 _PARTING_S = 2.0
-_SILENT_S = 3.0
-"""A shorter wait is not worth a line."""
-_NEWS_MIN_S, _NEWS_MAX_S = 3.0, 60.0
-_LATE = 0.05
-"""A member that has missed more than this share of the run is told so."""
 
 
 class PlannedLoop:
-    """The `Loop` of a program from its call of `Swarm.epochs` on. Ctrl-C ends every wait.
+    """The `Loop` of a program from its call of `Swarm.epochs` or `Swarm.steps` on.
 
     Args:
         gossip: the loop so far, which has settled.
@@ -52,6 +46,7 @@ class PlannedLoop:
 
     Attributes:
         has_last_batch: the program has been given all its batches.
+        was_left: it has left its loop by `break`.
         has_ended: it has taken its last step.
     """
 
@@ -61,27 +56,26 @@ class PlannedLoop:
         thread: NodeThread,
         learner: LoopLearner,
         run: PlannedRun,
-        checked: Callable[[], AbstractContextManager[object]],
+        checked: Callable[..., AbstractContextManager[object]],
         *,
         quiet: bool,
     ) -> None:
         self.run = run
         self.checked = checked
-        self.has_last_batch = self.has_ended = False
+        self.wait_s = run.sealer.sealing.terms.wait_s
+        self.news = News(thread, run, quiet=quiet)
+        self.place = Place(run.meetings.board)
+        self.own = OwnSteps(thread, learner, run, checked, gossip.on_steps)
+        self.held = gossip.held
+        self.has_last_batch = self.was_left = self.has_ended = False
         self._gossip = gossip
         self._thread = thread
         self._learner = learner
-        self._quiet = quiet
         self._weights = learner.weights
-        self._clock = thread.node.clock
         self._model = b""  # the digest of the agreed model
         self._written = b""  # and of the program's copy, which its type may have rounded
         self._reported: dict[bytes, Evaluation] = {}
-        self._began_at = self._clock()
-        self._news_due = math.inf
-        self._warned: set[str] = set()
-        self._is_closed = self._has_met = False
-        self._own = OwnSteps(thread, learner, run, checked)
+        self._is_closed = False
 
     @property
     def is_over(self) -> bool:
@@ -103,12 +97,6 @@ class PlannedLoop:
         """See `Loop`."""
         return len(self.provenance.contributors) > 1
 
-    @property
-    def has_scheduler(self) -> bool:
-        """Whether a scheduler of torch was made for one of the program's optimizers."""
-        optimizers = self._learner.contract.optimizers() if self._learner.contract else ()
-        return any("initial_lr" in group for one in optimizers for group in one.param_groups)
-
     # --- training --------------------------------------------------------------------------------
 
     def begin(self) -> None:
@@ -117,18 +105,14 @@ class PlannedLoop:
         Raises:
             RunError: they have not come.
         """
-        run, wait_s = self.run, self.run.sealer.sealing.terms.wait_s
-        if not self._wait(lambda: run.has_begun or run.is_over, wait_s):
+        run, wait_s = self.run, self.wait_s
+        if not self.news.wait(lambda: run.has_begun or run.is_over, wait_s):
             raise RunError(
                 f"the run has not begun after {wait_s / 60:g} min of {run.waiting}. Start all "
                 "members within that time, or raise wait_minutes"
             )
         self.wait_while_paused()
-        number = run.number
-        if run.is_resumed:
-            self._say(f"run {number} goes on, with {1 - run.value / DONE:.0%} of it left")
-        self._began_at = self._clock()
-        self._news_due = self._began_at + _NEWS_MIN_S
+        self.news.on_begin()
 
     def wait_while_paused(self) -> None:
         """Wait while most of the swarm is away, or the node fetches the common model.
@@ -137,53 +121,18 @@ class PlannedLoop:
             RunError: the node has failed.
         """
         if not self.has_ended and (self.run.waiting or not self._thread.is_running):
-            self._wait(lambda: not self.run.waiting)
+            self.news.wait(lambda: not self.run.waiting)
         if not self.has_ended:
-            self._own.follow_replacement()
+            self.own.follow_replacement()
 
-    def step(self, loss: Any) -> None:
-        """See `Loop`."""
-        if not self.has_ended:
-            self._gossip.on_steps(1)
-            self._own.on_steps(1, loss)
-
-    def take_arrays(self, arrays: Any, steps: int, loss: Any) -> bool:
-        """See `GossipLoop`."""
-        assert isinstance(self._weights, ArrayWeights)
+    def take_arrays(self, arrays: Any) -> bool:
+        """Take a program's arrays; False if they give way to those of the checkpoint."""
         if self.has_ended:
             return True
         is_unseen, self._gossip.has_unseen_weights = self._gossip.has_unseen_weights, False
         if not is_unseen:
-            self._weights.take(arrays)
-            self._gossip.on_steps(steps)
-            self._own.on_steps(steps, loss)
+            self.own.take_arrays(arrays)
         return not is_unseen
-
-    def after_step(self) -> None:
-        """Call when a step has been counted."""
-        progress = self.run.progress
-        if self.has_ended:
-            self.warn_once("the run is over: further steps do not enter its result")
-            return
-        if self._thread.is_running:
-            self._own.after_step()
-        if progress.others and not self._has_met:
-            self._has_met = True
-            self._tell_if_late()
-        if not self._quiet and (now := self._clock()) >= self._news_due:
-            self._news_due = now + min(max((now - self._began_at) / 2, _NEWS_MIN_S), _NEWS_MAX_S)
-            self._say(self._described()["outlook"])
-
-    def _tell_if_late(self) -> None:
-        run, own = self.run, self.run.progress.own
-        ahead = max(one.reached for one in (own, *run.progress.others.values()))
-        if ahead / DONE - own.batches / own.plan > _LATE and not run.is_resumed:
-            log.warning(
-                "the others began earlier, and %.0f%% of the run is left; with "
-                "wait_for=%d all begin together",
-                100 * (1 - run.value / DONE),
-                1 + len(run.progress.others),
-            )
 
     def sync(self) -> Any:
         """See `Loop`."""
@@ -194,13 +143,13 @@ class PlannedLoop:
         if self.has_last_batch and model != LATEST:
             self.end()
         if not self.has_ended:
-            shown = self._own.show(model)
-            return self._gossip.held() if shown is None else shown
+            shown = self.own.show(model)
+            return self.held() if shown is None else shown
         if model not in (None, SEALED):
             raise ConfigError(
                 f"the run has ended with one model; `p2pfl export --model {model}` gives another"
             )
-        return self._gossip.held()
+        return self.held()
 
     def result(self, model: str | None) -> Any:
         """See `Loop`."""
@@ -211,26 +160,26 @@ class PlannedLoop:
     def put_back(self) -> None:
         """See `Loop`."""
         if not self.has_ended:
-            self._own.put_back()
+            self.own.put_back()
 
     def discard_changes(self) -> None:
         """See `Loop`."""
         if self.has_ended:
             self._load_agreed()
         else:
-            self._own.reload()
+            self.own.reload()
 
     def report(self, found: Evaluation) -> None:
         """Record an evaluation; the seal gets it if the program holds the agreed model."""
         if not self._model:
-            self._own.report(found)
+            self.own.report(found)
         elif self._is_closed:
-            self.warn_once(
+            self.news.warn_once(
                 "this evaluation comes after the seal, so `p2pfl report` lacks it; evaluate "
                 "before the swarm is closed"
             )
         elif self._digest() != self._written:
-            self.warn_once("this evaluation is not of the run's result, so the seal lacks it")
+            self.news.warn_once("this evaluation is not of the run's result, so the seal lacks it")
         else:
             self._reported = {self._model: found}
             self._thread.call(partial(self._record, found))
@@ -240,8 +189,12 @@ class PlannedLoop:
 
     # --- the end ---------------------------------------------------------------------------------
 
-    def end(self) -> None:
+    def end(self, *, is_done: bool = False, keeps_loaded: bool = False) -> None:
         """Send the last updates, and wait until the program's model is the agreed one.
+
+        Args:
+            is_done: the program has had its last epoch or step, whatever the progress says.
+            keeps_loaded: weights that it has loaded since its last meeting stay in its model.
 
         Raises:
             RunError: the node has failed.
@@ -250,24 +203,33 @@ class PlannedLoop:
             return
         run, member = self.run, self.run.member
         self._learner.notes = {**self._learner.notes, **self._learner.describe()}
-        self._thread.call(partial(run.on_last_step, is_done=False))
-        is_last = False
-        while not (member.has_stopped or run.last_words):
-            if not self._settle(run.sealer.sealing.terms.wait_s):
-                raise RunError(
-                    "the others' model has not arrived, so this member leaves the run to them; "
-                    "start it again, or raise wait_minutes"
-                )
-            if not member.has_stopped:
-                self._own.close(is_last=is_last or member.is_alone)
-            is_last = True
-        self.has_ended = True
-        self._wait(lambda: run.agreed_model() or run.last_words)
-        self._load_agreed()
+        self.place.reach(AFTER_END)
+        self._thread.call(partial(run.on_last_step, is_done=is_done))
+        with self.own.without_loaded(puts_back=keeps_loaded):
+            is_last = False
+            while not (member.has_stopped or run.last_words):
+                self.settle()
+                if not member.has_stopped:
+                    self.own.close(is_last=is_last or member.is_alone)
+                is_last = True
+            self.has_ended = True
+            self.news.wait(lambda: run.agreed_model() or run.last_words)
+            self._load_agreed()
+
+    def settle(self) -> None:
+        """Wait until the common model has this member's updates.
+
+        Raises:
+            RunError: it is being replaced, and that takes too long.
+        """
+        if not self._settle(self.wait_s):
+            raise RunError(
+                "the others' model has not arrived, so this member leaves the run to them; "
+                "start it again, or raise wait_minutes"
+            )
 
     def _settle(self, timeout_s: float) -> bool:
-        """Wait until the common model has this member's updates; False if it has not in time."""
-        return self._wait(lambda: self.run.member.is_settled, timeout_s)
+        return self.news.wait(lambda: self.run.member.is_settled, timeout_s)
 
     @property
     def _is_alone(self) -> bool:
@@ -278,11 +240,7 @@ class PlannedLoop:
             # a swarm that is too large to seal ends with its common model all the same
             return self.run.agreed_model() or (b"", (await self.run.member.freeze()).weights)
 
-        found = None
-        while found is None:
-            self._check_node()
-            found = self._thread.call(agreed)
-        self._model, weights = found
+        self._model, weights = self.news.ask(agreed)
         if not (self._is_alone and np.array_equal(self._weights.read(), weights)):
             self._weights.write(weights)
         self._written = self._digest()
@@ -305,12 +263,18 @@ class PlannedLoop:
 
     def _seal(self, *, sync: bool) -> None:
         run = self.run
-        self.end()
+        self.end(keeps_loaded=True)
+        self.place.close(has_failed=False)
         run.sealer.reported = self._reported
-        self._wait(lambda: run.last_words)
+        self.news.wait(lambda: run.last_words)
         final = run.sealer.final
         is_changed = self._digest() != self._written
-        if sync and is_changed and not self._is_alone:
+        last_words = run.last_words
+        if is_changed and self.place.meetings:  # all have chosen it by the same scores
+            last_words += (
+                ". The seal is of the last model, not of the one that this script has loaded"
+            )
+        elif sync and is_changed and not self._is_alone:
             log.warning(
                 "the sealed model replaces what this program has changed after its last epoch; "
                 "make such changes after the swarm is closed"
@@ -324,9 +288,9 @@ class PlannedLoop:
                 "training; start all members again, with swarm.epochs(wait_for=...)"
             )
         if not run.sealer.departure.is_partial:
-            self._say(run.last_words)
+            self.news.say(last_words)
             return
-        text = run.last_words
+        text = last_words
         if final is not None and final.is_partial:
             text += (
                 ". It may have forgotten what the absent knew; start all members again to complete "
@@ -339,49 +303,17 @@ class PlannedLoop:
 
     def _leave(self, *, sync: bool) -> None:
         member = self.run.member
+        self.place.close(has_failed=True)
         if sync and self._thread.is_running and self.run.has_begun:
             if not member.gossip.is_catching_up and self._settle(SYNC_TIMEOUT_S):
-                self._own.close(is_last=False)
-                self._wait(lambda: not member.is_under_way, _PARTING_S)
+                with self.own.without_loaded(puts_back=False):
+                    self.own.close(is_last=False)
+                self.news.wait(lambda: not member.is_under_way, _PARTING_S)
             if not self._is_alone:
-                self._own.reload()
+                self.own.reload()
         if self.run.has_begun:
             log.warning(
                 "leaving the run at %.0f%%, without a sealed model; start this program again to "
                 "go on",
                 100 * self.run.value / DONE,
             )
-
-    # --- waiting and telling ---------------------------------------------------------------------
-
-    def _wait(self, condition: Callable[[], object], timeout_s: float = math.inf) -> bool:
-        began, told = self._clock(), ""
-        while not self._thread.call(partial(self.run.wait, condition, _POLL_S)):
-            self._check_node()
-            waited_s = self._clock() - began
-            if waited_s >= timeout_s:
-                return False
-            if waited_s >= _SILENT_S and told != (told := self._described()["text"]):
-                log.warning("%s", told)
-        return True
-
-    def _check_node(self) -> None:
-        if not self._thread.is_running:
-            self._thread.check_memory()
-            raise RunError("the node has failed; start this program again to go on with the run")
-
-    def _described(self) -> dict[str, Any]:
-        async def describe() -> dict[str, Any]:
-            return self.run.describe()
-
-        return self._thread.call(describe) or {"text": "", "outlook": ""}
-
-    def warn_once(self, text: str) -> None:
-        """Log a warning, unless it has been given before."""
-        if text not in self._warned:
-            self._warned.add(text)
-            log.warning("%s", text)
-
-    def _say(self, text: str) -> None:
-        if text and not self._quiet:
-            tell(f"p2pfl: {printable(text)}")

@@ -1,4 +1,4 @@
-"""Turns the arguments of `Swarm.epochs` into a plan, and has the loop's node begin its run."""
+"""Turns the arguments of `Swarm.epochs` or `Swarm.steps` into a plan, and begins its run."""
 
 from __future__ import annotations
 
@@ -16,27 +16,24 @@ from p2pfl.updates.run import PlannedRun
 
 
 def begin_run(
-    thread: NodeThread, learner: LoopLearner, count: Any, loader: Any, wait_for: Any, at_least: Any
+    thread: NodeThread, learner: LoopLearner, plan: Plan, loader: Any, wait_for: Any
 ) -> PlannedRun:
-    """Check the arguments of `Swarm.epochs`, and begin the run.
+    """Have the loop's node begin a run; `loader` is a `range` if the script has given none.
 
     Raises:
         ConfigError: an argument cannot be used, or a setting of the node rules such a run out.
         RunError: the node has stopped.
     """
-    node, plan = thread.node, _plan_of(count, loader, at_least)
+    node, unit = thread.node, plan.unit
     if wait_for is not None and not (_is_count(wait_for) and wait_for <= SITES_MAX):
         raise ConfigError(
-            f"swarm.epochs: wait_for is {wait_for!r}, expected 1 to {SITES_MAX} members, this one "
+            f"swarm.{unit}: wait_for is {wait_for!r}, expected 1 to {SITES_MAX} members, this one "
             "included"
         )
     if why := obstacle(node.config, keeps_models=node.keeps_models, reveals_rows=False):
-        raise ConfigError(f"swarm.epochs cannot be used: {why}; loop over your own epochs instead")
+        raise ConfigError(f"swarm.{unit} cannot be used: {why}; loop over your own {unit} instead")
     if (why := obstacle(node.config, keeps_models=True)) and not isinstance(loader, range):
-        raise ConfigError(
-            f"swarm.epochs: {why}; give all members the same range(batches) in place of the "
-            "loader, and draw the batches yourself"
-        )
+        raise ConfigError(f"swarm.epochs: {why}; use swarm.steps, and draw the batches yourself")
     stop = thread.until.model_copy(update={"members": int(wait_for or 1), "minutes": None})
     rows = learner.samples or _rows_of(loader)
 
@@ -45,7 +42,7 @@ def begin_run(
         return node.begin_planned_run(stop, threading.Lock())
 
     if (run := thread.call(begin)) is None:
-        raise RunError("swarm.epochs: the node has stopped; call p2pfl.join again")
+        raise RunError(f"swarm.{unit}: the node has stopped; call p2pfl.join again")
     return run
 
 
@@ -53,22 +50,39 @@ def _is_count(value: Any) -> bool:
     return not isinstance(value, bool) and isinstance(value, Integral) and int(value) >= 1
 
 
-def _plan_of(count: Any, loader: Any, at_least: Any) -> Plan:
-    if isinstance(at_least, bool) or not (isinstance(at_least, Real) and 0 <= float(at_least) <= 1):
-        raise ConfigError(f"swarm.epochs: at_least is {at_least!r}, expected a share from 0 to 1")
-    if not _is_count(count):
-        raise ConfigError(f"swarm.epochs: count is {count!r}, expected a number of epochs >= 1")
+def plan_of_epochs(count: Any, loader: Any, at_least: Any) -> Plan:
+    """Check the arguments of `Swarm.epochs`, or raise a `ConfigError`."""
+    _check("epochs", count, at_least)
     try:
         batches = len(loader)
     except TypeError:
         raise ConfigError(
-            f"swarm.epochs: this {type(loader).__name__} has no length; give range(batches) in its "
-            "place, and draw the batches yourself"
+            f"swarm.epochs: this {type(loader).__name__} has no length; use swarm.steps, and draw "
+            "the batches yourself"
         ) from None
-    plan = Plan(int(count), batches, float(at_least))
+    return _bounded(Plan(int(count), batches, float(at_least)))
+
+
+def plan_of_steps(count: Any, every: Any, at_least: Any) -> Plan:
+    """Check the arguments of `Swarm.steps`, or raise a `ConfigError`."""
+    _check("steps", count, at_least)
+    if every is not None and not _is_count(every):
+        raise ConfigError(f"swarm.steps: every is {every!r}, expected a number of steps >= 1")
+    return _bounded(Plan(1, int(count), float(at_least), is_by_steps=True))
+
+
+def _check(unit: str, count: Any, at_least: Any) -> None:
+    if isinstance(at_least, bool) or not (isinstance(at_least, Real) and 0 <= float(at_least) <= 1):
+        raise ConfigError(f"swarm.{unit}: at_least is {at_least!r}, expected a share from 0 to 1")
+    if not _is_count(count):
+        raise ConfigError(f"swarm.{unit}: count is {count!r}, expected a number of {unit} >= 1")
+
+
+def _bounded(plan: Plan) -> Plan:
     if not 0 < plan.batches <= BATCHES_MAX:
         raise ConfigError(
-            f"swarm.epochs: the epochs have {plan.batches:,} batches, expected 1 to {BATCHES_MAX:,}"
+            f"swarm.{plan.unit}: the {plan.unit} have {plan.batches:,} batches, expected 1 to "
+            f"{BATCHES_MAX:,}"
         )
     return plan
 

@@ -26,7 +26,7 @@ class Scheduler:
     """A scheduler of torch, or any object whose `step()` needs no argument.
 
     Args:
-        argument: the name under which it was given, for messages.
+        argument, call: the names under which it was given, for messages.
 
     Attributes:
         position: the steps that it has had in this run.
@@ -37,19 +37,19 @@ class Scheduler:
         ConfigError: it cannot follow a count.
     """
 
-    def __init__(self, given: Any, argument: str) -> None:
+    def __init__(self, given: Any, argument: str, call: str = "swarm.epochs") -> None:
         if not callable(getattr(given, "step", None)) or hasattr(given, "param_groups"):
             kind = type(given).__name__
-            raise ConfigError(f"swarm.epochs: {argument} is {kind}, expected a scheduler")
+            raise ConfigError(f"{call}: {argument} is {kind}, expected a scheduler")
         self._given, self._inner = given, _unwrapped(given)
-        self._argument = argument
+        self._argument, self._call = argument, call
         self.name = type(self._inner).__name__
         try:
             inspect.signature(self._inner.step).bind()
         except TypeError:
             raise ConfigError(
-                f"swarm.epochs: {self.name} cannot follow the swarm, since its step() needs an "
-                "argument; use a schedule by steps or epochs, or set the rate from swarm.progress"
+                f"{call}: {self.name} cannot follow the swarm, since its step() needs an "
+                "argument; step it yourself, with a score from swarm.mean() or the swarm's count"
             ) from None
         self.position = 0
         self.optimizers = list({id(one): one for one in _optimizers_in(given)}.values())
@@ -74,7 +74,7 @@ class Scheduler:
         elif steps:
             log.warning(
                 "the %s has had %d steps already, but this run begins at its first epoch, so it "
-                "may pass the schedule's end; do not restore it, since swarm.epochs resumes "
+                "may pass the schedule's end; do not restore it, since the swarm resumes "
                 "by itself",
                 self.name,
                 steps,
@@ -102,7 +102,7 @@ class Scheduler:
         now, before = _numbers_of(self._inner), self._numbers
         if any(now.get(key) != before.get(key) for key in self.counters or _raised(before, now)):
             raise ConfigError(
-                f"swarm.epochs steps the {self.name} that it was given as {self._argument}; "
+                f"{self._call} steps the {self.name} that it was given as {self._argument}; "
                 "remove your own call of its step()"
             )
 

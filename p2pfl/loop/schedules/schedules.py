@@ -51,6 +51,7 @@ class Schedules:
         self, plan: Plan, each_step: Sequence[Scheduler], each_epoch: Sequence[Scheduler]
     ) -> None:
         self.is_counted = True
+        self.has_each_step = bool(each_step)
         self._plan = plan
         self._by_step = [_Track(one, Cadence()) for one in each_step]
         self._by_epoch = [_Track(one) for one in each_epoch]

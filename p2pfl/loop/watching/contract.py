@@ -11,8 +11,10 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 
+from p2pfl.core.parameters import Vector
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.errors import TaskError
 from p2pfl.learning.pytorch.copies import MasterWeights, holds_copy, is_schedule_free
@@ -94,6 +96,13 @@ class Contract:
     def parameters(self) -> list[Tensor]:
         """The shared parameters, as of the latest call."""
         return self._shared
+
+    def sample_gradients(self, count: int) -> Vector:
+        """The first values of each dense gradient, (n,) float32, in one transfer from a device."""
+        dense = [one.grad for one in self._shared if type(one.grad) is Tensor]
+        firsts = [one.detach().flatten()[:count].float() for one in dense if not one.is_sparse]
+        sample = torch.cat([one.to(firsts[0].device) for one in firsts] or [torch.empty(0)])
+        return sample.cpu().numpy()
 
     def places(self, optimizer: Any) -> list[int]:
         """Which of the shared parameters an optimizer trains."""

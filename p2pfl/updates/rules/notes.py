@@ -73,13 +73,15 @@ class Part(NamedTuple):
     """What one member brings to a call.
 
     Attributes:
-        progress, norm_batches: on arrival; the latter as its BatchNorm layers have counted.
+        progress, meetings: on arrival, where it sees the run, and how often its script has met.
+        norm_batches: also on arrival, as its BatchNorm layers have counted them.
         origin, held: of its common model, when all have arrived.
         rows, scores: for a mean.
     """
 
     member: _Key
     progress: Annotated[int, count_to(62)] = 0
+    meetings: Count = 0
     norm_batches: Count = 0
     origin: Annotated[bytes, packed(32)] = b""
     held: Annotated[tuple[Held, ...], many(parsed(Held), LIST_MAX)] = ()

@@ -1,0 +1,246 @@
+"""Counts a script's steps into its run. `Counter.step` is the whole way of one step.
+
+`epochs.py`, `steps.py` and the trainers stand on it. Each decides what its script does next from
+the *position*: the swarm's progress, in batches of this member's plan. Alone, that is the script's
+own count.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Generator
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.start import OF_EPOCHS
+from p2pfl.loop.failures import consumer, is_break
+from p2pfl.loop.protocol import CloseCause
+from p2pfl.loop.run.planned import PlannedLoop
+from p2pfl.loop.run.step_notes import StepNotes
+from p2pfl.loop.schedules.schedules import Schedules
+from p2pfl.ports import pack_json, unpack_json
+from p2pfl.updates.rules.progress import DONE
+
+if TYPE_CHECKING:
+    from p2pfl.loop.watching.activity import Activity
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class Batches(Protocol):
+    """Hands a script its work, and so knows how much of it a step has done."""
+
+    @property
+    def uncounted(self) -> int:
+        """The batches that the script is done with, but that no step has counted yet."""
+        ...
+
+    def take_trained(self) -> int:
+        """Return the batches that the present step stands for."""
+        ...
+
+    def after_shared(self) -> None:
+        """Take note that the step is complete; this may end the run."""
+        ...
+
+
+class Counter:
+    """All methods run in the script's thread.
+
+    Attributes:
+        steps: of the script's optimizer, in this process.
+        activity: watches a torch script.
+    """
+
+    def __init__(
+        self, loop: PlannedLoop, learner: LoopLearner, schedules: Schedules, notes: StepNotes
+    ) -> None:
+        self.loop = loop
+        self.plan = loop.run.plan
+        self.schedules = schedules
+        self.steps = 0
+        self.activity: Activity | None = None
+        self._learner = learner
+        self._run = loop.run
+        self._board = loop.run.meetings.board
+        self._notes = notes
+        self._batches: Batches | None = None
+        self._value = 0
+        self._trainable_at_start: list[bool] = []
+        if learner.contract is not None:
+            from p2pfl.loop.watching.activity import Activity
+
+            self.activity = Activity(learner.contract, tells_turns=schedules.has_each_step)
+            learner.contract.steps.listeners.append(self)
+
+    def step(self, steps: int, loss: Any) -> None:
+        """Take steps of the script's optimizer: count them, move the rates, and share them."""
+        loop, batches, began_at = self.loop, self._batches, self._value
+        if self.activity is not None:
+            self.activity.on_turn(is_call=True)  # before the node writes into the model
+        with loop.checked(is_step=True):
+            rate = loop.own.on_steps(steps, loss) if not loop.has_ended else 0.0
+        self.count(batches.take_trained() if batches else 0)
+        self.steps += steps
+        if loop.has_ended:
+            loop.news.warn_once("the run is over: further steps do not enter its result")
+            return
+        self.on_turn(steps)
+        self.note_schedules()
+        self._notes.on_step(began_at, rate)
+        loop.own.share()
+        loop.news.on_step()
+        if batches is not None:
+            batches.after_shared()
+
+    def count(self, batches: int) -> None:
+        """Add batches of this member to the progress."""
+        if batches:
+            self._run.progress.count(batches)
+
+    # --- where the run stands --------------------------------------------------------------------
+
+    @property
+    def position(self) -> int:
+        """It never falls, nor lags behind a member that waits in a meeting."""
+        self._value = max(self._value, self._run.value, self._board.latest_progress)
+        return self._value * self.plan.batches // DONE
+
+    @property
+    def progress(self) -> float:
+        """See `Swarm.progress`."""
+        # in whole batches, so that it is rounded as the plain script's `step / steps`
+        done = self._batches.uncounted if self._batches and self.is_alone else 0
+        return min((self.position + done) / self.plan.batches, 1.0)
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the run has no other member."""
+        return not self._run.progress.others
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether the run ends here, whatever is left of it."""
+        return self.loop.has_ended or (self.loop.is_over and self._run.value < DONE)
+
+    @property
+    def latest_meeting(self) -> int:
+        """The position of the latest meeting that another member has come to; -1 before any."""
+        return self._board.latest_point * self.plan.batches // DONE
+
+    def reach(self, position: int, *, has_skipped: bool = False, may_meet: bool = True) -> None:
+        """Have this position name the script's next meetings; nobody waits for it at earlier ones.
+
+        Args:
+            has_skipped: it has left out positions at which it might have met.
+            may_meet: all members come to this position.
+        """
+        point = -(-position * DONE // self.plan.batches)
+        self.loop.place.reach(point, has_skipped=has_skipped, may_meet=may_meet)
+
+    # --- schedules -------------------------------------------------------------------------------
+
+    def before_step(self, optimizer: Any) -> None:
+        """See `StepListener`."""
+        activity = self.activity
+        assert activity is not None
+        self._notes.before_step()
+        if self._batches and not self.schedules.is_counted and not self.loop.has_ended:
+            self.schedules.before_first_step(
+                min(self.position, self.plan.batches - 1),
+                lambda one: activity.drives(optimizer, one.optimizers),
+            )
+
+    def after_step(self, optimizer: Any) -> None:
+        """See `StepListener`."""
+        if self.activity is not None and optimizer not in self.activity.stepped:
+            self.activity.stepped.append(optimizer)
+
+    def on_turn(self, steps: int) -> None:
+        """The plain script would step its schedulers here."""
+        if self._batches and not self.loop.has_ended:
+            activity = self.activity
+            self.schedules.on_steps(
+                steps, lambda one: activity is None or activity.is_turn_of(one.optimizers)
+            )
+            self.move_schedules(is_in_turn=True)
+
+    def take_silent_turn(self) -> bool:
+        """Call after a batch; return whether an optimizer has stepped since `Swarm.step`."""
+        if self.activity is None or not self.activity.stepped:
+            return False
+        self.activity.on_turn(is_call=False)
+        self.on_turn(1)
+        return True
+
+    def move_schedules(self, *, is_in_turn: bool = False, is_at_end: bool = False) -> None:
+        """Bring the schedulers to the position; see `Schedules.move`."""
+        if self.schedules:
+            self.schedules.is_counted &= self.is_alone
+            # the plain script takes no step at the rate which follows its last one
+            position = min(self.position, self.plan.batches - (not is_at_end))
+            self.schedules.move(position, is_in_turn=is_in_turn)
+
+    # --- the start and the end -------------------------------------------------------------------
+
+    def begin(self, batches: Batches) -> dict[str, Any]:
+        """Restore the schedules and what is frozen; return all that `note` has saved."""
+        notes, is_resumed = self._learner.notes, self._run.is_resumed
+        saved = {
+            key.removeprefix(OF_EPOCHS): unpack_json(notes[key])
+            for key in list(notes)
+            if key.startswith(OF_EPOCHS) and is_resumed
+        }
+        self.schedules.begin(self.position, saved.get("schedules", {}) if is_resumed else None)
+        self._trainable_at_start = self._find_trainable()
+        first, latest = saved.get("trainable", ([], []))
+        if self._learner.contract is not None and self._trainable_at_start == first:
+            # the script has frozen or unfrozen these at a point that it does not see again
+            for parameter, trains in zip(self._learner.contract.parameters(), latest, strict=True):
+                parameter.requires_grad_(trains)
+        self._batches = batches
+        self._notes.begin()
+        return saved
+
+    def give(self, item: T) -> Generator[T, None, None]:
+        """Yield an epoch or a step to the script's `for`, and notice if it leaves by `break`."""
+        program, _ = consumer()
+        try:
+            yield item
+        except GeneratorExit:
+            self.loop.was_left = is_break(program)
+            raise
+
+    def end(self, *, is_done: bool = False) -> None:
+        """See `PlannedLoop.end`."""
+        with self.loop.checked():
+            self.loop.end(is_done=is_done or self._value == DONE)
+
+    def cause_to_close(self, cause: CloseCause) -> CloseCause:
+        """A script that has left its loop by `break` means to end the run, also if it exits."""
+        if self.loop.was_left and cause in ("exit", "replaced"):
+            return "call"
+        if cause == "exit" and self._batches is not None and not self.loop.has_ended:
+            log.warning("if this program means to end the run for all, call swarm.close()")
+        return cause
+
+    # --- for a restart ---------------------------------------------------------------------------
+
+    def note(self, name: str, value: Any) -> None:
+        """Have the node's checkpoints keep a JSON value."""
+        self._learner.notes = {**self._learner.notes, OF_EPOCHS + name: pack_json(value)}
+
+    def note_schedules(self) -> None:
+        """Note where the schedulers are."""
+        if self.schedules and self._batches:
+            self.note("schedules", self.schedules.note(self.position))
+
+    def note_trainable(self) -> None:
+        """Note which parameters the script has frozen by now."""
+        self.note("trainable", [self._trainable_at_start, self._find_trainable()])
+
+    def _find_trainable(self) -> list[bool]:
+        contract = self._learner.contract
+        return [one.requires_grad for one in contract.parameters()] if contract else []

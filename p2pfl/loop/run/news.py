@@ -1,0 +1,122 @@
+"""What a script is told while its run goes on, and while it waits."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, TypeAlias, TypeVar
+
+from p2pfl.errors import RunError
+from p2pfl.loop.background.thread import NodeThread
+from p2pfl.support.spool import tell
+from p2pfl.support.text import printable
+from p2pfl.updates.rules.progress import DONE
+from p2pfl.updates.run import PlannedRun
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Condition: TypeAlias = Callable[[], object]
+
+_POLL_S = 1.0
+_SILENT_S = 3.0
+"""A shorter wait is not worth a line."""
+_NEWS_MIN_S, _NEWS_MAX_S = 3.0, 60.0
+_LATE = 0.05
+"""A member that has missed more than this share of the run is told so."""
+
+
+class News:
+    """All methods run in the script's thread. Ctrl-C ends every wait."""
+
+    def __init__(self, thread: NodeThread, run: PlannedRun, *, quiet: bool) -> None:
+        self._thread = thread
+        self._run = run
+        self._quiet = quiet
+        self._clock = thread.node.clock
+        self._began_at = self._clock()
+        self._due = math.inf
+        self._warned: set[str] = set()
+        self._has_company = False
+
+    def on_begin(self) -> None:
+        """Say where the run stands, now that training begins."""
+        run = self._run
+        if run.is_resumed:
+            self.say(f"run {run.number} goes on, with {1 - run.value / DONE:.0%} of it left")
+        self._began_at = self._clock()
+        self._due = self._began_at + _NEWS_MIN_S
+
+    def on_step(self) -> None:
+        """Print the progress, ever more rarely."""
+        if self._run.progress.others and not self._has_company:
+            self._has_company = True
+            self._tell_if_late()
+        if not self._quiet and (now := self._clock()) >= self._due:
+            self._due = now + min(max((now - self._began_at) / 2, _NEWS_MIN_S), _NEWS_MAX_S)
+            self.say(self._described()["outlook"])
+
+    def _tell_if_late(self) -> None:
+        run, own = self._run, self._run.progress.own
+        ahead = max(one.reached for one in (own, *run.progress.others.values()))
+        if ahead / DONE - own.batches / own.plan > _LATE and not run.is_resumed:
+            log.warning(
+                "the others began earlier, and %.0f%% of the run is left; with "
+                "wait_for=%d all begin together",
+                100 * (1 - run.value / DONE),
+                1 + len(run.progress.others),
+            )
+
+    def wait(
+        self, condition: Condition, timeout_s: float = math.inf, *, in_meeting: bool = False
+    ) -> bool:
+        """Wait until a condition holds at the node, and say what for; False if it does not in time.
+
+        Raises:
+            RunError: the node has failed.
+        """
+        began, told = self._clock(), ""
+        wait = self._run.meetings.wait if in_meeting else self._run.wait
+        while not self.ask(partial(wait, condition, _POLL_S)):
+            waited_s = self._clock() - began
+            if waited_s >= timeout_s:
+                return False
+            if waited_s >= _SILENT_S and told != (told := self._described()["text"]):
+                if in_meeting:  # a slow member's validation is no fault
+                    self.say(told)
+                else:
+                    log.warning("%s", told)
+        return True
+
+    def ask(self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run a coroutine at the node, again if that was too busy; it must not return None.
+
+        Raises:
+            RunError: the node has failed.
+        """
+        while (found := self._thread.call(function)) is None:
+            if not self._thread.is_running:
+                self._thread.check_memory()
+                raise RunError(
+                    "the node has failed; start this program again to go on with the run"
+                )
+        return found
+
+    def _described(self) -> dict[str, Any]:
+        async def describe() -> dict[str, Any]:
+            return self._run.describe()
+
+        return self._thread.call(describe) or {"text": "", "outlook": ""}
+
+    def warn_once(self, text: str) -> None:
+        """Log a warning, unless it has been given before."""
+        if text not in self._warned:
+            self._warned.add(text)
+            log.warning("%s", printable(text))
+
+    def say(self, text: str) -> None:
+        """Print a line, unless the script has asked for quiet."""
+        if text and not self._quiet:
+            tell(f"p2pfl: {printable(text)}")

@@ -1,0 +1,78 @@
+"""Checks what a script gives to `Swarm.mean`, and gives the result the same form."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from p2pfl.core.wire.fields import REAL_MAX, brief_repr
+from p2pfl.errors import ConfigError
+from p2pfl.support.units import list_text
+from p2pfl.updates.rules.notes import NAME_CHARS_MAX, SCORES_MAX, Part, Score
+
+
+def part_of(member: str, value: Any, rows: Any) -> Part:
+    """Return what a member brings to a mean.
+
+    Raises:
+        ConfigError: an argument is no number, or beyond a limit.
+    """
+    weight = _number("rows", rows)
+    if not 0 <= weight <= REAL_MAX:
+        raise ConfigError(f"swarm.mean: rows is {weight:g}, expected a count >= 0")
+    if not weight:
+        return Part(member)
+    if not isinstance(value, Mapping):
+        return Part(member, rows=weight, scores=(Score(None, _number("the value", value)),))
+    if len(value) > SCORES_MAX:
+        raise ConfigError(f"swarm.mean: got {len(value):,} values, expected at most {SCORES_MAX:,}")
+    for name in value:
+        if not (isinstance(name, str) and len(name) <= NAME_CHARS_MAX and name.isprintable()):
+            raise ConfigError(
+                f"swarm.mean: a key is {brief_repr(name)}, expected a printable string of at most "
+                f"{NAME_CHARS_MAX} characters"
+            )
+    scores = tuple(Score(name, _number(repr(name), one)) for name, one in value.items())
+    return Part(member, rows=weight, scores=scores)
+
+
+def _number(name: str, value: Any) -> float:
+    try:
+        number = value.item() if hasattr(value, "item") else value
+        if not isinstance(number, str | bytes):
+            return float(number)
+    except (TypeError, ValueError, RuntimeError, OverflowError):
+        pass
+    raise ConfigError(f"swarm.mean: {name} is {brief_repr(value)}, expected one number")
+
+
+def shaped_as(value: Any, means: Mapping[str | None, float]) -> float | dict[str, float]:
+    """Return the means as a number or a dict, as the script has given its own.
+
+    Raises:
+        ConfigError: another member has given the other form.
+    """
+    named = {name: mean for name, mean in means.items() if name is not None}
+    is_dict = isinstance(value, Mapping) or (value is None and bool(named))
+    if None in means if is_dict else named:
+        raise ConfigError(
+            "swarm.mean: some members have given a number, and others a dict; make the same calls "
+            "in the same order at all of them"
+        )
+    return dict.fromkeys(value or (), math.nan) | named if is_dict else means.get(None, math.nan)
+
+
+def faults_of(parts: Sequence[Part], names: Mapping[str, str]) -> Iterator[str]:
+    """Say what a script should know of a mean, given the members' names by key."""
+    with_rows = [part for part in parts if part.rows]
+    if not with_rows:
+        yield "no member that is here has rows, so the result is NaN"
+    keys = {score.name for part in with_rows for score in part.scores if score.name is not None}
+    for part in with_rows:
+        name = names.get(part.member, part.member)
+        if bad := [score for score in part.scores if not math.isfinite(score.value)]:
+            what = "score" if bad[0].name is None else repr(bad[0].name)
+            yield f"the {what} of {name} is {bad[0].value}, so the mean is not finite either"
+        if lacking := sorted(map(repr, keys - {score.name for score in part.scores})):
+            yield f"{name} has given no {list_text(lacking, 3)}, so that is the mean of the others"

@@ -1,0 +1,110 @@
+"""Gives a script the numbers of the swarm's steps, in place of `range(count)`.
+
+A number follows the position, so a fast member gets some twice, and a slow one skips some. But
+scripts validate and save at certain numbers, the *marks*. Each member gets each of those once: the
+first step, the last, every multiple of `every`, and the step before that, for `(step + 1) % every`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from p2pfl.errors import RunError
+from p2pfl.loop.run.counter import Counter
+
+_IDLE_MAX = 128
+"""Gradients hardly accumulate for longer than this."""
+
+
+class Marks(NamedTuple):
+    """Those of so many steps."""
+
+    steps: int
+    every: int
+
+    def first_from(self, step: int) -> int:
+        """Return the first mark that is not before a step."""
+        rest = step % self.every
+        return min(step - rest + self.every - 1 if rest else step, self.steps - 1)
+
+    def following(self, step: int, position: int) -> int:
+        """Return the number that a member gets after this one, at this position of the swarm."""
+        least = step + (self.first_from(step) == step)
+        return least if least == self.steps else min(max(position, least), self.first_from(least))
+
+
+class Steps:
+    """What `Swarm.steps` iterates over. Each turn of the script's loop is one of its `Batches`."""
+
+    uncounted = 0
+
+    def __init__(self, counter: Counter, every: int | None) -> None:
+        self._counter = counter
+        self._marks = Marks(counter.plan.batches, every or counter.plan.batches)
+        self._turns = 0  # those that are not counted yet
+        self._idle = 0  # those since the script's latest step
+
+    def __iter__(self) -> Iterator[int]:
+        counter, marks = self._counter, self._marks
+        counter.begin(self)
+        step = self._first()
+        counter.reach(step, has_skipped=True)
+        while True:
+            self._open(step)
+            yield from counter.give(step)
+            if counter.is_alone:  # the plain script does not make up for a turn that it skips
+                counter.count(self.take_trained())
+            counter.take_silent_turn()
+            counter.loop.wait_while_paused()
+            # a script that skips a number would skip it again
+            step = marks.following(step, max(counter.position, step + bool(self._idle)))
+            if step == marks.steps or counter.is_cut_short:
+                break
+            if counter.loop.place.was_left_out and counter.latest_meeting > step:
+                step = min(counter.latest_meeting, marks.steps - 1)
+                counter.reach(step, has_skipped=True)
+        self._check_trained()
+        counter.schedules.check()
+        counter.move_schedules(is_in_turn=True, is_at_end=True)
+        counter.end(is_done=step == marks.steps)
+
+    def _first(self) -> int:
+        """Members that begin together all get step 0, though a quick one is past it already."""
+        counter = self._counter
+        run = counter.loop.run
+        has_waited = len(run.progress.work) <= run.sealer.sealing.members and not run.is_resumed
+        return 0 if has_waited else min(counter.position, self._marks.steps - 1)
+
+    def _open(self, step: int) -> None:
+        counter, is_mark = self._counter, self._marks.first_from(step) == step
+        counter.reach(step, may_meet=is_mark)
+        counter.move_schedules()
+        counter.schedules.on_batches(1)
+        if is_mark:
+            counter.note_trainable()
+        if counter.activity is not None:
+            counter.activity.on_batch()
+        self._turns, self._idle = self._turns + 1, self._idle + 1
+
+    def take_trained(self) -> int:
+        """See `Batches`."""
+        turns, self._turns = self._turns, 0
+        return turns if turns <= _IDLE_MAX else 1
+
+    def after_shared(self) -> None:
+        """See `Batches`."""
+        self._idle = 0
+
+    def _check_trained(self) -> None:
+        """A member that has got to the end without training must not end the run for all."""
+        counter = self._counter
+        if counter.is_cut_short or (counter.steps and self._idle <= _IDLE_MAX) or self._idle < 2:
+            return
+        text = f"the last {self._idle:,} steps have passed without swarm.step() or swarm.mix()"
+        if not counter.is_alone:
+            raise RunError(
+                f"swarm.steps: {text}, so this member leaves the run to the others; make that "
+                "call after training, and start it again"
+            )
+        counter.loop.news.warn_once(f"{text}, so they would not be shared")

@@ -1,0 +1,175 @@
+"""The script's side of a meeting, after which all present members hold the same bits.
+
+    arrive   each sends an update, and waits until all have
+    hold     each stops adding updates, and says which it has; all then add just those of any
+    mean     each brings its scores, as often as the script asks
+
+Each of these is one call of `updates/rules/meetings.py`. The hold keeps the bits equal while a
+member that is not in the meeting trains on. After the last step, all hold the run's result anyway.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from p2pfl.errors import ConfigError
+from p2pfl.loop.background.thread import NodeThread
+from p2pfl.loop.run.planned import PlannedLoop
+from p2pfl.loop.run.scores import faults_of, part_of
+from p2pfl.support.text import printable
+from p2pfl.support.units import list_text
+from p2pfl.updates.meetings import Pooled
+from p2pfl.updates.rules.meetings import Gathering, mean_of
+from p2pfl.updates.rules.notes import Part
+from p2pfl.updates.rules.progress import DONE
+from p2pfl.updates.rules.update import Stream
+
+log = logging.getLogger(__name__)
+
+_MISSED = (
+    "this member has missed a meeting of the others, so its best model and its patience may differ "
+    "from theirs; take the saved file of a member that was always there"
+)
+
+
+class Together:
+    """All methods run in the script's thread."""
+
+    def __init__(self, loop: PlannedLoop, thread: NodeThread) -> None:
+        self._loop = loop
+        self._thread = thread
+        self._run = loop.run
+        self._place = loop.place
+        self._meetings = loop.run.meetings
+        self._me = loop.run.member.seat.key
+        self._members: Collection[str] | None = None  # of the open meeting
+        self._means = 0
+        self._lacking: tuple[str, ...] = ()
+        self._never_meeting: set[str] = set()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the script is in a meeting."""
+        return self._members is not None
+
+    @contextmanager
+    def meeting(self) -> Iterator[Any]:
+        """See `Swarm.together`."""
+        loop, place = self._loop, self._place
+        self._check_place()
+        place.meetings, self._means = place.meetings + 1, 0
+        first = place.call
+        try:
+            with loop.checked():
+                if loop.has_last_batch or loop.was_left:
+                    loop.end(keeps_loaded=True)
+                arrival = self._arrive()
+                if not loop.has_ended and any(one.has_ended for one in arrival.answers.values()):
+                    loop.end()  # they may be waiting for this member's last update, to meet then
+                    arrival = self._arrive()
+                first = arrival.call
+                shown = None if loop.has_ended else self._show_same_model()
+                if len(arrival.parts) > 1:
+                    loop.own.show_norm_batches(max(one.norm_batches for one in arrival.parts))
+            yield loop.held() if shown is None else shown
+        finally:
+            self._members = None
+            place.after_meeting(first)
+            if self._thread.is_running:
+                self._thread.post(self._meetings.release)
+                with loop.checked():
+                    loop.own.after_meeting()
+
+    def _check_place(self) -> None:
+        if self.is_open:
+            raise ConfigError("swarm.together() is open already; leave out the inner one")
+        if not (self._place.may_meet or self._loop.was_left or self._run.member.is_alone):
+            raise ConfigError(
+                "swarm.together() at a step that the other members may skip; give swarm.steps "
+                "every=n, and meet only if step % n == 0, or at the last step"
+            )
+
+    def _arrive(self) -> Gathering:
+        loop, run = self._loop, self._run
+        if not (loop.has_ended or run.member.is_alone):
+            loop.settle()
+            loop.own.share_for_meeting()
+        own = Part(self._me, run.value, self._place.meetings, loop.own.norm_batches)
+        arrival = self._call(None, own)
+        if any(part.meetings > own.meetings for part in arrival.parts):
+            loop.news.warn_once(_MISSED)
+        return arrival
+
+    def _show_same_model(self) -> Any:
+        loop, meetings = self._loop, self._meetings
+        if self._run.member.is_alone:
+            loop.own.put_back()
+            return None
+        own = loop.news.ask(meetings.hold)
+        parts = self._call(self._members, own).parts
+        counts: dict[Stream, int] = {}
+        for author, start, updates in (held for part in parts for held in part.held):
+            counts[author, start] = max(counts.get((author, start), 0), updates)
+        can_be_same = own in parts and all(part.origin == own.origin for part in parts)
+        if can_be_same:
+            self._thread.post(partial(meetings.add_up_to, counts))
+            holders = [part.member for part in parts]
+            loop.news.wait(lambda: not meetings.is_adding(holders), loop.wait_s, in_meeting=True)
+        snapshot = loop.news.ask(self._run.member.freeze)
+        self._thread.post(meetings.release)
+        if not (can_be_same and snapshot.history.counts == counts) and len(parts) > 1:
+            loop.news.warn_once(_MISSED)
+        return loop.own.show_common(snapshot)
+
+    def mean(self, value: Any, rows: Any) -> Pooled:
+        """See `Swarm.mean`."""
+        own, point = part_of(self._me, value, rows), self._place.call.point
+        parts = self._call(self._members, own).parts
+        names = {key: one.seat.name for key, one in self._run.progress.work.items()}
+        for fault in faults_of(parts, names) if len(names) > 1 else ():
+            self._loop.news.warn_once(f"swarm.mean: {fault}")
+        absent = names.keys() - {part.member for part in parts}
+        share = min(point if point <= DONE else self._run.value, DONE) / DONE
+        self._tell_of_lacking([names[key] for key in absent - self._never_meeting], share)
+        lacking = tuple(sorted(names[key] for key in absent))
+        pooled = Pooled(share, self._means, mean_of(parts), lacking)
+        self._means += 1
+        self._thread.post(partial(self._meetings.record, pooled))
+        return pooled
+
+    def _tell_of_lacking(self, names: list[str], share: float) -> None:
+        before, self._lacking = self._lacking, tuple(sorted(names))
+        if names and self._lacking != before:
+            log.warning(
+                "at %.0f%% of the run, the score lacks %s, so it may be falsely best; check the "
+                "model that this script saves against the sealed one",
+                100 * share,
+                printable(list_text(self._lacking)),
+            )
+
+    def _call(self, members: Collection[str] | None, own: Part) -> Gathering:
+        """Bring a part to the script's next call, and wait for those of the others."""
+        news, run = self._loop.news, self._run
+        gathering = news.ask(partial(self._meetings.call, self._place.call, members, own))
+        news.wait(lambda: gathering.parts or run.last_words, in_meeting=True)
+        gathering.parts = gathering.parts or (own,)
+        self._place.after_call()
+        self._members = [part.member for part in gathering.parts]
+        self._place.was_left_out = self._me not in self._members
+        if self._place.was_left_out:
+            news.warn_once(_MISSED)
+        for key, answer in gathering.answers.items():
+            is_excused = answer.parts or answer.was_away or answer.has_ended
+            if not is_excused and key in run.progress.others:
+                self._never_meeting.add(key)
+                news.warn_once(
+                    f"{run.progress.others[key].seat.name} has gone on without this call of "
+                    "swarm.together() or swarm.mean(), so scores lack it, and it decides alone; "
+                    "give all members the same count, and the same calls at the same epoch or step"
+                )
+        self._never_meeting -= set(self._members)
+        return gathering

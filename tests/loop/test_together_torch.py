@@ -1,0 +1,156 @@
+"""Torch scripts that decide by their scores and their counters, in virtual time."""
+
+import copy
+import io
+from contextlib import nullcontext
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler
+
+from tests.loop.programs import join
+
+
+class Site:
+    def __init__(self, seed):
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 1))
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.02)
+        self._generator = torch.Generator().manual_seed(seed)
+
+    def join(self, **options):
+        return join(self.model, self.optimizer, **options)
+
+    def train(self):
+        x = torch.randn(8, 4, generator=self._generator)
+        self.optimizer.zero_grad()
+        (self.model(x) - x[:, :1]).square().mean().backward()
+        self.optimizer.step()
+
+    def file(self):
+        torch.save(self.model.state_dict(), file := io.BytesIO())
+        return file.getvalue()
+
+
+def pair(loops, program):
+    loops.host("a", 0.05), loops.host("b", 0.15)
+    return loops.together(a=partial(program, 0), b=partial(program, 1))
+
+
+@pytest.mark.parametrize("loads", ["inside", "after the break", "after the last epoch"])
+def test_all_keep_the_same_best_file_and_loading_it_is_no_training(loops, caplog, capsys, loads):
+    def program(rank):
+        site, files = Site(rank), []
+        with site.join(quiet=False) as swarm:
+            for epoch in swarm.epochs(4, range(8), wait_for=2):
+                for _ in epoch:
+                    site.train()
+                    swarm.step()
+                with swarm.together():
+                    files.append(site.file())
+                    if epoch == 0:
+                        best = copy.deepcopy(site.model.state_dict())
+                    last = site.model[0].weight.detach().clone()
+                    if epoch == 2 and loads == "inside":
+                        site.model.load_state_dict(best)
+                if epoch == 2 and loads != "after the last epoch":
+                    break
+            if loads != "inside":
+                site.model.load_state_dict(best)
+        assert site.file() == files[0]
+        assert not swarm.status()["progress"]["is_partial"]
+        sealed = torch.tensor(loops.host("ab"[rank]).disk.choose().saved.weights[:32]).view(8, 4)
+        assert sealed.dist(last) < 0.1 * sealed.dist(best["0.weight"])
+        return files
+
+    first, second = pair(loops, program)
+    assert first == second
+    assert len(set(first)) == len(first)
+    assert not caplog.text
+    assert capsys.readouterr().err.count("The seal is of the last model") == 2
+
+
+def test_alone_a_script_by_steps_is_the_plain_one(loops):
+    def program(joins):
+        site, files = Site(0), []
+        cosine = lr_scheduler.CosineAnnealingLR(site.optimizer, 30)
+        with site.join() if joins else nullcontext() as swarm:
+            for step in swarm.steps(30, every=10, each_step=cosine) if joins else range(30):
+                site.train()
+                (swarm or cosine).step()
+                if step % 10 == 0:
+                    with swarm.together() if joins else nullcontext():
+                        files.append(site.file())
+        return [*files, site.file()]
+
+    assert loops.together(a=partial(program, True)) == [program(False)]
+
+
+def test_a_scheduler_follows_the_swarms_step(loops, caplog):
+    def program(rank):
+        site, errors = Site(rank), []
+        linear = lr_scheduler.LambdaLR(site.optimizer, lambda step: 1 - step / 60)
+        with site.join() as swarm:
+            for step in swarm.steps(60, each_step=linear, wait_for=2):
+                errors.append(abs(linear.last_epoch - step))
+                site.train()
+                swarm.step()
+        return max(errors)
+
+    assert max(pair(loops, program)) <= 1
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("rate", "is_told"),
+    [
+        (lambda rank, step, own: 0.5 ** (rank * (step > 30)), True),  # a plateau of its own
+        (lambda rank, step, own: 0.97**own, True),  # a scheduler that the script steps
+        (lambda rank, step, own: min(own / 25, 1), False),
+        (lambda rank, step, own: min(step / 25, 1) * (1 - step / 100) ** 2, False),
+        (lambda rank, step, own: 0.1 ** (step // 30), False),
+        (lambda rank, step, own: 1 - step % 7 / 7, False),
+    ],
+)
+def test_only_rates_that_stay_apart_are_warned_of(loops, caplog, rate, is_told):
+    def program(rank):
+        site = Site(rank)
+        with site.join() as swarm:
+            for own, step in enumerate(swarm.steps(100, wait_for=2)):
+                site.optimizer.param_groups[0]["lr"] = 0.02 * rate(rank, step, own)
+                site.train()
+                swarm.step()
+
+    pair(loops, program)
+    assert caplog.text.count("the learning rates stay apart") == 2 * is_told
+
+
+@pytest.mark.parametrize("is_same", [False, True])
+def test_the_same_batches_are_warned_of_even_in_a_warm_up(loops, caplog, is_same):
+    def program(rank):
+        site = Site(0 if is_same else rank)
+        with site.join() as swarm:
+            for step in swarm.steps(10, wait_for=2):
+                site.optimizer.param_groups[0]["lr"] = 0.002 * step
+                site.train()
+                swarm.step()
+
+    pair(loops, program)
+    assert caplog.text.count("train the same batches") == 2 * is_same
+
+
+def test_a_list_of_the_last_epochs_batches_is_trained_before_the_end(loops, caplog):
+    def program(rank):
+        site = Site(rank)
+        with site.join() as swarm:
+            for epoch in swarm.epochs(1, range(40), wait_for=2):
+                for _ in list(epoch):
+                    site.train()
+                    swarm.step()
+        return float((site.model.eval()(torch.eye(4)) - torch.eye(4)[:, :1]).detach().norm())
+
+    assert max(pair(loops, program)) < 0.3
+    assert "ahead of their steps" in caplog.text
+    assert "do not enter its result" not in caplog.text
