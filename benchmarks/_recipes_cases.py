@@ -24,6 +24,7 @@ class Case(NamedTuple):
         mbit: the rate in Mbit/s of the one line that real processes share; 0 for no limit.
         has_trainer: real processes train with Hugging Face's `Trainer`.
         has_curve: the first real process keeps copies of its model, and scores them afterwards.
+        decides: the script is that of `_recipes_decisions.py`, with only the recipe's data.
     """
 
     recipe: str
@@ -43,6 +44,7 @@ class Case(NamedTuple):
     mbit: float = 0
     has_trainer: bool = False
     has_curve: bool = False
+    decides: bool = False
 
     @property
     def devices(self) -> int:
@@ -106,6 +108,10 @@ CASES = USUAL | {
     "sixteen": (_perceptron(epoch_steps=100, skew=0.8, slowness=_SIXTEEN), "ddp"),
     "minilm": (_minilm(step_s=0.3), "lockstep"),
     "real-transformer": (_transformer(batch_size=32, slowness=(1, 3), is_real=True), "ddp"),
+    "best-file": (
+        _real("perceptron", 0.003, 32, 50, 25, slowness=(1, 2, 3), step_s=0.01, decides=True),
+        "pooled",
+    ),
     "real-lora": (
         _real("lora", rate=0.004, batch_size=8, epoch_steps=40, mbit=100, has_trainer=True),
         "lockstep",

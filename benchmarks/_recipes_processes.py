@@ -89,17 +89,7 @@ class _Device(Script):
         self.began = time.perf_counter()
 
     def node_options(self) -> dict[str, Any]:
-        run, port = self._run, self._run.ports[self._rank]
-        return dict(
-            name=f"n{self._rank + 1}",
-            bind="127.0.0.1",
-            port=port,
-            peers=[f"127.0.0.1:{other}" for other in run.ports if other != port],
-            mdns=False,
-            state_dir=f"{run.folder}/{self._rank}",
-            quiet=True,
-            **run.options,
-        )
+        return {**node_options(self._rank, self._run.ports, self._run.folder), **self._run.options}
 
     def join(self, *parts: Any, **options: Any) -> p2pfl.Swarm:
         swarm = p2pfl.join("recipes", *parts, **options, **self.node_options())
@@ -177,7 +167,19 @@ def _process(rank: int, run: _Run, outcomes: Any) -> None:
     dist.destroy_process_group()
 
 
-def _free_ports(count: int) -> list[int]:
+def node_options(rank: int, ports: list[int], folder: str) -> dict[str, Any]:
+    return {
+        "name": f"n{rank + 1}",
+        "bind": "127.0.0.1",
+        "port": ports[rank],
+        "peers": [f"127.0.0.1:{other}" for other in ports if other != ports[rank]],
+        "mdns": False,
+        "state_dir": f"{folder}/{rank}",
+        "quiet": True,
+    }
+
+
+def free_ports(count: int) -> list[int]:
     with ExitStack() as held:
         servers = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
         return [server.getsockname()[1] for server in servers]
@@ -203,7 +205,7 @@ def measure(case: Case, runner: str, seed: int, options: Mapping[str, Any]) -> F
     _line.limit(case.mbit)
     before = _line.carried_bytes()
     with TemporaryDirectory() as folder:
-        run = _Run(case, runner, seed, options, folder, _free_ports(count))
+        run = _Run(case, runner, seed, options, folder, free_ports(count))
         torch.multiprocessing.start_processes(_process, (run, outcomes), count, start_method="fork")
     held, scores, seconds, peaks, curves = zip(*(outcomes.get() for _ in range(count)), strict=True)
     score = _recipes_swarm.mean_score(list(held), dict(zip(held, scores, strict=True)))

@@ -21,6 +21,10 @@ ddp-by-speed  as ddp, with batches split so that nobody waits
 powersgd      as ddp, with torch's PowerSGD of rank 4; for real processes only
 fedavg        the mean after every 5 steps, or after as many as the line needs for one
 
+The script of best-file has a plateau schedule, stops early, and keeps its best epoch. Its runners
+are `pooled`, on all rows, and `mixed` and `together`, after the block in which it validates. Its
+score is that of the worst device's file, and its seconds are those of one epoch.
+
 The score is that of the models which the programs hold at their end, as an accuracy in percent or
 as a loss; `models` is how many different ones those are. `difference` and `time` compare a row with
 the first, seed by seed. Cases run in virtual time, except `wide` and real-*. Those are two
@@ -43,6 +47,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+import _recipes_decisions
 import _recipes_picture
 import _recipes_processes
 import _recipes_references
@@ -64,11 +69,12 @@ FRESH_SEEDS, TUNING_SEEDS = range(301, 306), range(10, 12)
 QUICK_CASES = "unequal-rows", "resnet", "transformer"
 GOSSIPING = "epochs", "awake", "near", "joined"
 RUNNERS = *GOSSIPING, "lockstep", *_recipes_references.RUNNERS, "ddp-free", "powersgd"
+RUNNERS += _recipes_decisions.RUNNERS
 TRAINER_RUNNERS = "epochs", "joined", "lockstep", "alone"
 SWEEP_FACTORS = 1, 0.5, 2
 
 _SCRIPT = [HERE / f"_recipes_{part}.py" for part in ("work", "script", "references")]
-_DRIVERS = [HERE / f"_recipes_{part}.py" for part in ("swarm", "processes", "trainer")]
+_DRIVERS = [HERE / f"_recipes_{part}.py" for part in ("swarm", "processes", "trainer", "decisions")]
 _REFERENCE_CODE = digest(_SCRIPT)
 _ALL_CODE = digest([*_SCRIPT, *_DRIVERS, *Path(p2pfl.__file__).parent.rglob("*.py")])
 
@@ -93,6 +99,8 @@ def run(case: Case, runner: str, seed: int, keys: list[str], results: Results) -
         began = _cpu_s()
         if is_computed:
             found = _recipes_references.RUNNERS[runner](case, seed)
+        elif case.decides:
+            found = _recipes_decisions.measure(case, runner, seed)
         elif case.is_real:
             found = _recipes_processes.measure(case, runner, seed, options)
         else:
@@ -189,7 +197,8 @@ def measure(
         rates = [factor * case.rate for factor in SWEEP_FACTORS]
         plan = {f"alone at {rate:g}": (alone._replace(rate=rate), "alone") for rate in rates}
     else:
-        plan = {runner: (case, runner) for runner in options.runners or (reference, "epochs")}
+        usual = _recipes_decisions.RUNNERS if case.decides else (reference, "epochs")
+        plan = {runner: (case, runner) for runner in options.runners or usual}
     if other:
         plan = {f"epochs of {options.against}": (case, other), **plan}
     runs = run_all(plan, options, results)
@@ -256,6 +265,14 @@ def check_cases(options: argparse.Namespace) -> None:
             raise ConfigError(
                 f"--plot needs real processes with a plain loop, which {name} has not"
             )
+        if any((one in _recipes_decisions.RUNNERS) != case.decides for one in options.runners):
+            raise ConfigError(
+                "pooled, mixed and together are the runners of best-file, and of no other"
+            )
+        if case.decides and (
+            options.sweep or options.against or options.more_epochs or options.plot or options.set
+        ):
+            raise ConfigError(f"{name} takes no --sweep, --against, --more-epochs, --plot or --set")
         if case.has_trainer and set(options.runners) - set(TRAINER_RUNNERS):
             raise ConfigError(f"{name} has only the runners {', '.join(TRAINER_RUNNERS)}")
 
