@@ -20,6 +20,7 @@ from p2pfl.errors import WireError
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.work import Signal, Spawn, drive
+from p2pfl.updates.admission import authorship_of
 from p2pfl.updates.links import RETRY_S, Links
 from p2pfl.updates.rules.gossip import Gossip
 from p2pfl.updates.rules.link import Message
@@ -51,6 +52,7 @@ class Holder:
             roster,
             self._room,
             needs_company=not node.learner.has_data,
+            authorship=authorship_of(node),
             nonce=node.incompatible.first_seq // SEQS_PER_INCARNATION,
         )
         self.links = Links(node, self.gossip, spawn, self._after_message, self._before_message)

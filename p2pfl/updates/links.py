@@ -27,6 +27,7 @@ from p2pfl.core.wire.messages import (
 from p2pfl.errors import WireError
 from p2pfl.node.components import Components
 from p2pfl.node.work import Signal, Spawn
+from p2pfl.updates.admission import Admission
 from p2pfl.updates.rules.gossip import Gossip
 from p2pfl.updates.rules.link import IDLE_S, Message, unpack_message
 from p2pfl.updates.rules.records import pack
@@ -77,6 +78,7 @@ class Links:
     ) -> None:
         self._node = node
         self._gossip = gossip
+        self._admission = Admission(node, gossip)
         self._spawn = spawn
         self._before_message = before_message
         self._after_message = after_message
@@ -113,7 +115,10 @@ class Links:
         node = self._node
         if not (self._gossip.run and node.peers.can_call(peer, Capability.UPDATES)):
             return False
-        return peer in node.initiator.neighbours() and not node.rpc.has_other_settings(peer)
+        return peer in node.initiator.neighbours() and self._may_share(peer)
+
+    def _may_share(self, peer: str) -> bool:
+        return self._admission.admits(peer) and not self._node.rpc.has_other_settings(peer)
 
     async def _converse(self, peer: str) -> None:
         calls = self._calls[peer]
@@ -176,7 +181,7 @@ class Links:
         """Check a request before its payload is read."""
         node, nbytes = self._node, request.payload.size
         has_room = node.state.reply_cache.has_room(nbytes) and node.throttle.can_afford(nbytes)
-        return None if has_room and not node.rpc.has_other_settings(sender) else Busy(RETRY_S)
+        return None if has_room and self._may_share(sender) else Busy(RETRY_S)
 
     def on_request(
         self, sender: str, request: ShareUpdates
@@ -196,11 +201,12 @@ class Links:
         try:
             message = unpack_message(payload.data.data)
             self._before_message(sender, message)
-            self._gossip.on_message(sender, message, node.clock())
+            authors = self._gossip.on_message(sender, message, node.clock())
         except WireError as error:
             node.trust.record_fault(sender, Reason.MALFORMED)
             node.recorder.counters.count_peer_fault(sender, str(error)[:120])
             return str(error)
+        self._admission.on_updates(sender, authors)
         if message.updates and node.status is not None:  # the page draws a link for it
             node.status.on_exchange(sender, SharedUpdates(payload))
         if message.updates or message.seats or message.wanted:

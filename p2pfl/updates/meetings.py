@@ -71,6 +71,8 @@ class Meetings:
             members = {own.member, *joined}
         self._called_at = self._node.clock()
         self._member.wake()
+        if (gossip := self._member.gossip).authorship is not None:
+            own = gossip.authorship.signed_part(gossip.run, call, own)
         return self.board.begin(call, members, own)
 
     async def wait(self, condition: Callable[[], object], timeout_s: float) -> bool:

@@ -23,13 +23,14 @@ from typing import NamedTuple
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import WireError
 from p2pfl.results.rules.trainers import key_of
+from p2pfl.updates.rules.authorship import Authorship
 from p2pfl.updates.rules.common import fits
 from p2pfl.updates.rules.link import NO_ROW, Link, Message, Rows, pack_rows, rows_of, unpack_rows
 from p2pfl.updates.rules.log import UpdateLog
 from p2pfl.updates.rules.parting import have_parted, is_repeated
 from p2pfl.updates.rules.progress import STARTS_PER_INCARNATION
 from p2pfl.updates.rules.replica import Replica
-from p2pfl.updates.rules.seats import Roster
+from p2pfl.updates.rules.seats import Roster, Seats
 from p2pfl.updates.rules.snapshot import Download, Snapshot, Span
 from p2pfl.updates.rules.source import best_source, can_finish
 from p2pfl.updates.rules.update import BYTES_MAX, Change, Stream, unpack_update
@@ -68,6 +69,7 @@ class Gossip:
         needs_company: the node is a host. It serves a member only once it has heard from a further
             one, since what it holds may be left over from members that have all been restarted.
         nonce: random for each process. A backup repeats an incarnation, but must repeat no stream.
+        authorship: signs and checks seats and updates; None in an open swarm.
 
     Attributes:
         run: the number of the run; 0 while the node takes no part.
@@ -88,10 +90,12 @@ class Gossip:
         *,
         needs_company: bool = False,
         nonce: int = 0,
+        authorship: Authorship | None = None,
     ) -> None:
         self.replica = replica
         self.roster = roster
         self.needs_company = needs_company
+        self.authorship = authorship
         self.run = 0
         self.start = incarnation * STARTS_PER_INCARNATION + nonce % (STARTS_PER_INCARNATION // 2)
         self.links: dict[str, Link] = {}
@@ -169,6 +173,8 @@ class Gossip:
         """Return the next message to a neighbour, which carries about so many bytes at most."""
         link = self.link_to(peer, now)
         self._messages += 1
+        if self.authorship is not None and self.run:
+            self.authorship.sign_seat(self.run, self.roster)
         head = Message(self._incarnation, self._messages, self.start, calls)
         link.told_rank = self.replica.rank if self.replica.origin and not self.download else None
         self.choose_source(now)
@@ -249,11 +255,11 @@ class Gossip:
 
     # --- what it hears ---------------------------------------------------------------------------
 
-    def on_message(self, peer: str, message: Message, now: float) -> None:
-        """Take a neighbour's message.
+    def on_message(self, peer: str, message: Message, now: float) -> set[str]:
+        """Take a neighbour's message; return the keys of the authors of its new updates.
 
         Raises:
-            WireError: a part is malformed; that part has changed nothing.
+            WireError: a part is malformed or forged; that part has changed nothing.
         """
         rows = unpack_rows(message.rows)
         self.forget_if_restarted(peer, message)
@@ -266,12 +272,13 @@ class Gossip:
             self._serve_those_with_company()
         try:
             if link.is_served and message.run == self.run > 0:
-                self.roster.merge(message.seats)
+                self._take_seats(message.seats)
                 self._take_snapshot(peer, message, now)
                 # an overtaken message may be from a history that its sender has given up since
                 is_given_up = rows is not link.rows and is_repeated(rows_of(self._log), rows)
                 if message.origin == self._origin and not (link.is_parted or is_given_up):
-                    self._take_updates(message.updates, now)
+                    return self._take_updates(message.updates, now)
+            return set()
         finally:
             link.owed_since = now if self._owed(peer, link) else None
             self.choose_source(now)
@@ -297,6 +304,13 @@ class Gossip:
             has_company = any(one is not link and one.heard_at >= link.since for one in of_run)
             link.is_served = link.said.run == self.run > 0 and (link.is_served or has_company)
 
+    def _take_seats(self, seats: Seats) -> None:
+        if self.authorship is None:
+            self.roster.merge(seats)
+        elif seats:
+            credited = {author for author, _ in self._log.counts}
+            self.authorship.take_seats(self.run, self.roster, seats, credited)
+
     def _take_snapshot(self, peer: str, message: Message, now: float) -> None:
         download = self.download
         if message.offer is not None and peer == self.source:
@@ -305,8 +319,9 @@ class Gossip:
         elif download and message.given and message.given.name == download.name:
             download.take(message.given.first, message.pieces)
 
-    def _take_updates(self, updates: tuple[bytes, ...], now: float) -> None:
-        for data in updates:
+    def _take_updates(self, updates: tuple[bytes, ...], now: float) -> set[str]:
+        authors = set()
+        for data in filter(self._may_take, updates):
             if self.download is None:
                 entry = self.replica.receive(data)
             elif self.download.log.is_next((update := unpack_update(data)).entry):
@@ -316,11 +331,21 @@ class Gossip:
                 entry = None
             if entry is not None:
                 self._note_owed(entry.stream, now)
+                authors.add(entry.author)
+        return authors
+
+    def _may_take(self, data: bytes) -> bool:
+        if self.authorship is None:
+            return True
+        is_new = self._log.is_next((update := unpack_update(data)).entry)
+        return is_new and self.authorship.can_take(self.run, self._origin, self.roster, update)
 
     # --- its own updates -------------------------------------------------------------------------
 
     def publish(self, change: Change, data: bytes, now: float) -> None:
         """Take the next update of this node's own stream."""
+        if self.authorship is not None:
+            data = self.authorship.signed_update(self.run, self.replica.origin, data)
         self.replica.keep(change, data)
         self._note_owed(change.entry.stream, now)
 

@@ -138,6 +138,8 @@ class Board:
         else:
             return
         self.open, self._decisions[call] = None, gathering.parts
+        # only an answer needs their signatures
+        gathering.parts = tuple(part._replace(proof=b"") for part in gathering.parts)
         if len(self._decisions) > _DECISIONS_KEPT:
             self._decisions.popitem(last=False)
 

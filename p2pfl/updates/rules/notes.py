@@ -22,7 +22,7 @@ from p2pfl.core.wire.fields import (
 )
 from p2pfl.core.wire.messages import Count, Real
 from p2pfl.errors import WireError
-from p2pfl.updates.rules.records import LIST_MAX
+from p2pfl.updates.rules.records import LIST_MAX, Proof
 
 SCORES_MAX = LIST_MAX
 NAME_CHARS_MAX = 200
@@ -87,6 +87,7 @@ class Part(NamedTuple):
     held: Annotated[tuple[Held, ...], many(parsed(Held), LIST_MAX)] = ()
     rows: Real = 0.0
     scores: Annotated[tuple[Score, ...], many(parsed(Score), SCORES_MAX)] = ()
+    proof: Proof = b""
 
 
 class Proposal(NamedTuple):

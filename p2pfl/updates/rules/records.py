@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeAlias, TypeVar
 
 import msgpack
 
 from p2pfl.core.results import seal
+from p2pfl.core.wire.fields import ADDED, raw
 
 T = TypeVar("T")
 
 LIST_MAX = 2048
 """Bounds every list, and so the streams of a run and the updates in one message."""
+
+Proof: TypeAlias = Annotated[bytes, raw(0, 96), ADDED]
+"""A signature of `authorship.py`; empty in an open swarm."""
 
 
 def pack(record: tuple[Any, ...]) -> bytes:

@@ -13,7 +13,7 @@ from p2pfl.core.results.seal import Name
 from p2pfl.core.wire.fields import count_to, many, matches, parsed
 from p2pfl.core.wire.messages import Count, NodeId, Real
 from p2pfl.results.rules.trainers import key_of
-from p2pfl.updates.rules.records import pack
+from p2pfl.updates.rules.records import Proof, pack
 from p2pfl.updates.rules.snapshot import digest_of
 
 MEMBERS_MAX = 256
@@ -28,6 +28,7 @@ class Seat(NamedTuple):
         successor: the key under which it goes on, if it has lost its state.
         rows: of its data; 0 if it does not tell.
         at_least: the share of its plan that it asks every member to do.
+        proof: its signature of all but the successor.
     """
 
     node: NodeId
@@ -38,6 +39,7 @@ class Seat(NamedTuple):
     epoch_batches: Annotated[int, count_to(40)]
     rows: Count = 0
     at_least: Real = 0.0
+    proof: Proof = b""
 
     @property
     def key(self) -> str:
@@ -74,6 +76,13 @@ class Roster:
             is_new = len(merged) < MEMBERS_MAX if known is None else seat[1:] > known[1:]
             if is_new and seat.plan:
                 merged[seat.key] = seat
+        self._keep(merged)
+
+    def put(self, seat: Seat) -> None:
+        """Replace a seat, even by an older one."""
+        self._keep(self.seats | {seat.key: seat})
+
+    def _keep(self, merged: dict[str, Seat]) -> None:
         if merged != self.seats:
             self.seats = dict(sorted(merged.items()))
             self.digest = digest_of(pack(tuple(self.seats.values())))[:8]

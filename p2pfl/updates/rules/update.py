@@ -19,7 +19,7 @@ from p2pfl.core.wire.messages import UPDATES_BYTES_MAX, Count, Real
 from p2pfl.errors import WireError
 from p2pfl.updates.rules.common import UNIT, WEIGHT_MAX, Move, on_grid
 from p2pfl.updates.rules.notes import Note
-from p2pfl.updates.rules.records import pack, unpacker
+from p2pfl.updates.rules.records import Proof, pack, unpacker
 
 VALUES_MAX = 1 << 21
 """Of one update."""
@@ -87,6 +87,7 @@ class Update(NamedTuple):
 
     entry: Annotated[Entry, parsed(Entry)]
     content: Annotated[Content, parsed(Content)]
+    proof: Proof = b""
 
 
 class Change(NamedTuple):
