@@ -27,7 +27,7 @@ from p2pfl.updates.rules.authorship import Authorship
 from p2pfl.updates.rules.common import fits
 from p2pfl.updates.rules.link import NO_ROW, Link, Message, Rows, pack_rows, rows_of, unpack_rows
 from p2pfl.updates.rules.log import UpdateLog
-from p2pfl.updates.rules.parting import have_parted, is_repeated
+from p2pfl.updates.rules.parting import have_parted
 from p2pfl.updates.rules.progress import STARTS_PER_INCARNATION
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster, Seats
@@ -55,7 +55,6 @@ class _Urgent(NamedTuple):
     run: int
     origin: bytes
     is_backed_up: bool
-    has_parted: bool
     wanted: Span | None
     roster: bytes
     their_roster: bytes
@@ -133,10 +132,6 @@ class Gossip:
         )
 
     @property
-    def _is_giving_up(self) -> bool:
-        return self.download is not None and self.download.is_of_other_side
-
-    @property
     def _log(self) -> UpdateLog:
         return self.download.log if self.download else self.replica.log
 
@@ -185,9 +180,8 @@ class Gossip:
             run=facts.run,
             origin=facts.origin,
             rank=link.told_rank,
-            rows=pack_rows(self._rows(now)),
+            rows=pack_rows(rows_of(self._log, self._direct(now))),
             is_backed_up=facts.is_backed_up,
-            has_parted=facts.has_parted,
             roster=facts.roster,
             wanted=facts.wanted,
             seats=() if facts.their_roster == facts.roster else tuple(self.roster.seats.values()),
@@ -203,7 +197,7 @@ class Gossip:
             wanted = self.download.wanted if self.download else Span()
         is_backed_up = self.is_throttled or self._is_backed_up((key_of(peer), link.said.start), now)
         rosters = self.roster.digest, link.said.roster
-        return _Urgent(self.run, self._origin, is_backed_up, link.has_parted, wanted, *rosters)
+        return _Urgent(self.run, self._origin, is_backed_up, wanted, *rosters)
 
     def _is_backed_up(self, stream: Stream, now: float) -> bool:
         held = self._log.counts.get(stream, 0)
@@ -213,12 +207,9 @@ class Gossip:
             if link.is_awaited(now) and self._gives(stream, peer, link)
         )
 
-    def _rows(self, now: float) -> Rows:
-        return rows_of(self._log, self._direct(now))
-
     def _direct(self, now: float) -> set[Stream]:
         """The streams that come from their authors."""
-        found = set() if self._is_giving_up else {self.stream}
+        found = {self.stream}
         for peer, link in self.links.items():
             stream = key_of(peer), link.said.start
             is_in_log = link.rows.get(stream, NO_ROW).floor <= self._log.counts.get(stream, 0)
@@ -266,7 +257,6 @@ class Gossip:
         link = self.link_to(peer, now)
         if message[:2] > link.said[:2]:
             link.said, link.rows = message._replace(updates=(), offer=None, pieces=b""), rows
-        self._compare_histories(link, now)
         link.on_heard(now)
         if self.needs_company:
             self._serve_those_with_company()
@@ -274,23 +264,18 @@ class Gossip:
             if link.is_served and message.run == self.run > 0:
                 self._take_seats(message.seats)
                 self._take_snapshot(peer, message, now)
+                link.is_parted = self._has_parted_from(link.rows)
                 # an overtaken message may be from a history that its sender has given up since
-                is_given_up = rows is not link.rows and is_repeated(rows_of(self._log), rows)
-                if message.origin == self._origin and not (link.is_parted or is_given_up):
+                is_parted = link.is_parted if rows is link.rows else self._has_parted_from(rows)
+                if message.origin == self._origin and not is_parted:
                     return self._take_updates(message.updates, now)
             return set()
         finally:
             link.owed_since = now if self._owed(peer, link) else None
             self.choose_source(now)
 
-    def _compare_histories(self, link: Link, now: float) -> None:
-        were_in_touch = not (link.has_parted or link.is_silent(now))
-        link.has_parted = link.said.origin == self._origin and have_parted(
-            rows_of(self._log) if were_in_touch else self._rows(now),
-            link.rows,
-            self.roster.seats,
-            were_in_touch=were_in_touch,
-        )
+    def _has_parted_from(self, rows: Rows) -> bool:
+        return have_parted(rows_of(self._log), rows, self.roster.seats)
 
     def forget_if_restarted(self, peer: str, message: Message) -> None:
         """Drop the link to a neighbour whose message is from a later start."""
@@ -430,15 +415,9 @@ class Gossip:
 
     def _collect_for(self, download: Download | None, now: float) -> None:
         """Collect updates for a download from now on, or for the replica again."""
-        changes_sides = self._is_giving_up or bool(download and self.links[self.source].is_parted)
         self.download = download
-        if download is not None:
-            download.is_of_other_side = changes_sides
-        if changes_sides:  # having been in touch with its old side counts for nothing now
-            for link in self.links.values():
-                link.has_parted = True
         for peer, link in self.links.items():
-            self._compare_histories(link, now)
+            link.is_parted = self._has_parted_from(link.rows)
             link.told_rank = None
             link.owed_since = now if self._owed(peer, link) else None
 
@@ -455,16 +434,15 @@ class Gossip:
             if not fits(download.snapshot.weights, download.snapshot.carry):
                 raise WireError("the carry of a snapshot does not fit its weights")
             before = replica.origin, replica.log.counts.get(self.stream, 0)
-            replica.take(download.snapshot, [*download.log, *self._kept_beside(download)])
+            replica.take(download.snapshot, [*download.log, *self._kept_updates()])
             # others may hold the updates that were given up, so their numbers are not used again
             if before != (replica.origin, replica.log.counts.get(self.stream, 0)):
                 self.start += 1
         finally:
             self._collect_for(None, now)
 
-    def _kept_beside(self, download: Download) -> list[bytes]:
-        """The replica's updates, if they may be added to a snapshot that lacks them."""
+    def _kept_updates(self) -> list[bytes]:
+        """The replica's updates, if they may be added to the download."""
         log = self.replica.log
-        if self._is_giving_up or download.snapshot.history.origin != self.replica.origin:
-            return []
-        return [] if is_repeated(rows_of(log), rows_of(download.log)) else list(log)
+        has_same_origin = self._origin == self.replica.origin
+        return list(log) if has_same_origin and not self._has_parted_from(rows_of(log)) else []

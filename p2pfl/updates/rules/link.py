@@ -59,7 +59,6 @@ class Message(NamedTuple):
         rank: of that model; None while it is not whole.
         rows: see `pack_rows`.
         is_backed_up: it asks the receiver to hold its next update back.
-        has_parted: it finds that its history and the receiver's have parted.
         roster: the digest of its seats, which it sends only while the receiver's is another.
         wanted: the snapshot that it asks the receiver for.
         given, pieces: of the snapshot that the receiver has asked for.
@@ -74,7 +73,6 @@ class Message(NamedTuple):
     rank: Annotated[Rank | None, optional(parsed(Rank))] = None
     rows: Annotated[bytes, packed(LIST_MAX * _ROW.size)] = b""
     is_backed_up: Annotated[bool, flag] = False
-    has_parted: Annotated[bool, flag] = False
     roster: Annotated[bytes, packed(DIGEST_BYTES)] = b""
     wanted: Annotated[Span | None, optional(parsed(Span))] = None
     seats: Seats = ()
@@ -123,7 +121,7 @@ class Link:
         owed_since: since when it lacks updates that this node is to give it, and is silent.
         wait_s: about the longest of its recent such silences.
         has_failed: a call to it has failed since it was last heard.
-        has_parted: this node finds that their histories have parted; see `parting.py`.
+        is_parted: its history has parted from this node's; see `parting.py`.
         is_served: see `Gossip.needs_company`.
     """
 
@@ -137,12 +135,7 @@ class Link:
     owed_since: float | None = None
     wait_s: float = _FIRST_WAIT_S
     has_failed: bool = False
-    has_parted: bool = False
-
-    @property
-    def is_parted(self) -> bool:
-        """Whether either of the two finds that their histories have parted."""
-        return self.has_parted or self.said.has_parted
+    is_parted: bool = False
 
     @property
     def _patience_s(self) -> float:
@@ -154,13 +147,9 @@ class Link:
             self.wait_s = max(min(now - self.owed_since, self._patience_s), _FADING * self.wait_s)
         self.heard_at, self.has_failed = now, False
 
-    def is_silent(self, now: float) -> bool:
-        """Whether it has not been heard for longer than its line explains."""
-        return now - self.heard_at > _SILENT_S + self._patience_s
-
     def is_live(self, now: float) -> bool:
         """Whether what it has said can be relied on."""
-        return not (self.has_failed or self.is_silent(now))
+        return not self.has_failed and now - self.heard_at <= _SILENT_S + self._patience_s
 
     def is_awaited(self, now: float) -> bool:
         """Whether it lacks updates, and is about to get them.

@@ -21,7 +21,7 @@ from collections.abc import Container, Iterable, Mapping
 from fractions import Fraction
 from typing import NamedTuple
 
-from p2pfl.updates.rules.seats import Seat
+from p2pfl.updates.rules.seats import Seat, heir_of
 from p2pfl.updates.rules.update import Entry
 
 DONE = 2**62
@@ -63,12 +63,7 @@ def work_of(seats: Mapping[str, Seat], entries: Iterable[Entry]) -> dict[str, Wo
     """Add up the streams of each member, in terms of its present plan; by key."""
     work = {key: Work(seat) for key, seat in seats.items() if not seat.successor}
     for entry in sorted(entries, key=lambda one: (one.author in work, one.start)):
-        key = entry.author
-        for _ in seats:  # a member may have lost its state more than once
-            if key in seats and seats[key].successor:
-                key = seats[key].successor
-            else:
-                break
+        key = heir_of(entry.author, seats)
         if key not in work:
             continue
         seat, batches = work[key][:2]

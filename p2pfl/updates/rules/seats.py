@@ -6,7 +6,7 @@ member the greater is the newer, so they may arrive late, twice and by any route
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Annotated, NamedTuple
 
 from p2pfl.core.results.seal import Name
@@ -53,6 +53,15 @@ class Seat(NamedTuple):
 
 
 Seats = Annotated[tuple[Seat, ...], many(parsed(Seat), MEMBERS_MAX)]
+
+
+def heir_of(key: str, seats: Mapping[str, Seat]) -> str:
+    """Return the key under which a member goes on; it may have lost its state more than once."""
+    for _ in seats:
+        if key not in seats or not seats[key].successor:
+            break
+        key = seats[key].successor
+    return key
 
 
 class Roster:

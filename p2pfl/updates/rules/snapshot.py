@@ -120,7 +120,6 @@ class Download:
 
     Attributes:
         log: the updates that follow it.
-        is_of_other_side: the taker's history has parted from it; see `parting.py`.
 
     Raises:
         WireError: the offer does not fit a model of that size.
@@ -133,7 +132,6 @@ class Download:
         self.snapshot = Snapshot(offer.history, room, np.empty(offer.carry_size, np.float32))
         self.name = digest_of(pack(offer))
         self.log = UpdateLog(offer.history.entries, math.inf)
-        self.is_of_other_side = False
         self._digests = offer.digests
         self._pieces = self.snapshot.pieces
         if len(offer.digests) != (expected := DIGEST_BYTES * len(self._pieces)):
