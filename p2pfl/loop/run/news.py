@@ -75,11 +75,13 @@ class News:
         """Wait until a condition holds at the node, and say what for; False if it does not in time.
 
         Raises:
-            RunError: the node has failed.
+            RunError: the node has failed, or has had to leave the run.
         """
         began, told = self._clock(), ""
         wait = self._run.meetings.wait if in_meeting else self._run.wait
         while not self.ask(partial(wait, condition, _POLL_S)):
+            if self._run.failure:
+                raise RunError(self._run.failure)
             waited_s = self._clock() - began
             if waited_s >= timeout_s:
                 return False

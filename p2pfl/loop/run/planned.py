@@ -304,6 +304,8 @@ class PlannedLoop:
     def _leave(self, *, sync: bool) -> None:
         member = self.run.member
         self.place.close(has_failed=True)
+        if self.run.failure:
+            return
         if sync and self._thread.is_running and self.run.has_begun:
             if not member.gossip.is_catching_up and self._settle(SYNC_TIMEOUT_S):
                 with self.own.without_loaded(puts_back=False):
