@@ -41,6 +41,7 @@ nav:
           - Models and task files: models.md
           - Your training loop: training-loop.md
           - A run by epochs: epochs.md
+          - Decide together: together.md
           - Lockstep: lockstep.md
           - The update rule: optimizer.md
       - Results:

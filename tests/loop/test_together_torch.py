@@ -2,8 +2,10 @@
 
 import copy
 import io
+import runpy
 from contextlib import nullcontext
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -154,3 +156,13 @@ def test_a_list_of_the_last_epochs_batches_is_trained_before_the_end(loops, capl
     assert max(pair(loops, program)) < 0.3
     assert "ahead of their steps" in caplog.text
     assert "do not enter its result" not in caplog.text
+
+
+@pytest.mark.slow
+def test_the_example_by_steps_saves_one_good_file(loops, tmp_path, monkeypatch):
+    train = runpy.run_path(Path(__file__).parents[2] / "examples/by_steps.py")["train"]
+    monkeypatch.chdir(tmp_path)
+    bests = pair(loops, lambda rank: train(("01234", "56789")[rank], 400, 100, wait_for=2))
+    first, second = map(torch.load, tmp_path.glob("best-*.pt"))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    assert bests[0] == bests[1] > 0.8
