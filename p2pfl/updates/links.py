@@ -51,6 +51,8 @@ class _Calls:
     Attributes:
         are_through: the latest was answered.
         patience_s: how long the next may take, besides the time for its bytes.
+        backoff_s: takes its place after a timeout, until a call is answered. Were it kept for
+            longer, it would grow without end on a line that loses messages.
         least_s: that any has taken.
     """
 
@@ -58,6 +60,7 @@ class _Calls:
     are_through: bool = False
     most_bytes: int = _FIRST_BYTES
     patience_s: float = 4 * _TIMEOUT_MIN_S
+    backoff_s: float = 0.0
     least_s: float = math.inf
 
 
@@ -156,16 +159,19 @@ class Links:
         request, link = ShareUpdates(most_bytes, _encoded(message)), gossip.links[peer]
         rows, nbytes = link.rows, request.payload.size + most_bytes * (not link.said.calls)
         transfer_s = nbytes / _TIMEOUT_BYTES_PER_S + node.throttle.transfer_s(nbytes)
-        result = await node.rpc.call(peer, request, calls.patience_s + transfer_s)
+        result = await node.rpc.call(
+            peer, request, max(calls.patience_s, calls.backoff_s) + transfer_s
+        )
         reply = result.body
         if result.failure is not None or not isinstance(reply, SharedUpdates):
             link.has_failed, link.told, calls.are_through = True, None, False
             calls.most_bytes = max(calls.most_bytes // 4, _LEAST_BYTES)
             if result.failure is not None:
-                calls.patience_s = min(max(calls.patience_s, 2 * result.seconds), _TIMEOUT_MAX_S)
+                calls.backoff_s = min(max(calls.backoff_s, 2 * result.seconds), _TIMEOUT_MAX_S)
             self._after_message(link.said)
             return False
         calls.are_through, calls.least_s = True, min(calls.least_s, result.seconds)
+        calls.backoff_s = 0.0
         calls.patience_s = max(
             _TIMEOUT_CALLS * result.seconds, _FADING * calls.patience_s, _TIMEOUT_MIN_S
         )

@@ -12,7 +12,13 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from p2pfl.learning.pytorch.arrays import from_arrays, is_dense, is_quantized, is_viewable, to_arrays
+from p2pfl.learning.pytorch.arrays import (
+    from_arrays,
+    is_dense,
+    is_quantized,
+    is_viewable,
+    to_arrays,
+)
 from p2pfl.learning.validation import describe
 from p2pfl.ports import OPTIMIZER, State, pack_json, unpack_json, with_prefix
 

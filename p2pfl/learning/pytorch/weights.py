@@ -29,7 +29,14 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.data.loader import as_tensor
 from p2pfl.learning.outputs import saved_settings, settings_entry
 from p2pfl.learning.pytorch.adapters import may_merge, unmerged
-from p2pfl.learning.pytorch.arrays import as_array, bytes_of, is_dense, is_quantized, overwrite, to_arrays
+from p2pfl.learning.pytorch.arrays import (
+    as_array,
+    bytes_of,
+    is_dense,
+    is_quantized,
+    overwrite,
+    to_arrays,
+)
 from p2pfl.learning.pytorch.distributed import check_single_process
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.local import LocalTensors

@@ -22,7 +22,7 @@ AFTER_END = DONE + 1
 """The point of the meetings that follow a member's last step."""
 NEVER = Call(AFTER_END + 1)
 """The place of a member that makes no further call."""
-_REPEAT_S = 1.0
+_REPEAT_MIN_S, _REPEAT_MAX_S = 1.0, 8.0
 """A member that has fetched a snapshot lacks the notes before it, so proposals are repeated."""
 _DECISIONS_KEPT = 256
 
@@ -65,7 +65,7 @@ class Board:
         self._unanswered: dict[str, Proposal] = {}
         self._decisions = OrderedDict[Call, tuple[Part, ...]]()
         self._proposed: Proposal | None = None
-        self._repeat_at = 0.0
+        self._repeat_at = self._repeat_s = 0.0
 
     def begin(self, call: Call, members: Iterable[str], own: Part) -> Gathering:
         """Make a call; `notes` then takes it to its decision."""
@@ -97,7 +97,9 @@ class Board:
             self._shrink(gathering, present)
             proposal = Proposal(gathering.call, tuple(sorted(gathering.members)), gathering.own)
             if proposal != self._proposed or now >= self._repeat_at:
-                self._proposed, self._repeat_at = proposal, now + _REPEAT_S
+                pause_s = 2 * self._repeat_s if proposal == self._proposed else _REPEAT_MIN_S
+                self._proposed, self._repeat_s = proposal, min(pause_s, _REPEAT_MAX_S)
+                self._repeat_at = now + self._repeat_s
                 yield Note(proposal)
             self._decide(gathering)
         place, unanswered = self.place, self._unanswered
