@@ -240,6 +240,7 @@ class Member:
     def _observe(self) -> None:
         """Read the notes, publish this member's, and say which blobs it needs."""
         rounds, links = self._rounds, self.links
+        rounds.banned = set(filter(self.trust.is_banned, self.links.board.notes))
         rounds.observe(links.board.notes, links.present(), self.clock())
         own = rounds.own
         needs = rounds.needs()

@@ -8,10 +8,13 @@ import pytest
 from p2pfl.core.trust import revocation_bytes
 from p2pfl.core.wire.messages import Revocation
 from p2pfl.sim.host import SimSigner
+from p2pfl.updates.member import Member
 from p2pfl.updates.rules.gossip import Gossip
+from p2pfl.updates.rules.notes import Answer, Note, Score
 from p2pfl.updates.rules.records import pack
 from p2pfl.updates.rules.update import encode, unpack_update
 from tests.loop.epochs import Script, add_host, have_one_result, play
+from tests.loop.meetings import Meeter, mean_of
 from tests.loop.programs import Loops
 
 
@@ -69,6 +72,31 @@ def test_a_forgery_changes_nothing_and_counts_against_its_sender(monkeypatch, fo
     assert a.result[4] == 0
     assert [one["plan"] for one in a.end["steps"]] == [40] * 3
     assert [peer for peer in faults if "signature" in str(faults[peer])] == [id_of(loops, forger)]
+
+
+def test_a_member_cannot_answer_a_meeting_with_another_members_score(monkeypatch):
+    def publish_note(member, note):
+        if member.seat.name == "c" and (own := note.proposal) and own.part.scores and not forged:
+            part = own.part._replace(scores=(Score(None, 1e6),))
+            forged.extend(part._replace(member=key) for key in own.members)
+            note = Note(answer=Answer(own.call, tuple(forged), was_away=False, has_ended=False))
+        honest(member, note)
+
+    honest, forged, loops = Member.publish_note, [], Loops(signs=True)
+    monkeypatch.setattr(Member, "publish_note", publish_note)
+    a, b, c = (Meeter(name, count=2) for name in "abc")
+    loops.world.loop.call_at(3, loops.world.kill, loops.host("c"))
+    play(loops, a, b, c)
+    assert forged
+    assert a.means == b.means == dict.fromkeys(range(2), mean_of("ab"))
+
+
+def test_members_with_keys_meet_through_a_host():
+    loops, _ = keyed("ab", has_host=True)
+    a, b = (Meeter(name, wait_for=2, count=2) for name in "ab")
+    play(loops, a, b)
+    assert a.means == b.means == dict.fromkeys(range(2), mean_of("ab"))
+    assert a.models == b.models
 
 
 def revoke(loops, name, *, at):

@@ -54,6 +54,7 @@ class Rounds:
         own: its present note.
         others: those of the other nodes.
         present: the authors that are in the swarm now.
+        banned: the authors that are revoked, denied or banned; nothing stands in for them.
         invalid: digests of the blobs that have failed their check.
         has_skipped: this member's steps are not where the plan has them.
         absences: who has been missing; the model from before that is among the blobs.
@@ -63,6 +64,7 @@ class Rounds:
         self.own = own
         self.others: dict[str, Note] = {}
         self.present: Collection[str] = ()
+        self.banned: Collection[str] = ()
         self.invalid: set[bytes] = set()
         self.has_skipped = False
         self.absences = Absences()
@@ -323,9 +325,10 @@ class Rounds:
         last = {term.seat: term.update for term in self.own.position.terms}
         terms = []
         for seat, note in enumerate(self.holders()):
+            is_banned = note is not None and note.node in self.banned
             if (offer := self._offer_of(note)) is not None and self._holds(offer):
                 terms.append(Term(seat, offer, is_stand_in=False))
-            elif seat in last and self._holds(last[seat]):
+            elif seat in last and self._holds(last[seat]) and not is_banned:
                 terms.append(Term(seat, last[seat], is_stand_in=True))
         return tuple(terms)
 

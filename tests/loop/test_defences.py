@@ -1,0 +1,96 @@
+"""Defences against members in lockstep and in runs by epochs; see also `test_authorship.py`."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from p2pfl.core.results.provenance import decode_seal
+from p2pfl.core.results.seal import pack
+from p2pfl.core.wire.messages import Probe, RoundSync
+from p2pfl.lockstep.rules.notes import unpack_note
+from tests.loop.epochs import Script
+from tests.loop.lockstep import assert_one_model, loop, until_round
+from tests.loop.programs import Loops
+from tests.updates.test_authorship import id_of, revoke
+
+
+@pytest.fixture
+def loops():
+    return Loops(signs=True)
+
+
+def three(loops, mode, meanwhile):
+    """Run a, b and c, and return what they return."""
+
+    def program(name):
+        if mode == "epochs":
+            return Script(name, 8, wait_for=3, options={"wait_minutes": 0.1})
+        target = [1.0, 100.0 * (name == "c")]
+        return loop(target, 30, name=name, members=3, round_steps=2, wait_minutes=0.1)
+
+    async def script():
+        async with asyncio.timeout(600):
+            programs = [loops.run(loops.host(name, 0.1).name, program(name)) for name in "abc"]
+            return (await asyncio.gather(*programs, meanwhile()))[:3]
+
+    return loops.play(script)
+
+
+def faults_at(loops, name):
+    return loops.host(name).node.recorder.counters.by_peer
+
+
+@pytest.mark.parametrize("mode", ["epochs", "lockstep"])
+@pytest.mark.slow
+def test_a_flood_is_refused_and_the_run_ends(loops, mode):
+    async def flood():
+        await asyncio.sleep(2)
+        c = loops.host("c").node
+        await asyncio.gather(*(c.rpc.call(id_of(loops, "a"), Probe(), 1) for _ in range(500)))
+        assert faults_at(loops, "a")[c.id]["rate"] > 10
+        assert id_of(loops, "b") not in faults_at(loops, "a")
+
+    assert all(three(loops, mode, flood))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["epochs", "lockstep"])
+def test_a_receipt_without_its_sites_signature_is_in_no_seal(loops, mode):
+    async def spoil():
+        await asyncio.sleep(1)
+        signer = loops.host("c").node.trust.signer
+        honest = signer.sign
+        signer.sign = lambda text: honest(text + b"?" * (b"receipt" in text[:20]))
+        await asyncio.sleep(10)
+        loops.world.kill(loops.host("c"))
+
+    three(loops, mode, spoil)
+    sealed = loops.host("a").disk.choose().saved.provenance.sealed
+    assert sealed.shortfall
+    assert "c" not in decode_seal(sealed.record).signers.values()
+
+
+def test_in_lockstep_a_note_that_was_changed_on_its_way_is_refused(loops):
+    async def forge():
+        await until_round(loops.host("c"), 2)
+        c, b = loops.host("c").node, id_of(loops, "b")
+        signed = c.lockstep.links.board.news_for(c.id, ())[b]
+        forged = replace(signed, data=pack(replace(unpack_note(signed.data), serial=10_000)))
+        await c.rpc.call(id_of(loops, "a"), RoundSync((), (forged,), (), 0, None, None), 1)
+        assert faults_at(loops, "a") == {c.id: {"malformed": 1}}
+
+    assert_one_model(three(loops, "lockstep", forge))
+
+
+def test_in_lockstep_a_revoked_member_is_not_stood_in_for(loops):
+    async def exclude():
+        await until_round(loops.host("a"), 3)
+        revoke(loops, "c", at="a")
+        await until_round(loops.host("b"), 12)
+        assert abs(loops.host("b").node.state.x[1]) < 1  # only c has pulled that value from 0
+        loops.world.kill(loops.host("c"))
+
+    a, b, _ = three(loops, "lockstep", exclude)
+    assert_one_model([a, b])
+    assert a.signers == ["a", "b"]
