@@ -104,7 +104,7 @@ def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
     age, sealed = model.provenance.age, model.provenance.sealed
     provenance = asdict(model.provenance) | {"age": steps_of(age), "generation": generation_of(age)}
     provenance["at"] = model.provenance.date
-    del provenance["clock_at"]
+    del provenance["clock_at"], provenance["score_history"]
     provenance["sealed"] = sealed and _seal_entry(sealed)
     return {
         "id": model.id,

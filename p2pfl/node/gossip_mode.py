@@ -133,7 +133,12 @@ class GossipMode:
         if self._run is not None:
             return self._run.provenance(provenance)
         if (resumed := self._resumed).progress:  # a loop may not have called `epochs` again yet
-            return replace(provenance, progress=resumed.progress, trained_by=resumed.trained_by)
+            return replace(
+                provenance,
+                progress=resumed.progress,
+                trained_by=resumed.trained_by,
+                score_history=resumed.score_history,
+            )
         return provenance
 
     def describe(self) -> dict[str, Any] | None:

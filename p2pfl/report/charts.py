@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
 from p2pfl.report.markup import tag
 from p2pfl.report.pooling import Point
+from p2pfl.updates import score_history
 
 _LEFT = 80
 _TOP = 10
 _SIDE = 270
 _WIDTH = _LEFT + _SIDE + 28
 _HEIGHT = _TOP + _SIDE + 46
+_RUN_HEIGHT = 150
 _TICKS = 5
 _LABEL_MAX = 5
 
@@ -66,6 +69,38 @@ def calibration_chart(
     upright.set("transform", "rotate(-90)")
     box = f"0 0 {_WIDTH} {_HEIGHT}"
     return tag("svg", *parts, upright, viewBox=box, role="img", aria_label=f"{y_name} by {x_name}")
+
+
+def run_chart(points: Sequence[score_history.Point], name: str) -> Element:
+    """A score over the run, with a gap where it has no value; at least one point must have one."""
+    values = [point.value for point in points if point.value is not None]
+    low, high = min(values), max(values)
+    if math.isclose(low, high, rel_tol=1e-3):  # the labels would all be equal
+        margin = abs(high) / 100 or 1.0
+        low, high = low - margin, high + margin
+    ticks = _ticks(low, high)
+
+    def x(share: float) -> float:
+        return _LEFT + _SIDE * share
+
+    def y(value: float) -> float:
+        return _TOP + _RUN_HEIGHT * (ticks[-1] - value) / (ticks[-1] - ticks[0])
+
+    bottom = y(ticks[0])
+    parts = [_text(f"{share:.0%}", x(share), bottom + 17, "middle") for share in (0, 0.5, 1)]
+    parts.append(_text("of the run", x(0.5), bottom + 34, "middle"))
+    for tick in ticks:
+        parts.append(_line(x(0), y(tick), x(1), y(tick), "grid"))
+        parts.append(_text(f"{tick:g}", _LEFT - 6, y(tick) + 4, "end"))
+    for one, after in pairwise(points):
+        if one.value is not None and after.value is not None:
+            parts.append(_line(x(one.share), y(one.value), x(after.share), y(after.value), "range"))
+    for share, value, lacking in points:
+        if value is not None:
+            look = {"r": "4", "class": "lacking"} if lacking else {"r": "2"}
+            parts.append(tag("circle", cx=f"{x(share):.1f}", cy=f"{y(value):.1f}", **look))
+    box = f"0 0 {_WIDTH} {bottom + 40:.0f}"
+    return tag("svg", *parts, viewBox=box, role="img", aria_label=f"{name} over the run")
 
 
 def _ticks(low: float, high: float) -> list[float]:

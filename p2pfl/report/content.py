@@ -22,6 +22,7 @@ from p2pfl.report.study import author_words, digest_of
 from p2pfl.report.verification import Verification, verify
 from p2pfl.support.records import Record
 from p2pfl.support.wall_clock import likeliest
+from p2pfl.updates.score_history import Curves, curves_of
 
 FORMAT = "p2pfl-report-1"
 
@@ -94,6 +95,7 @@ class Report:
 
     Attributes:
         training: of a model from `p2pfl train`; `sites` then has at most one entry, for them all.
+        score_history: is not part of the seal, so only a state directory has it.
     """
 
     model_id: str
@@ -108,6 +110,7 @@ class Report:
     training: Record | None = None
     descent: Descent = field(default_factory=Descent)
     weighting: Weighting | None = None
+    score_history: Curves | None = None
 
     def as_json(self) -> dict[str, Any]:
         """Plain values only."""
@@ -137,6 +140,7 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
     overall = table.pool(sites) if table else pool_scores(sites)
     if len(sites) + len(missing) == 1:
         overall = replace(overall, comparison=None)  # there is nobody to work together with
+    history = saved.chosen.saved.provenance.score_history if saved.chosen and is_sound else ""
     return Report(
         model_id=seal.model_id,
         made_at=time_text(now),
@@ -149,6 +153,7 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         overall=overall,
         weighting=weighting_of(sites, missing) if is_sound else None,
         descent=descent_of(seal, table.spec.classes if table and is_sound else ()),
+        score_history=curves_of(history, seal.candidate.run) if history else None,
     )
 
 

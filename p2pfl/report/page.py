@@ -15,6 +15,7 @@ from p2pfl.report import method, results, wording
 from p2pfl.report.content import Report
 from p2pfl.report.markup import Content, bullets, note, paragraph, section, table, tag
 from p2pfl.report.notation import day, names, quoted
+from p2pfl.report.score_history import score_history
 from p2pfl.report.work import work
 from p2pfl.support.pinned import page_files
 
@@ -79,6 +80,7 @@ def _parts(report: Report) -> Iterator[Content]:
         yield from _first_screen(report, wording.summary(report))
         yield from results.sections(report)
         yield None if report.subject.kind == "task" else products.participants(report)
+        yield score_history(report)
         yield work(report)
         yield method.shares(report)
         yield method.kind_of_model(report)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import math
+from collections.abc import Callable
 from dataclasses import replace
 
 from p2pfl.config import NodeConfig
@@ -26,6 +27,7 @@ class ResultStore:
     Attributes:
         sealed: the model of the highest seal that this node has stored. It may have another
             layout than the node, since a table's layout changes with its spec.
+        score_history: returns the `Provenance.score_history` of the node's present run.
     """
 
     def __init__(
@@ -43,6 +45,7 @@ class ResultStore:
         self._writer = writer
         self._state = state
         self._learner = learner
+        self.score_history: Callable[[], str] = lambda: ""
         self.sealed: Checkpoint | None = None
         try:
             self.sealed = store.load(SEALED) if store.is_enabled else None
@@ -100,6 +103,8 @@ class ResultStore:
 
     def _provenance(self, seal: Seal, score: Score | None) -> Provenance:
         candidate, trainers = seal.candidate, seal.trainers
+        before = self.sealed.provenance if self.sealed else None
+        stored = before.score_history if before and before.run == candidate.run else ""
         return Provenance(
             self.now(),
             candidate.age,
@@ -110,6 +115,7 @@ class ResultStore:
             candidate.run,
             trainers,
             clock_at=self.today(),
+            score_history=self.score_history() or stored,
         )
 
     async def keep(self, weights: Vector, provenance: Provenance, reason: str) -> None:

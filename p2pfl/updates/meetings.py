@@ -26,13 +26,11 @@ class Pooled(NamedTuple):
 
     Attributes:
         share: of the run, at its meeting.
-        number: how many means that meeting has had before.
         scores: by name, which is None for a single number.
         lacking: the names of the members whose scores are not in it.
     """
 
     share: float
-    number: int
     scores: dict[str | None, float]
     lacking: tuple[str, ...]
 
@@ -42,16 +40,12 @@ class Meetings:
 
     Args:
         wait_s: how long a call waits for a member that is present.
-
-    Attributes:
-        scores: the results of this process's means, oldest first.
     """
 
     def __init__(self, node: Components, member: Member, wait_s: float) -> None:
         self.board = Board(member.seat.key)
         if not node.learner.is_loop:
             self.board.place = NEVER
-        self.scores: list[Pooled] = []
         self._node = node
         self._member = member
         self._wait_s = wait_s
@@ -81,10 +75,6 @@ class Meetings:
         while not condition() and self._node.clock() < until:
             await self._changed.wait(timeout_s)
         return bool(condition())
-
-    def record(self, pooled: Pooled) -> None:
-        """Keep the result of a mean."""
-        self.scores.append(pooled)
 
     @property
     def waiting(self) -> str:

@@ -48,6 +48,7 @@ from p2pfl.updates.member import Member
 from p2pfl.updates.rules.progress import DONE
 from p2pfl.updates.rules.saved import Saved, as_text, from_text
 from p2pfl.updates.rules.seats import Roster
+from p2pfl.updates.score_history import ScoreHistory
 from p2pfl.updates.start import first_replica, own_seat, starting_run
 from p2pfl.updates.status import RunStatus
 from p2pfl.updates.task import TaskWeights
@@ -70,6 +71,7 @@ class PlannedRun(SealedRun):
         member: holds the common model.
         task: keeps the weights that a task trains; None for a loop.
         progress: that of the swarm.
+        scores: the results of the script's means.
         is_resumed: the node has been in this run before.
         waiting: says why no step may be taken yet; empty if the node trains, or the run is over.
         last_words: how the run has ended, once a loop's node may leave.
@@ -121,6 +123,8 @@ class PlannedRun(SealedRun):
         self.company = Company(node, member, sealing, completes=completes)
         self.guests = Guests(node, member, spawn)
         self.meetings = Meetings(node, member, sealing.terms.wait_s)
+        self.scores = ScoreHistory(run, saved.provenance.score_history)
+        keeper.results.score_history = lambda: self.scores.as_text()
         self.advice = Advice(member)
         self.status = RunStatus(node, member, self.company, self.sealer)
         self.rng = rng.spawn(1)[0]
@@ -225,14 +229,18 @@ class PlannedRun(SealedRun):
         model = is_last or model_digest(self._node.layout.digest, snapshot.weights)
         seats, carry = tuple(gossip.roster.seats.values()), snapshot.carry.astype("<f4").tobytes()
         text = as_text(Saved(self.number, seats, snapshot.history, model, carry))
-        provenance = replace(saved.provenance, progress=text, has_mean=False)
+        provenance = replace(
+            saved.provenance, progress=text, score_history=self.scores.as_text(), has_mean=False
+        )
         saved = replace(saved, mean=None, momentum=None, previous=None, correction=None)
         return replace(saved, weights=snapshot.weights, provenance=provenance)
 
     def describe(self) -> dict[str, Any]:
         """See `Run`."""
         waiting = self.waiting or self.meetings.waiting
-        return self.status.describe(super().describe(), self.value, waiting)
+        return self.status.describe(
+            super().describe() | self.scores.describe(), self.value, waiting
+        )
 
     # --- the course of the run -------------------------------------------------------------------
 
@@ -306,6 +314,7 @@ class PlannedRun(SealedRun):
             if self.progress.own.batches:
                 log.warning("the others are in run %d, so run %d is given up", run, gossip.run)
             gossip.run = run
+            self.scores = ScoreHistory(run)
             self.company.begin_anew()
             self.member.begin_anew(first_replica(self._node, gossip.replica.weights, Saved(), None))
 

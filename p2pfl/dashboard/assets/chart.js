@@ -12,6 +12,10 @@ const SCALES = {
   ratio: (least, most) => [Math.min(Math.floor(least * 10) / 10, 0.9), Math.ceil(most * 10) / 10],
   log: (least, most) => [least * 0.9, most * 1.1],
   zero: (_, most) => [0, most * 1.05 || 1],
+  span(least, most) {
+    const margin = Math.max((most - least) / 20, Math.abs(most) / 200) || 1;
+    return [least - margin, most + margin];
+  },
 };
 
 // Round values from `low` to `high`, about `TICKS` of them.
@@ -50,6 +54,12 @@ function path(points, column, xOf, yOf) {
   return text;
 }
 
+// A stroke without length at each known value; its cap is the dot.
+function dots(points, column, xOf, yOf) {
+  const shown = points.filter((point) => isKnown(point[column]));
+  return shown.map((point) => `M${xOf(point[0]).toFixed(1)} ${yOf(point[column]).toFixed(1)}h0`).join("");
+}
+
 export class Chart {
   // A chart in `card`.
   //   about   {title, meaning, format, scale, empty}: `empty` is shown if there is no data
@@ -79,18 +89,19 @@ export class Chart {
   // What is shown:
   //   lines        [{name, points, column, kind, tall}]: y is points[i][column]; `kind` is a class
   //                of page.css, `tall` the width of the line where that has none, in units of y;
-  //                named lines appear in the legend
+  //                named lines appear in the legend; with `is_dotted`, the points are not joined
   //   rows         names of the bands between y = 0, 1, 2, ...; they replace the axis's numbers
   //   marks        [{at, until}]: when something happened
   //   from, until  the time that is shown
   //   now          the time that the legend shows without a cursor
+  //   version      changes with the points, if they can change while `until` stays
   draw(shape) {
     this.shape = shape;
     const { from, until, lines } = shape;
     const width = this.plot.clientWidth - LEFT - RIGHT;
     const height = this.plot.clientHeight - TOP - BOTTOM;
     // during playback only the legend changes
-    const drawn = [from, until, width, height, ...lines.map(({ name }) => name)].join();
+    const drawn = [from, until, width, height, shape.version, ...lines.map(({ name }) => name)].join();
     if (drawn !== this.drawn && width > 0) this.paint(width, height);
     this.drawn = drawn;
     setAttributes(this.slider, { min: from, max: until });
@@ -132,9 +143,9 @@ export class Chart {
       const wide = Math.max(xOf(end ?? at) - xOf(at), 1);
       return svg("rect", { class: "mark", x: xOf(at), width: wide, height });
     });
-    const curves = lines.map(({ points, column, kind, tall = 0 }) => {
+    const curves = lines.map(({ points, column, kind, tall = 0, is_dotted }) => {
       const wide = yOf(low) - yOf(low + tall);
-      return svg("path", { class: kind, "stroke-width": wide, d: path(points, column, xOf, yOf) });
+      return svg("path", { class: kind, "stroke-width": wide, d: (is_dotted ? dots : path)(points, column, xOf, yOf) });
     });
     this.curves.replaceChildren(...spans, ...curves);
   }

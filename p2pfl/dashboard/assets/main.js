@@ -9,6 +9,7 @@ import { follow } from "./live.js";
 import { Overview } from "./overview.js";
 import { Panels } from "./panels.js";
 import { Playback } from "./playback.js";
+import { Scores } from "./scores.js";
 import { Swarm } from "./swarm.js";
 import { Table } from "./table.js";
 import { followTheme } from "./theme.js";
@@ -61,7 +62,7 @@ const recorded = byId("recorded"); // only the report of a run has it
 protocol.open = Boolean(recorded) || location.hash === "#protocol";
 if (recorded) playback = new Playback(JSON.parse(recorded.textContent), swarm, draw);
 else {
-  parts.unshift(new Overview(swarm, draw));
+  parts.unshift(new Overview(swarm, draw), new Scores(swarm));
   // in the address, so that a reload or a bookmark opens it again
   protocol.addEventListener("toggle", () => history.replaceState(null, "", protocol.open ? "#protocol" : location.pathname));
   const ending = new Ending();

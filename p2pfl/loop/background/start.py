@@ -219,7 +219,11 @@ class LoopStart:
         if saved is not None and saved.provenance.progress and goes_on:
             of_run = saved.provenance
             provenance = replace(
-                provenance, run=of_run.run, trained_by=of_run.trained_by, progress=of_run.progress
+                provenance,
+                run=of_run.run,
+                trained_by=of_run.trained_by,
+                progress=of_run.progress,
+                score_history=of_run.score_history,
             )
         start = Checkpoint(own, None, None, provenance.age, 0, 0, provenance=provenance)
         if start.age:

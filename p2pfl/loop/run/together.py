@@ -47,7 +47,6 @@ class Together:
         self._meetings = loop.run.meetings
         self._me = loop.run.member.seat.key
         self._members: Collection[str] | None = None  # of the open meeting
-        self._means = 0
         self._lacking: tuple[str, ...] = ()
         self._never_meeting: set[str] = set()
 
@@ -61,7 +60,7 @@ class Together:
         """See `Swarm.together`."""
         loop, place = self._loop, self._place
         self._check_place()
-        place.meetings, self._means = place.meetings + 1, 0
+        place.meetings += 1
         first = place.call
         try:
             with loop.checked():
@@ -136,9 +135,8 @@ class Together:
         share = min(point if point <= DONE else self._run.value, DONE) / DONE
         self._tell_of_lacking([names[key] for key in absent - self._never_meeting], share)
         lacking = tuple(sorted(names[key] for key in absent))
-        pooled = Pooled(share, self._means, mean_of(parts), lacking)
-        self._means += 1
-        self._thread.post(partial(self._meetings.record, pooled))
+        pooled = Pooled(share, mean_of(parts), lacking)
+        self._thread.post(partial(self._run.scores.record, *pooled))
         return pooled
 
     def _tell_of_lacking(self, names: list[str], share: float) -> None:

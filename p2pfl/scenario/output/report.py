@@ -57,7 +57,8 @@ _REFERENCES = {
     "alone_accuracy": "to compare with: each node by itself",
 }
 _MODULES = (
-    "dom format ending swarm chart figures graph table panels overview live playback theme main"
+    "dom format ending swarm chart figures graph table panels overview scores live playback theme "
+    "main"
 )
 """The script's modules in dependency order; they are concatenated, so names must not clash."""
 
