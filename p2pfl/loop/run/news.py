@@ -88,7 +88,7 @@ class News:
             if waited_s >= _SILENT_S and told != (told := self._described()["text"]):
                 if in_meeting:  # a slow member's validation is no fault
                     self.say(told)
-                else:
+                elif told:
                     log.warning("%s", told)
         return True
 

@@ -106,6 +106,7 @@ class Together:
     def _show_same_model(self) -> Any:
         loop, meetings = self._loop, self._meetings
         if self._run.member.is_alone:
+            self._place.after_call()  # so that a member which turns up finds its means in place
             loop.own.put_back()
             return None
         own = loop.news.ask(meetings.hold)

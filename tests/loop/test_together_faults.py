@@ -1,0 +1,70 @@
+"""No meeting hangs, whatever happens to whole nodes: crashes, sleep, splits and late starts."""
+
+import asyncio
+from contextlib import suppress
+
+import numpy as np
+import pytest
+
+from p2pfl.errors import RunError
+from tests.loop.meetings import Meeter
+from tests.loop.programs import Loops
+from tests.sim.mishaps import Mishaps, conditions_of, pick
+
+SEEDS = [
+    *range(2),
+    *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8)),
+    *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(8, 60)),
+]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_all_meetings_end_and_connected_members_agree(seed):
+    rng = np.random.default_rng([seed, 0x3EE7])
+    loops = Loops(seed, conditions := conditions_of(rng))
+    terms = {"by_steps": seed % 2 == 1, "count": 8, "batches": 5}
+    scripts = {
+        loops.host(name, pick(rng, [0.1, 0.2, 0.4])): Meeter(
+            name, 2 if name in "ab" else None, options={"checkpoint_every_s": 2.0}, **terms
+        )
+        for name in "abcd"[: rng.integers(3, 5)]
+    }
+    (first, a), (second, b), *others = scripts.items()
+    running = {}
+
+    async def run(host):
+        with suppress(RunError):
+            await loops.run(host.name, scripts[host])
+
+    async def script():
+        def start(host):
+            if host not in running or running[host].done():
+                running[host] = programs.create_task(run(host))
+
+        mishaps = Mishaps(loops.world, rng, start)
+        kinds = [mishaps.kill, mishaps.pause, mishaps.cut_off, mishaps.stop]
+        # less than `wait_minutes`, so no meeting may need that limit
+        async with asyncio.timeout(900), asyncio.TaskGroup() as programs:
+            mishaps._stops = programs
+            start(first), start(second)
+            while 0 not in a.means:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            while max(a.means) < 6 and loops.world.loop.time() < 40:
+                mishaps.repair(host := pick(rng, others)[0])
+                await asyncio.sleep(rng.uniform(0.1, 2))
+                if rng.random() < 0.5:
+                    pick(rng, kinds)(host)
+                    await asyncio.sleep(rng.uniform(0, 8))
+            for host, _ in others if max(a.means) < 6 else ():
+                mishaps.repair(host)
+            while not (7 in a.means and 7 in b.means):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            for task in running.values():
+                task.cancel()
+
+    loops.play(script)
+    if (
+        conditions.loss_probability < 0.2
+    ):  # with so much loss, they count each other as gone at times
+        assert list(a.means) == list(range(8))
+        assert (a.means, a.models) == (b.means, b.models)
