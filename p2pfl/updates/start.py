@@ -41,7 +41,8 @@ def own_seat(node: Components) -> Seat:
     assert plan is not None
     rows = node.learner.samples if node.config.tells_samples else 0
     terms = plan.epochs, plan.epoch_batches, rows, plan.at_least
-    return Seat(node.id, node.incarnation, "", name, *terms)
+    seat = Seat(node.id, node.incarnation, "", name, *terms)
+    return seat._replace(pass_batches=plan.pass_batches, meets_every=plan.meets_every)
 
 
 def _work(saved: Saved, *newer: Seat) -> dict[str, Work]:

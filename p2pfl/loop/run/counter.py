@@ -103,10 +103,21 @@ class Counter:
     # --- where the run stands --------------------------------------------------------------------
 
     @property
-    def position(self) -> int:
-        """It never falls, nor lags behind a member that waits in a meeting."""
+    def value(self) -> int:
+        """The progress; it never falls, nor lags behind a member that waits in a meeting."""
         self._value = max(self._value, self._run.value, self._board.latest_progress)
-        return self._value * self.plan.batches // DONE
+        return self._value
+
+    @property
+    def position(self) -> int:
+        """That value, in batches of this member's plan."""
+        return self.value * self.plan.batches // DONE
+
+    @property
+    def has_waited(self) -> bool:
+        """At the start, whether this member is one of those that begin the run together."""
+        run = self._run
+        return len(run.progress.work) <= run.sealer.sealing.members and not run.is_resumed
 
     @property
     def progress(self) -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Sized
+from contextlib import suppress
 from numbers import Integral, Real
 from typing import Any
 
@@ -35,7 +35,7 @@ def begin_run(
     if (why := obstacle(node.config, keeps_models=True)) and not isinstance(loader, range):
         raise ConfigError(f"swarm.epochs: {why}; use swarm.steps, and draw the batches yourself")
     stop = thread.until.model_copy(update={"members": int(wait_for or 1), "minutes": None})
-    rows = learner.samples or _rows_of(loader)
+    rows = learner.samples or rows_of(loader)
 
     async def begin() -> PlannedRun:
         learner.plan, learner.samples = plan, rows
@@ -87,11 +87,14 @@ def _bounded(plan: Plan) -> Plan:
     return plan
 
 
-def _rows_of(loader: Any) -> int:
+def rows_of(loader: Any) -> int:
     """The rows of one pass through a `DataLoader`, whose sampler may take only some; else 0."""
     loader = getattr(loader, "iterable", loader)  # inside a progress bar of tqdm
     sampler = getattr(loader, "batch_sampler", None)
     if sampler is None:  # a `BatchSampler` may take the sampler's place
         sampler = getattr(loader, "sampler", None)
-    sources = getattr(sampler, "sampler", None), getattr(loader, "dataset", None)
-    return next((len(one) for one in sources if isinstance(one, Sized)), 0)
+    sources: Any = getattr(sampler, "sampler", None), getattr(loader, "dataset", None)
+    for source in sources:
+        with suppress(TypeError):  # also of a wrapper around a stream, which has a `__len__`
+            return len(source)
+    return 0

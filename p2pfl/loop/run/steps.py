@@ -72,9 +72,7 @@ class Steps:
     def _first(self) -> int:
         """Members that begin together all get step 0, though a quick one is past it already."""
         counter = self._counter
-        run = counter.loop.run
-        has_waited = len(run.progress.work) <= run.sealer.sealing.members and not run.is_resumed
-        return 0 if has_waited else min(counter.position, self._marks.steps - 1)
+        return 0 if counter.has_waited else min(counter.position, self._marks.steps - 1)
 
     def _open(self, step: int) -> None:
         counter, is_mark = self._counter, self._marks.first_from(step) == step

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Annotated, NamedTuple
 
 from p2pfl.core.results.seal import Name
-from p2pfl.core.wire.fields import count_to, many, matches, parsed
+from p2pfl.core.wire.fields import ADDED, count_to, many, matches, parsed
 from p2pfl.core.wire.messages import Count, NodeId, Real
 from p2pfl.results.rules.trainers import key_of
 from p2pfl.updates.rules.records import Proof, pack
@@ -29,6 +29,8 @@ class Seat(NamedTuple):
         rows: of its data; 0 if it does not tell.
         at_least: the share of its plan that it asks every member to do.
         proof: its signature of all but the successor.
+        pass_batches, meets_every: if its trainer decides by scores, the batches of its plan in one
+            pass through its loader, and between two evaluations; see `loop/trainer/plan.py`.
     """
 
     node: NodeId
@@ -40,6 +42,8 @@ class Seat(NamedTuple):
     rows: Count = 0
     at_least: Real = 0.0
     proof: Proof = b""
+    pass_batches: Annotated[Count, ADDED] = 0
+    meets_every: Annotated[Real, ADDED] = 0.0
 
     @property
     def key(self) -> str:
