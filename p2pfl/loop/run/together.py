@@ -37,9 +37,14 @@ _MISSED = (
 
 
 class Together:
-    """All methods run in the script's thread."""
+    """All methods run in the script's thread.
+
+    Attributes:
+        has_same_model: in its latest meeting, this member has held the bits that the others did.
+    """
 
     def __init__(self, loop: PlannedLoop, thread: NodeThread) -> None:
+        self.has_same_model = True
         self._loop = loop
         self._thread = thread
         self._run = loop.run
@@ -61,7 +66,7 @@ class Together:
         loop, place = self._loop, self._place
         self._check_place()
         place.meetings += 1
-        first = place.call
+        first, self.has_same_model = place.call, True
         try:
             with loop.checked():
                 if loop.has_last_batch or loop.was_left:
@@ -122,6 +127,7 @@ class Together:
         snapshot = loop.news.ask(self._run.member.freeze)
         self._thread.post(meetings.release)
         if not (can_be_same and snapshot.history.counts == counts) and len(parts) > 1:
+            self.has_same_model = False
             loop.news.warn_once(_MISSED)
         return loop.own.show_common(snapshot)
 
