@@ -127,6 +127,7 @@ def test_a_member_that_is_revoked_at_one_node_adds_nothing_further(has_host):
 def test_a_revoked_member_adds_nothing_through_a_newcomer(monkeypatch):
     def on_revoked():
         revoke(loops, "b", at="a")
+        loops.host("b").node.trust.sample_revocations = tuple  # it keeps quiet about that
         loops.world.loop.call_later(1, start_newcomer)
 
     def start_newcomer():
