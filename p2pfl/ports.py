@@ -29,6 +29,7 @@ from p2pfl.core.results.listing import Listed, Listing
 from p2pfl.core.results.provenance import LATEST, UNKNOWN, Provenance
 from p2pfl.core.update.base import Movement
 from p2pfl.core.update.moments import SharedMoments
+from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.core.wire.messages import Packet, Revocation
 
@@ -208,6 +209,7 @@ class Learner(Protocol):
         cues: let it end a cycle when a peer calls, and take flows in between two steps. Without
             them, both have to wait for the end of `step`.
         moments: shares the second moments of its optimizer, if that has some.
+        optimizer_watch: measures the steps of a task in a run by epochs.
         schedule: is told its learning rates, if its updates do not state their true mean.
         plan: its epochs, if the run is to end with them.
         examiner: of models that are sealed; without one they are only evaluated.
@@ -234,6 +236,7 @@ class Learner(Protocol):
     has_private: bool = False
     cues: Cues | None = None
     moments: SharedMoments | None = None
+    optimizer_watch: OptimizerWatch | None = None
     schedule: SharedSchedule | None = None
     plan: Plan | None = None
     examiner: Examiner | None = None

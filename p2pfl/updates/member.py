@@ -20,7 +20,7 @@ from p2pfl.updates.links import RETRY_S
 from p2pfl.updates.rules.common import Move
 from p2pfl.updates.rules.gossip import Delivery
 from p2pfl.updates.rules.link import Message
-from p2pfl.updates.rules.notes import Note
+from p2pfl.updates.rules.notes import Counting, Note
 from p2pfl.updates.rules.pace import UpdatePace
 from p2pfl.updates.rules.progress import SwarmProgress, Work, work_of
 from p2pfl.updates.rules.replica import Replica
@@ -67,6 +67,7 @@ class Member(Holder):
         has_stopped: its last update is published.
         received: how many updates of others it has added.
         cpu_s: for how long the node's thread has computed.
+        countings: by key, how each member's updates have counted.
         next_note: goes with its next update.
         on_note: are called with the author and the note, for each that another member sends.
         on_turn: is called whenever it has looked at everything.
@@ -92,6 +93,7 @@ class Member(Holder):
         self.is_alone = len(roster.members) == 1
         self.received = 0
         self.cpu_s = node.cpu_clock()
+        self.countings: dict[str, Counting] = {}
         self.next_note: Note | None = None
         self.on_note: list[Callable[[str, Note], None]] = []
         self.on_turn: Callable[[], None] = lambda: None
@@ -206,6 +208,8 @@ class Member(Holder):
 
     def _on_note(self, author: str, note: Note) -> None:
         if author != self.seat.key and author in self.gossip.roster.seats:
+            if note.counting is not None:
+                self.countings[author] = note.counting
             for listener in self.on_note:
                 listener(author, note)
 

@@ -376,7 +376,7 @@ class PlannedRun(SealedRun):
         while not self.member.has_stopped:
             await self.wait(lambda: self.member.is_settled, None)
             if not self.member.has_stopped:
-                task.sharing.share(is_closing=True, is_last=is_last or self.member.is_alone)
+                task.close(is_last=is_last or self.member.is_alone)
                 is_last = True
                 await asyncio.sleep(0)
 

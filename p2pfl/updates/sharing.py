@@ -10,6 +10,7 @@ script; it only gives the node a copy now and then.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -23,12 +24,18 @@ from p2pfl.core.update.moments import SharedMoments
 from p2pfl.errors import LearnerError
 from p2pfl.node.components import Components
 from p2pfl.ports import Clock
+from p2pfl.support.text import printable
+from p2pfl.updates.guard import Guard
 from p2pfl.updates.guests import Guests
 from p2pfl.updates.member import Draft, Member
+from p2pfl.updates.meter import Meter
 from p2pfl.updates.rules.author import Author, Pieces, statistics_of
-from p2pfl.updates.rules.gain import AdamGain, weight_of
+from p2pfl.updates.rules.notes import Health, Note
 from p2pfl.updates.rules.progress import Work, shares_of
 from p2pfl.updates.rules.update import Change
+from p2pfl.updates.weighing import Weighing
+
+log = logging.getLogger(__name__)
 
 _MEASURES_EVERY = 50
 """Adam's second moments and running statistics travel every so many batches, and sooner at first:
@@ -75,6 +82,7 @@ class Sharing:
         guests: Guests,
         weights: Weights,
         *,
+        meter: Meter,
         rng: np.random.Generator,
         cpu_clock: Clock,
         post: Callable[[Callable[[], None]], None],
@@ -87,7 +95,9 @@ class Sharing:
         self._post = post
         self._author = Author(rng)
         self._moments = node.learner.moments if node.config.shares_moments else None
-        self._gain = None if node.learner.moments is None else AdamGain()
+        self._meter = meter
+        self._guard = Guard(member, meter, post, self._warn)
+        self._weighing = Weighing(member, meter, self._warn)
         self._generation = member.inbox.generation
         self._is_torn = False
         self._stepped_at = node.clock()
@@ -124,7 +134,7 @@ class Sharing:
             is_closing: make one now, and a larger one; the member must be settled.
 
         Raises:
-            LearnerError: z is not finite; `reload` must follow.
+            LearnerError: z is not finite, or its steps were wild; `reload` must follow.
             TaskError: it is too large.
         """
         member, began = self._member, self._cpu_clock()
@@ -137,12 +147,18 @@ class Sharing:
             or is_closing
             or (may_send and self._node.clock() >= member.pace.due and not member.is_under_way)
         )
+        self._meter.switch(is_on=not member.is_alone)
+        self._meter.before_writing()
+        if is_sending and not member.is_alone:
+            is_sending = self._guard.clears(can_wait=not (is_meeting or is_closing))
         draft = None
         if not (member.is_alone and member.inbox.is_empty):
             is_updating = is_sending and not member.is_alone
             draft = self._swap(is_updating, is_closing=is_closing, is_last=is_last)
         if is_sending and draft is None and member.is_alone:
             draft = self._copy(is_last=is_last)
+            self._guard.restart()
+        self._meter.after_writing()
         if is_sending and self._guests.wants_weights:
             self._guests.wants_weights = False
             self._post(partial(self._guests.meet, self._weights.read()))
@@ -164,6 +180,20 @@ class Sharing:
             member.inbox.lock.release()
         self._author.forget()
         member.progress.drop()
+        self._guard.restart()
+        if self._moments is not None:
+            self._moments.take_means()  # they may be those of the lost steps
+
+    def _warn(self, text: str) -> None:
+        if (text := printable(text)) not in (warnings := self._node.progress.warnings):
+            warnings.append(text)
+            log.warning("%s", text)
+
+    def _note(self, health: Health) -> None:
+        """Runs in the node's thread, just before the update that carries it."""
+        member = self._member
+        counting = member.countings.get(member.seat.key)
+        member.next_note = (member.next_note or Note())._replace(health=health, counting=counting)
 
     def _draft(self, *, is_last: bool) -> Draft:
         progress = self._member.progress
@@ -188,9 +218,8 @@ class Sharing:
                 return None
             self._is_torn = True  # in case Ctrl-C comes before the end
             changes, dense = inbox.take()
-            if self._gain is not None:
-                for change in changes:
-                    self._gain.record(change.entry.author, change.move)
+            for change in changes:
+                self._weighing.record(change.entry.author, change.move)
             has_statistics = dense is not None or any(one.entry.is_last for one in changes)
             is_needed = (is_measuring or has_statistics) and self._statistics_size > 0
             with self._weights.lend(with_statistics=is_needed) as (z, statistics):
@@ -202,6 +231,7 @@ class Sharing:
         finally:
             inbox.lock.release()
         if is_measuring:
+            self._post(partial(self._note, self._guard.health))
             self._measures_due = batches + min(_MEASURES_EVERY, batches // 4 + 1)
         if self._moments is None or is_closing:
             return draft
@@ -225,12 +255,10 @@ class Sharing:
     ) -> Draft:
         member, me = self._member, self._member.seat.key
         common, pace = member.gossip.replica.weights, member.pace
-        batches = {key: one.batches for key, one in work.items()}
-        weight = weight_of(me, shares, batches, self._gain.next_gain(shares) if self._gain else 1)
+        weight = self._weighing.next_weight(work, shares)
         count = pace.closing_count if is_closing else pace.count
         content, move = self._author.take(z, common, count, weight)
-        if self._gain is not None:
-            self._gain.record(me, move)
+        self._weighing.record(me, move)
         # the statistics of an absent member would be those of an earlier model
         present = sum(shares[key] for key in shares if key == me or key in member.present)
         of_common = common[common.size - statistics.size :]

@@ -8,11 +8,13 @@ from contextlib import contextmanager
 import numpy as np
 
 from p2pfl.core.parameters import Vector, read_only
+from p2pfl.core.update.optimizer_watch import sample_of_arrays
 from p2pfl.errors import LearnerError
 from p2pfl.node.components import Components
 from p2pfl.ports import Update
 from p2pfl.updates.guests import Guests
 from p2pfl.updates.member import Member
+from p2pfl.updates.meter import Meter
 from p2pfl.updates.rules.author import Pieces
 from p2pfl.updates.sharing import Sharing
 
@@ -28,9 +30,22 @@ class TaskWeights:
         self._node = node
         self._member = member
         self._z = node.state.x.copy()
+        views = node.layout.views(self._z)
+        meter = Meter(
+            node.layout,
+            lambda names: sample_of_arrays(views[name] for name in names),
+            node.learner.optimizer_watch,
+        )
         # the node's own clock has this thread's time already
         self.sharing = Sharing(
-            node, member, guests, self, rng=rng, cpu_clock=lambda: 0.0, post=lambda call: call()
+            node,
+            member,
+            guests,
+            self,
+            meter=meter,
+            rng=rng,
+            cpu_clock=lambda: 0.0,
+            post=lambda call: call(),
         )
 
     def steps_left(self) -> int:
@@ -56,6 +71,14 @@ class TaskWeights:
             except LearnerError:
                 self.sharing.reload()
                 raise
+
+    def close(self, *, is_last: bool) -> None:
+        """Send a larger update now, unless its steps must be dropped; the member is settled."""
+        try:
+            self.sharing.share(is_closing=True, is_last=is_last)
+        except LearnerError as error:
+            self.sharing.reload()
+            self._node.recorder.fault("training", f"{error}; the update was dropped")
 
     @contextmanager
     def lend(self, *, with_statistics: bool) -> Iterator[tuple[Pieces, Vector]]:

@@ -118,10 +118,10 @@ def after_steps(script, steps, action):
 def test_a_member_that_is_revoked_at_one_node_adds_nothing_further(has_host):
     loops, (a, b, c) = keyed("abc", has_host=has_host, options={"wait_minutes": 0.1})
     loops.world.loop.call_at(15, loops.world.kill, loops.host("c"))  # it would wait for minutes
-    play(loops, a, b, c, meanwhile=after_steps(c, 10, lambda: revoke(loops, "c", at="a")))
+    play(loops, a, b, c, meanwhile=after_steps(c, 15, lambda: revoke(loops, "c", at="a")))
     assert have_one_result(a, b, is_partial=True)
-    assert len(c.seen) > 20
-    assert 1 < a.result[2] < 13 / 3  # three steps for the news to spread
+    assert len(c.seen) > 25
+    assert 1 < a.result[2] < 18 / 3  # three steps for the news to spread
 
 
 def test_a_revoked_member_adds_nothing_through_a_newcomer(monkeypatch):

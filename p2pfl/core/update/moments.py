@@ -124,10 +124,15 @@ class SharedMoments:
     def merge(self) -> None:
         """Average what has arrived into the optimizer; the learner calls this between steps."""
         if self.wants_means:
-            self.wants_means, self._own_means = False, encode(self._moments.means()).tobytes()
+            own = encode(self._moments.means())
+            self.wants_means, self._own_means = False, own.tobytes()
+            self._largest = max(self._largest, int(own.max()))
         while self._means:
             means, share = self._means.popleft()
-            self._moments.mix_means(decode(np.frombuffer(means, np.uint8)), share)
+            codes = np.frombuffer(means, np.uint8)
+            # A cap would not do, since these mix into all moments, and so raise the next cap.
+            if int(codes.max(initial=0)) <= self._largest + _CORRUPT_CODES:
+                self._moments.mix_means(decode(codes), share)
         for _ in range(len(self._inbox)):
             start, codes = self._inbox.popleft()
             self._merged_bytes += codes.size

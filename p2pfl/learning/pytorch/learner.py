@@ -45,6 +45,7 @@ from p2pfl.learning.pytorch.loss import Forward, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
 from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, training_bytes
+from p2pfl.learning.pytorch.optimizer_watch import TorchOptimizerWatch
 from p2pfl.learning.pytorch.second_moments import shared_moments
 from p2pfl.learning.pytorch.tensors import abbreviated
 from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
@@ -138,6 +139,9 @@ class TorchLearner(Learner):
         self.optimizer_name = type(self._optimizer.inner).__name__.replace("PlainSGD", "SGD")
         self.training_bytes = training_bytes(self._optimizer.inner)
         self.moments = shared_moments(lambda: [self._optimizer.inner], self._weights)
+        self.optimizer_watch = self._watch = TorchOptimizerWatch(
+            lambda: [self._optimizer.inner], self._weights.parameters
+        )
         self._rng = np.random.default_rng((seed, 1))
         self._order_rng = np.random.default_rng(seed)
         check_test = partial(self._device.run, self._checked, parts.test, "test_data()")
@@ -239,7 +243,9 @@ class TorchLearner(Learner):
                     optimizer.follow_plan(done - 1)
                     rates.append(optimizer.rate(shared))
                     backward = self._closure(f"local step {done} of {steps}")
+                    self._watch.before_step(optimizer.inner)
                     losses.append(optimizer.step(backward))
+                    self._watch.after_step(optimizer.inner)
                     if descend is not None:
                         # it may be far too long for a rate above those at which it was learnt
                         descend(push := min(rates[-1], self._peak_rate or rates[0]))
@@ -262,6 +268,7 @@ class TorchLearner(Learner):
             self._renew_optimizer()
             raise
         self._weights.after_training()
+        self._watch.collect()
         if self.moments is not None:
             self.moments.merge()
             self.moments.publish()

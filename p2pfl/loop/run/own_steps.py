@@ -16,8 +16,10 @@ from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.run.lent_weights import LentWeights
+from p2pfl.loop.run.metering import meter_for
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
+from p2pfl.updates.guard import CURE, WildStepsError
 from p2pfl.updates.rules.snapshot import Snapshot
 from p2pfl.updates.run import PlannedRun
 from p2pfl.updates.sharing import Sharing
@@ -26,6 +28,8 @@ _CYCLE_S = 0.25
 """So often does the node get the counts, the private values and the moments."""
 _FAILURES_MAX = 10
 """Steps that diverge are not counted, so without a limit the run would never end."""
+_WILD_MAX = 100
+"""Wild steps get more tries, in which a far member can report that it takes the same."""
 _LOAD_S = 120.0
 _NORM_BATCHES = "num_batches_tracked"
 
@@ -59,6 +63,7 @@ class OwnSteps:
             run.member,
             run.guests,
             LentWeights(learner, run.member.gossip.replica.weights),
+            meter=meter_for(learner),
             rng=run.rng,
             cpu_clock=learner.cpu_clock,
             post=thread.post,
@@ -129,11 +134,18 @@ class OwnSteps:
         except LearnerError as error:
             self._learner.undo()
             self._sharing.reload()
-            detail = "the loop's weights are not finite; the update was dropped"
-            self._thread.post(partial(self._node.recorder.fault, "training", detail))
             self._failures = 1 + self._failures * (published == self._failed_at)
             self._failed_at = self._run.progress.trained.batches
-            if self._failures >= _FAILURES_MAX:
+            is_wild = isinstance(error, WildStepsError)
+            if not is_wild or self._failures == 1:
+                cause = error if is_wild else "the loop's weights are not finite"
+                detail = f"{cause}; the update was dropped"
+                self._thread.post(partial(self._node.recorder.fault, "training", detail))
+            if is_wild and self._failures >= _WILD_MAX:
+                raise RunError(
+                    f"{error}, in {_WILD_MAX} updates in a row, so it leaves the run; {CURE}"
+                ) from error
+            if not is_wild and self._failures >= _FAILURES_MAX:
                 raise RunError(
                     f"this member's weights were not finite {_FAILURES_MAX} times in a row, so it "
                     "leaves the run; lower the learning rate, or look for NaN in its data"

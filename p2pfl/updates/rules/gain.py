@@ -8,7 +8,8 @@ With the root, a slow member's data are not drowned by those of the fast ones. F
 Adam's steps have the same length however large the gradients are. So under DDP the model moves as
 fast as one member's would, while the mean of the members' steps is the shorter the less they agree.
 The gain makes up for that. It is sqrt(n) for n members with unrelated steps, 1 if they move alike,
-and higher where they pull against each other, as with different classes.
+and higher where they pull against each other, as with different classes. The same holds for
+every *adaptive* optimizer, such as RMSprop, Adafactor, Lion and Muon.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from collections.abc import Mapping
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.parameters import Vector
 from p2pfl.updates.rules.common import Move
 
 _BUCKETS = 4093
@@ -56,6 +58,20 @@ class AdamGain:
         # the length of the mean, over that of one member's steps
         length = math.hypot(*shares.values()) * math.sqrt(self.agreement)
         return 1 / min(max(length, *shares.values()), 1)
+
+
+def looks_adaptive(moved: Vector) -> bool:
+    """Whether a sample of an unknown optimizer's first movement is that of an adaptive one.
+
+    Its first step moves all weights equally far, and further ones still have a lighter tail than a
+    normal distribution, whose ratio here is 2.24. The gradients of a network have a heavier one.
+    Those of a single layer may have any, so a small sample must show the first step itself.
+    """
+    sizes = np.abs(moved[moved != 0])
+    if sizes.size < 16 or not moved.min() < 0 < moved.max():
+        return False
+    low, high, top = np.quantile(sizes, (0.5, 0.75, 0.99))
+    return bool(top < 1.05 * low or (sizes.size > 128 and top < 1.8 * high))
 
 
 def weight_of(

@@ -121,6 +121,46 @@ class Rates(NamedTuple):
     high: Real
 
 
+class Sizes(NamedTuple):
+    """Root mean squares over a sample, by which `wild.py` judges; 0 where there is none.
+
+    Attributes:
+        gradients, steps, moments: see `optimizer_watch.Steps`.
+        statistics: the running deviations of the first norm layer.
+    """
+
+    gradients: Real = 0.0
+    steps: Real = 0.0
+    moments: Real = 0.0
+    statistics: Real = 0.0
+    weights: Real = 0.0
+
+    def or_larger(self, other: Sizes) -> Sizes:
+        """Return the larger of each."""
+        return Sizes._make(map(max, self, other))
+
+
+class Health(NamedTuple):
+    """How large a member's steps are.
+
+    Attributes:
+        is_sound: it has compared them with the others', and has sent them.
+        has_dropped: it has dropped wild steps since it started.
+    """
+
+    sizes: Annotated[Sizes, parsed(Sizes)]
+    is_sound: Annotated[bool, flag]
+    has_dropped: Annotated[bool, flag]
+
+
+class Counting(NamedTuple):
+    """How a member's updates have counted, as means over its batches; see `gain.py`."""
+
+    weight: Real = 1.0
+    staleness: Real = 0.0
+    is_adaptive: Annotated[bool, flag] = False
+
+
 class Note(NamedTuple):
     """Any of these may be empty."""
 
@@ -128,3 +168,5 @@ class Note(NamedTuple):
     answer: Annotated[Answer | None, optional(parsed(Answer))] = None
     rates: Annotated[tuple[Rates, ...], many(parsed(Rates), SPANS)] = ()
     first_step: Annotated[tuple[float, ...], many(number, SKETCH_SIZE)] = ()
+    health: Annotated[Health | None, optional(parsed(Health))] = None
+    counting: Annotated[Counting | None, optional(parsed(Counting))] = None

@@ -1,0 +1,110 @@
+"""Tells a member whether its own latest steps were wild, as after a batch that was not scaled.
+
+The author decides, since receivers that judged for themselves would hold different bits. A size is
+wild if it is ten times the *usual* one, which is the largest that any member has found sound, or
+what most of the others report now. So a change that all scripts make is soon accepted.
+
+Gradients and moments do not depend on the learning rate, on what a script writes into its weights,
+or on how many steps an update has. Steps and weights do, so they count only if they are gross.
+"""
+
+from __future__ import annotations
+
+from statistics import median_low
+
+from p2pfl.core.exchange.byzantine import CORRUPT_FACTOR
+from p2pfl.updates.rules.notes import Sizes
+
+_FACTORS = Sizes(gradients=10, steps=10, moments=10, statistics=10, weights=3)
+_FIRST_COMPARED = "gradients", "steps", "statistics"
+"""With the others' sizes. Moments are left out, since Adam learns alike at any scale of a loss."""
+_HARMLESS, _GROSS = 0.01, 0.25
+"""The length of a step, as a share of the weights."""
+_WEIGHTS_MIN = 0.01
+"""Weights that begin at 0 are no measure of anything."""
+_RELAPSE = 2
+"""The factor on gradients after a drop. Their cause may last, and without its momentum a step shows
+less of it."""
+_CREEP = 1.05
+"""The usual sizes grow so much in a step, or a divergence would make itself usual."""
+_FADING = 0.9
+"""Running statistics begin at 1, and forget that at this pace."""
+
+
+class UsualSizes:
+    """What one member knows of sound training.
+
+    Attributes:
+        is_compared: its own sizes have once been found to be like the others'.
+        is_dropping: set it when steps are dropped; `accept` clears it.
+        sound: the largest sizes that were sound.
+    """
+
+    def __init__(self) -> None:
+        self.is_compared = self.is_dropping = False
+        self.sound = Sizes()
+        self._steps = 0
+        self._reported: dict[str, Sizes] = {}
+
+    def on_report(self, author: str, sizes: Sizes, *, is_sound: bool) -> None:
+        """Take another member's latest sizes."""
+        self._reported[author] = sizes
+        if is_sound:
+            self.allow(sizes)
+
+    def allow(self, sizes: Sizes) -> None:
+        """Take sizes that are known to be sound."""
+        self.sound = self.sound.or_larger(sizes)
+
+    def needs_others(self, sizes: Sizes) -> bool:
+        """Whether these are first steps, and so long that only a comparison can clear them."""
+        return not (self._steps or self._reported) and self._share(sizes) > _GROSS
+
+    def excess(self, sizes: Sizes, steps: int, *, is_new: bool) -> tuple[str, float] | None:
+        """Return which size of so many steps is wild, and how many times the usual one it is.
+
+        Args:
+            is_new: see `Steps`; the gradients so far then say nothing.
+        """
+        others, share = self._of_others(), self._share(sizes)
+        usual, growth = self.sound.or_larger(others), self._growth(steps)
+        is_excused = {
+            "gradients": share < _HARMLESS or (is_new and self.is_compared),
+            "steps": share < _GROSS,
+            "moments": is_new,
+            "weights": sizes.weights < _FACTORS.weights * _WEIGHTS_MIN,
+        }
+        for at, (name, size) in enumerate(zip(Sizes._fields, sizes, strict=True)):
+            if is_excused.get(name):
+                continue
+            if self.is_dropping and name == "gradients" and size > _RELAPSE * usual[at] > 0:
+                return name, size / usual[at]
+            is_first = not self.is_compared and name in _FIRST_COMPARED
+            if is_first and size > CORRUPT_FACTOR * others[at] > 0:
+                return name, size / others[at]
+            if self._steps and size > _FACTORS[at] * growth * usual[at] > 0:
+                return name, size / usual[at]
+        return None
+
+    def accept(self, sizes: Sizes, steps: int, *, is_new: bool) -> None:
+        """Take the own sizes of so many steps, in which `excess` has found nothing."""
+        usual = self.sound.or_larger(self._of_others())
+        if self._steps and not is_new:
+            most = self._growth(steps) * _CREEP ** min(steps, 100)
+            pairs = zip(sizes, usual, strict=True)
+            sizes = Sizes._make(min(size, most * known) or size for size, known in pairs)
+        faded = self.sound._replace(statistics=self.sound.statistics * _FADING**steps)
+        self.sound = faded.or_larger(sizes)
+        self._steps += steps
+        self.is_dropping = False
+        self.is_compared |= bool(self._reported)
+
+    def _growth(self, steps: int) -> float:
+        """In a warm-up, weights that begin at 0 grow with the square of the steps."""
+        return (1 + steps / max(self._steps, 1)) ** 2
+
+    def _share(self, sizes: Sizes) -> float:
+        return sizes.steps / max(self.sound.weights, _WEIGHTS_MIN)
+
+    def _of_others(self) -> Sizes:
+        return Sizes(*map(median_low, zip(*self._reported.values(), strict=True)))

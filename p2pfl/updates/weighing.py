@@ -1,0 +1,67 @@
+"""Gives each of a member's updates its weight (`rules/gain.py`), whatever its optimizer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from p2pfl.updates.member import Member
+from p2pfl.updates.meter import Meter
+from p2pfl.updates.rules.common import Move
+from p2pfl.updates.rules.gain import AdamGain, weight_of
+from p2pfl.updates.rules.notes import Counting
+from p2pfl.updates.rules.progress import Work
+
+
+class Weighing:
+    """Runs in the thread that trains.
+
+    Args:
+        warn: tells the user once.
+    """
+
+    def __init__(self, member: Member, meter: Meter, warn: Callable[[str], None]) -> None:
+        self._member = member
+        self._meter = meter
+        self._warn = warn
+        self._gain = AdamGain()
+        self._batches = 0
+
+    @property
+    def _is_adaptive(self) -> bool:
+        """A member that cannot tell, as after a restart with arrays, goes by the others."""
+        if (known := self._meter.is_adaptive) is not None:
+            return known
+        return any(one.is_adaptive for one in self._member.countings.copy().values())
+
+    def record(self, author: str, move: Move) -> None:
+        """Take any member's update."""
+        if self._is_adaptive:
+            self._gain.record(author, move)
+
+    def next_weight(self, work: Mapping[str, Work], shares: Mapping[str, float]) -> float:
+        """Return that of the member's next update."""
+        me, batches = self._member.seat.key, {key: one.batches for key, one in work.items()}
+        gain = self._gain.next_gain(shares) if self._is_adaptive else 1.0
+        weight = weight_of(me, shares, batches, gain)
+        if (watch := self._meter.watch) is not None:
+            # All members decay the same weights alike, so their mean needs no gain.
+            watch.decay_factor = min(weight_of(me, shares, batches, 1.0) / weight, 1.0)
+            if watch.unshared:
+                self._warn(
+                    f"the optimizer {watch.unshared} scales each member's steps by that member's "
+                    "own gradients. If the members' data differ much, as with separate classes, "
+                    "the run ends far below pooled training; then use AdamW or SGD"
+                )
+        self._count(weight, 0.0)
+        return weight
+
+    def _count(self, weight: float, staleness: float) -> None:
+        member, batches = self._member, self._member.progress.unsent
+        self._batches += batches
+        part = batches / self._batches if self._batches else 1.0
+        old = member.countings.get(member.seat.key, Counting())
+        member.countings[member.seat.key] = Counting(
+            old.weight + part * (weight - old.weight),
+            old.staleness + part * (staleness - old.staleness),
+            self._is_adaptive,
+        )

@@ -1,0 +1,178 @@
+"""Wild steps never reach the common model, and what scripts do on purpose is not wild."""
+
+import copy
+from functools import partial
+
+import numpy as np
+import pytest
+
+from p2pfl.errors import RunError
+from p2pfl.learning.datasets import digits
+from tests.loop.programs import Loops, join
+
+torch = pytest.importorskip("torch")
+nn = torch.nn
+slow = pytest.mark.slow
+
+X, Y, TEST_X, TEST_Y = map(torch.tensor, (*digits().train, *digits().test))
+SGD = partial(torch.optim.SGD, lr=0.1, momentum=0.8)
+ADAM = partial(torch.optim.Adam, lr=0.01)
+TOLD = "b has taken wild steps"
+
+
+class Script:
+    """Learns digits; `habit` is called with it before each step."""
+
+    def __init__(self, name, habit=lambda script: None, kind=SGD, norm=nn.Identity, steps=60):
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(64, 32), norm(32), nn.ReLU(), nn.Linear(32, 10))
+        self.optimizer = kind(self.model.parameters())
+        self.name, self.habit, self.step, self.scale = name, habit, 0, 1
+        draws = torch.Generator().manual_seed(ord(name))
+        self.batches = list(torch.randint(len(Y), (steps, 32), generator=draws))
+
+    def __call__(self):
+        with join(self.model, self.optimizer, name=self.name, samples=100) as swarm:
+            for epoch in swarm.epochs(1, self.batches, wait_for=2):
+                for rows in epoch:
+                    self.habit(self)
+                    self.model.zero_grad()
+                    outputs = self.model(self.scale * X[rows])
+                    nn.functional.cross_entropy(outputs, Y[rows]).backward()
+                    self.optimizer.step()
+                    swarm.step()
+                    self.step += 1
+        self.warnings = " ".join(swarm.status()["warnings"])
+        self.is_partial = swarm.status()["progress"]["is_partial"]
+        self.accuracy = float((self.model.eval()(TEST_X).argmax(1) == TEST_Y).float().mean())
+
+
+def unscaled(since, until, scale=255):
+    def habit(script):
+        script.scale = scale if since <= script.step < until else 1
+
+    return habit
+
+
+def at(step, edit):
+    @torch.no_grad()
+    def habit(script):
+        if script.step == step:
+            edit(script)
+
+    return habit
+
+
+def rates(rate_at):
+    return lambda script: script.optimizer.param_groups[0].update(lr=rate_at(script.step))
+
+
+WILD = {
+    "moderate": (unscaled(40, 43, 30), {}),
+    "first steps": (unscaled(0, 3), {}),
+    "last steps": (unscaled(56, 99), {}),
+    "a long stretch": (unscaled(20, 35), {}),
+    "adam": (unscaled(20, 23), {"kind": ADAM}),
+    "adagrad": (unscaled(20, 23), {"kind": partial(torch.optim.Adagrad, lr=0.05)}),
+    "batch norm": (unscaled(54, 57), {"norm": nn.BatchNorm1d}),
+    "a rate": (rates(lambda step: 3.0 if step == 40 else 0.01), {"kind": ADAM}),
+    "an edit": (at(40, lambda script: script.model[0].weight.normal_(0, 5)), {"kind": ADAM}),
+}
+
+
+@pytest.mark.parametrize(
+    ("habit", "options"),
+    [
+        pytest.param(unscaled(40, 43), {}, id="sgd"),
+        *(pytest.param(*case, id=name, marks=slow) for name, case in WILD.items()),
+    ],
+)
+def test_wild_steps_are_dropped_and_all_are_told_whose_they_were(habit, options):
+    a, b = Script("a", **options), Script("b", habit, **options)
+    Loops().together(a=a, b=b)
+    assert a.accuracy == b.accuracy > 0.8
+    for one in a, b:
+        assert TOLD in one.warnings
+        assert "a has taken" not in one.warnings
+        moments = (state.get("exp_avg_sq") for state in one.optimizer.state.values())
+        assert all(moment is None or moment.max() < 0.1 for moment in moments)
+    assert not a.is_partial
+
+
+@slow
+def test_a_member_that_is_wild_from_its_start_leaves_and_spoils_nothing():
+    a = Script("a", steps=80)
+
+    def broken():
+        with pytest.raises(RunError, match=r"100 updates in a row.*not scaled"):
+            Script("b", unscaled(0, 999), steps=80)()
+
+    Loops().together(a=a, b=broken)
+    assert a.accuracy > 0.8
+    assert a.is_partial
+    assert TOLD in a.warnings
+
+
+@slow
+def test_huge_moments_of_one_member_do_not_freeze_another():
+    a, b = Script("a", kind=ADAM), Script("b", unscaled(0, 999), kind=ADAM)
+    Loops().together(a=a, b=b)
+    assert all(state["exp_avg_sq"].max() < 0.1 for state in a.optimizer.state.values())
+    assert "the gradients of b are over 30 times" in a.warnings
+
+
+def reloads(script):
+    if script.step == 5:
+        script.best = copy.deepcopy(script.model.state_dict())
+    if script.step == 40:
+        script.model.load_state_dict(script.best)
+
+
+def prunes(script):
+    for one in script.model.parameters():
+        one.data.mul_(one.abs() > one.abs().quantile(0.8))
+
+
+MEANT = {
+    "prunes": at(30, prunes),
+    "new head": at(30, lambda script: script.model[3].reset_parameters()),
+    "warm-up": rates(lambda step: 0.1 * min(step / 20 + 1e-8, 1)),
+    "sudden warm-up": rates(lambda step: 1e-4 if step < 20 else 0.1),
+    "restarts": rates(lambda step: 0.1 if step % 30 < 15 else 1e-4),
+    "unfreezes": lambda script: script.model[0].requires_grad_(script.step > 30),
+    "takes adam": at(30, lambda one: setattr(one, "optimizer", ADAM(one.model.parameters()))),
+}
+
+
+@pytest.mark.parametrize(
+    "habit", [reloads, *(pytest.param(one, id=name, marks=slow) for name, one in MEANT.items())]
+)
+def test_what_scripts_do_on_purpose_is_not_wild(habit, caplog):
+    a, b = Script("a", habit), Script("b", habit)
+    Loops().together(a=a, b=b)
+    assert a.accuracy > 0.5
+    assert "dropped" not in caplog.text
+
+
+@slow
+def test_a_change_that_all_members_make_is_accepted():
+    a, b = (Script(name, unscaled(20, 999), kind=ADAM) for name in "ab")
+    Loops().together(a=a, b=b)
+    assert a.step + b.step < 130
+    assert not a.is_partial
+
+
+@pytest.mark.parametrize(("factor", "is_wild"), [(50, True), (0, False)])
+def test_arrays_may_go_back_but_not_blow_up(factor, is_wild, caplog):
+    def program(name):
+        weights = np.ones(8, np.float32)
+        with join(weights, name=name) as swarm:
+            for epoch in swarm.epochs(1, range(30), wait_for=2):
+                for step, _ in enumerate(epoch):
+                    edit = factor if (name, step) == ("b", 20) else 1
+                    weights = swarm.mix(edit * weights + 0.01)
+        return swarm.result()[0]
+
+    a, b = Loops().together(a=partial(program, "a"), b=partial(program, "b"))
+    assert a == b == pytest.approx(1.3 if is_wild else 0.7, abs=0.05)
+    assert (TOLD in caplog.text) == is_wild
