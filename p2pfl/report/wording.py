@@ -317,6 +317,8 @@ def recognition(report: Report) -> str:
 def _why_unscored(report: Report) -> str:
     if any(site.scores or site.loss is not None for site in report.sites):
         return "There is no overall score; those of each site stand below."
+    if report.score_history and report.score_history.curves:
+        return "No site has signed a score of this model; the scores during the run stand below."
     reasons = names(list(dict.fromkeys(map(why_unscored, report.sites))))
     return f"That is not known, since no site has given a score: {reasons}."
 

@@ -22,7 +22,8 @@ def test_the_page_draws_each_score_as_it_comes_and_marks_who_is_lacking(browser,
         loss = page.locator("#scores .card").first
         assert loss.locator("path.dots").get_attribute("d").count("M") == 2
         assert loss.locator("path.lacking").get_attribute("d").count("M") == 1
-        assert f"without {EVIL}" in loss.locator("input").get_attribute("aria-valuetext")
+        loss.locator("input").hover(position={"x": 230, "y": 20})
+        assert loss.locator("output").text_content() == f"at 50 % of the run, without {EVIL}"
         assert texts(page, "#scores .empty") == ["", "", "No finite value yet."]
         assert page.locator("img").count() == 0
         assert page.evaluate(CONTRASTS)[1] == []

@@ -27,6 +27,7 @@ def test_a_report_from_the_state_directory_draws_the_scripts_means(tmp_path):
     assert "<figcaption>&lt;img src=x&gt;</figcaption>" in page
     assert "Last 2 at 100%, lowest 1 at 75%, highest 3 at 25%." in page
     assert "not a finite number at 50%." in page
+    assert "no site has given a score" not in page
     assert page.count("<svg") == 1
     output("export", state, tmp_path / "model.safetensors")
     assert json_output("report", tmp_path / "model.safetensors")["score_history"] is None
