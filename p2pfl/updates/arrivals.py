@@ -45,7 +45,7 @@ class Arrivals:
             self._told |= overdue
             log.warning(
                 "the updates of this member have not arrived at %s for %s, so its training may be "
-                "lost; check this device's upload, and any firewall or proxy on the way",
+                "lost; check the line in both directions, and any firewall or proxy on it",
                 printable(list_text(sorted(peers.peer(peer).name for peer in overdue))),
                 duration_text(most_s),
             )

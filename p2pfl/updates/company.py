@@ -1,12 +1,14 @@
 """Who of a run's members is here, and for whom the others have to wait.
 
 Every wait has a limit. A member that has waited in vain for others ends the run without them, and
-they go on without it. One that cannot get the common model leaves, and ends nothing.
+they go on without it. If updates or a model do not arrive, members with half of the weight go on
+without them; a smaller side leaves, and ends nothing.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from p2pfl.core.replication.reader import Reader
@@ -14,6 +16,7 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.node.components import Components
 from p2pfl.results.rules.sealing import Sealing
 from p2pfl.results.rules.statement import STATEMENT
+from p2pfl.results.rules.trainers import key_of
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, duration_text, list_text
 from p2pfl.updates.member import Member
@@ -28,6 +31,8 @@ log = logging.getLogger(__name__)
 
 _STAYED_AWAY, _TOOK_NO_STEP = " stayed away for ", " took no step for "
 """Members state these in their reasons for an end."""
+_STUCK_SHARE, _STUCK_MAX_S = 1 / 4, 120.0
+"""Of its time, and at once, that a run may stand still for a neighbour who delivers nothing."""
 
 
 def is_given_up(ending: str) -> bool:
@@ -41,12 +46,12 @@ class _Wait(NamedTuple):
     Attributes:
         text: says why no step may be taken meanwhile; empty if steps go on.
         marks: see `Waits`; none if it has no limit here.
-        ending: says who is to blame at the limit, but for the time; empty if this node is.
+        members: those who are to take steps; none if this node has to catch up.
     """
 
     text: str = ""
     marks: tuple[str, ...] = ()
-    ending: str = ""
+    members: tuple[Work, ...] = ()
 
 
 class Company:
@@ -82,7 +87,8 @@ class Company:
         self._began_at = node.clock()
         self._waits = Waits(node.clock())
         self._namesakes = Namesakes(member.seat, node.peers, is_resumed=self._is_resumed)
-        self._is_missing_others = False
+        self._awaited: set[str] = set()
+        self._starts_before_end: dict[str, int] = {}
         self._statements = Reader(STATEMENT)
         self._known_since: dict[str, int] = {}
         self._told: set[str] = set()
@@ -92,7 +98,7 @@ class Company:
         member, progress = self._member, self._member.progress
         seats = [one.seat for one in progress.work.values()]
         self.members = {seat.node: seat.name for seat in seats}
-        self._follow_those_who_give_up()
+        self.apart = frozenset(self._across_a_given_up_wait() | self._crashing_at_the_end())
         here = [seat for seat in seats if self._is_present(seat)]
         self.present = frozenset(seat.node for seat in here)
         member.present = frozenset(seat.key for seat in here)
@@ -161,35 +167,58 @@ class Company:
 
     def _follow_waits(self) -> None:
         now, wait_s = self._node.clock(), self._sealing.terms.wait_s
-        self.waiting, marks, ending = self._wait(f"{wait_s / 60:g} min at most")
+        self.waiting, marks, members = self._wait(f"{wait_s / 60:g} min at most")
         self._waits.observe(marks, now)
-        self._is_missing_others = bool(marks) and _STAYED_AWAY in ending
-        if not marks or min(map(self._waits.seconds, marks)) < wait_s or self._sealing.ending:
+        waited_s = min(map(self._waits.seconds, marks), default=0.0)
+        if marks and not members:
+            self._limit_catching_up(waited_s, now)
+        if self._sealing.ending or self.given_up:
             return
-        if ending:
-            self.given_up = ending + duration_text(wait_s)
-        else:
+        self._awaited = {one.seat.node for one in members}
+        if members and waited_s >= wait_s:
+            how = _TOOK_NO_STEP if self._awaited & self.present else _STAYED_AWAY
+            self.given_up = _names(members, 2) + how + duration_text(wait_s)
+
+    def _limit_catching_up(self, waited_s: float, now: float) -> None:
+        """Nobody can tell whose line is at fault, so the side with half of the weight goes on."""
+        gossip, wait_s = self._member.gossip, self._sealing.terms.wait_s
+        if waited_s < (stuck_s := min(_STUCK_SHARE * wait_s, _STUCK_MAX_S)):
+            return
+        ahead = gossip.neighbours_ahead()
+        beside = {key_of(peer) for peer in (gossip.links.keys() & self.present) - ahead}
+        if self.has_begun and self._member.progress.has_half(beside):
+            for peer in ahead:
+                gossip.links[peer].ignored_until = now + stuck_s / _STUCK_SHARE
+            self._waits.forget()
+        elif waited_s >= wait_s:
             self.failure = (
                 f"this member got no further for {duration_text(wait_s)} in {self.waiting}, so it "
                 "leaves the run to the others; check the line, and start it again"
             )
 
-    def _follow_those_who_give_up(self) -> None:
-        """Keep a side that has given up from ending the other's run, if they meet again."""
+    def _across_a_given_up_wait(self) -> set[str]:
+        """A side that has given up must not end the other's run, if they meet again."""
         own, absent = self._sealing.ledger.own, self.members.keys() - self.present
-        if _STAYED_AWAY in own.ending:
-            self.apart |= absent
-            return
+        if is_given_up(own.ending):
+            return absent | self._awaited
         # the ledger lags by a tick, and would then follow their request at once
         statements = self._statements.read(self._node.documents.store)
         ending = {
             node
             for node, one in statements.items()
-            if _STAYED_AWAY in one.ending and one.epoch == own.epoch and node != self._node.id
+            if is_given_up(one.ending) and one.epoch == own.epoch and node != self._node.id
         }
-        if self._is_missing_others:  # it joins the end of those who have waited beside it
-            ending &= absent
-        self.apart = frozenset(ending - self.restarted())
+        if self._awaited:  # it joins the end of those who have waited beside it
+            ending &= absent | self._awaited
+        return ending - self.restarted()
+
+    def _crashing_at_the_end(self) -> set[str]:
+        """Such a member may be restarted too quickly for the failure detector, and never signs."""
+        starts = {one: self._node.peers.incarnation_of(one) for one in self.members}
+        if not self._sealing.ending:
+            self._starts_before_end = starts
+        before = self._starts_before_end.items()
+        return {one for one, then in before if 0 <= then < starts.get(one, 0) - 1}
 
     def _wait(self, at_most: str) -> _Wait:
         progress, gossip = self._member.progress, self._member.gossip
@@ -225,10 +254,9 @@ class Company:
 
     def _wait_for(self, members: list[Work], text: str) -> _Wait:
         """A wait that ends when these members take steps."""
-        is_away = all(one.seat.node not in self.present for one in members)
         # by name, since a member may lose its state at every start
         marks = tuple(f"{one.batches} batches of {one.seat.name}" for one in members)
-        return _Wait(text, marks, _names(members, 2) + (_STAYED_AWAY if is_away else _TOOK_NO_STEP))
+        return _Wait(text, marks, tuple(members))
 
     def _gathering(self) -> str:
         if (short := self._sealing.members - len(self.present)) <= 0:
@@ -271,5 +299,5 @@ class Company:
                 )
 
 
-def _names(members: list[Work], most: int = 5) -> str:
+def _names(members: Iterable[Work], most: int = 5) -> str:
     return list_text(sorted(one.seat.name for one in members), most)

@@ -32,7 +32,7 @@ from p2pfl.updates.rules.progress import STARTS_PER_INCARNATION
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster, Seats
 from p2pfl.updates.rules.snapshot import Download, Snapshot, Span
-from p2pfl.updates.rules.source import best_source, can_finish
+from p2pfl.updates.rules.source import best_source, can_finish, gives_way
 from p2pfl.updates.rules.update import BYTES_MAX, Change, Stream, unpack_update
 
 _BACKLOG = 2
@@ -106,6 +106,7 @@ class Gossip:
         self._incarnation = incarnation
         self._room = room
         self._messages = 0
+        self._sources: dict[str, Link] = {}
         self._first_start = self.start
 
     @property
@@ -357,23 +358,30 @@ class Gossip:
         """Whether a neighbour asks this node to wait with its next update."""
         return any(link.said.is_backed_up for link in self._live_links(now))
 
+    # --- what it lacks ---------------------------------------------------------------------------
+
     def is_far_behind(self, now: float) -> bool:
         """Whether so many updates are on their way here that steps would be of an old model."""
+        return any(self._lead_of(link) > _FAR_BEHIND for link in self._live_links(now))
+
+    def _lead_of(self, link: Link) -> int:
+        """The most updates of one stream that a neighbour has, and this node lacks."""
         counts = self._log.counts
-        return any(
-            row.held > counts.get(stream, 0) + _FAR_BEHIND
-            for link in self._live_links(now)
-            for stream, row in link.rows.items()
-        )
+        return max((row.held - counts.get(one, 0) for one, row in link.rows.items()), default=0)
+
+    def neighbours_ahead(self) -> set[str]:
+        """Return the ids of those whose snapshot or updates this node lacks."""
+        return {
+            peer
+            for peer, link in self.links.items()
+            if peer in self._sources or (self._has_same_history(link) and self._lead_of(link) > 0)
+        }
 
     def is_level(self, now: float) -> bool:
         """Whether the weights have all updates that any neighbour has spoken of."""
-        counts = self._log.counts
-        return not (self.source or self.replica.waiting) and all(
-            row.held <= counts.get(stream, 0)
-            for link in self._live_links(now)
-            for stream, row in link.rows.items()
-        )
+        if self.source or self.replica.waiting:
+            return False
+        return all(self._lead_of(link) <= 0 for link in self._live_links(now))
 
     def _live_links(self, now: float) -> Iterator[Link]:
         """Those with the same history."""
@@ -403,9 +411,14 @@ class Gossip:
             if can_finish(self.download, links.get(self.source), now):
                 return
             self._collect_for(None, now)
-        live = {peer: link for peer, link in links.items() if link.is_live(now)}
         is_coming = partial(self._is_coming, now=now)
-        self.source = best_source(self._me, self.replica, live, self.source, is_coming)
+        self._sources = {
+            peer: link
+            for peer, link in links.items()
+            if link.is_live(now)
+            if gives_way(self.replica, link, is_coming, loses_ties=self._me < peer)
+        }
+        self.source = best_source(self._sources, self.source)
 
     def _is_coming(self, stream: Stream, now: float) -> bool:
         held = self._log.counts.get(stream, 0)

@@ -122,6 +122,7 @@ class Link:
         wait_s: about the longest of its recent such silences.
         has_failed: a call to it has failed since it was last heard.
         is_parted: its history has parted from this node's; see `parting.py`.
+        ignored_until: so long this node does not wait for what the neighbour has.
         is_served: see `Gossip.needs_company`.
     """
 
@@ -136,6 +137,7 @@ class Link:
     wait_s: float = _FIRST_WAIT_S
     has_failed: bool = False
     is_parted: bool = False
+    ignored_until: float = -math.inf
 
     @property
     def _patience_s(self) -> float:
@@ -149,6 +151,8 @@ class Link:
 
     def is_live(self, now: float) -> bool:
         """Whether what it has said can be relied on."""
+        if now < self.ignored_until:
+            return False
         return not self.has_failed and now - self.heard_at <= _SILENT_S + self._patience_s
 
     def is_awaited(self, now: float) -> bool:

@@ -22,40 +22,21 @@ _DOWNLOAD_LOG_MODELS = 4
 """A download begins anew once the updates that follow it take so many times its bytes."""
 
 
-def best_source(
-    me: str,
-    replica: Replica,
-    links: Mapping[str, Link],
-    source: str,
-    is_coming: Callable[[Stream], bool],
-) -> str:
-    """Return the neighbour whose snapshot this node needs; empty if it needs none.
-
-    Args:
-        links: by id, the neighbours in its run that it hears.
-        source: its choice so far, which it keeps if it can.
-        is_coming: whether some neighbour can still give the next update of a stream.
-    """
-    ahead = {
-        peer: (peer == source, link.said.rank)
-        for peer, link in links.items()
-        if _gives_way(replica, link, is_coming, loses_ties=me < peer)
-    }
-    return max(ahead, key=ahead.__getitem__, default="")
-
-
-def _gives_way(
+def gives_way(
     replica: Replica, link: Link, is_coming: Callable[[Stream], bool], *, loses_ties: bool
 ) -> bool:
+    """Whether a node needs a neighbour's snapshot.
+
+    Args:
+        is_coming: whether some neighbour can still give the next update of a stream.
+    """
     ours, theirs, log = link.told_rank, link.said.rank, replica.log
     if theirs is None:
         return False
     if not replica.origin:
         return True
     if link.said.origin == replica.origin and not link.is_parted:
-        gaps = (
-            stream for stream, row in link.rows.items() if row.floor > log.counts.get(stream, 0)
-        )
+        gaps = (one for one, row in link.rows.items() if row.floor > log.counts.get(one, 0))
         if all(map(is_coming, gaps)):
             return False
         if all(floor <= link.rows.get(one, NO_ROW).held for one, floor in log.floors.items()):
@@ -65,11 +46,16 @@ def _gives_way(
     return loses_ties if ours == theirs else ours.yields_to(theirs)
 
 
+def best_source(ahead: Mapping[str, Link], source: str) -> str:
+    """Choose among the neighbours to which a node gives way; it keeps its source if it can."""
+    return max(ahead, key=lambda peer: (peer == source, ahead[peer].said.rank), default="")
+
+
 def can_finish(download: Download, link: Link | None, now: float) -> bool:
     """Whether a download is to go on, given the link to its source if that is still in the run."""
     if download.is_whole:
         return True
-    if link is None or now - link.heard_at >= _SOURCE_SILENT_S:
+    if link is None or now < link.ignored_until or now - link.heard_at >= _SOURCE_SILENT_S:
         return False
     snapshot = download.snapshot
     has_that_model = link.said.rank is not None and link.said.origin == snapshot.history.origin

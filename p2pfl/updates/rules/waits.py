@@ -34,3 +34,8 @@ class Waits:
     def seconds(self, mark: str) -> float:
         """Return the time spent at a mark."""
         return self._seconds.get(mark, 0.0)
+
+    def forget(self) -> None:
+        """Let the present wait begin anew."""
+        for mark in self._marks:
+            self._seconds.pop(mark, None)

@@ -106,6 +106,26 @@ def test_after_a_split_both_sides_count_or_the_one_with_more_work(steps, downloa
     assert sum(a.replica.history.counts.values()) == (3 - sum(downloads)) * steps
 
 
+@pytest.mark.parametrize(("repeated", "steps"), [(3, 2 * 5), (12, 12)])
+@pytest.mark.parametrize("keeps_log", [True, False])
+def test_of_two_versions_of_a_stretch_only_the_one_with_more_work_counts(
+    repeated, steps, keeps_log
+):
+    a, b = Member(1, first_weights()), Member(2, first_weights())
+    for tick in range(5):
+        a.step(tick), b.step(tick), talk(a, b, tick), talk(a, b, tick)
+    a.start(a.saved)
+    if not keeps_log:
+        b.start(b.freeze())
+    for _ in range(repeated):
+        a.step(5)
+    better = (a if steps == repeated else b).replica.weights.tobytes()
+    for _ in range(6):
+        talk(a, b, 6)
+    assert a.replica.weights.tobytes() == b.replica.weights.tobytes() == better
+    assert sum(a.replica.log.batches.values()) == steps
+
+
 def test_a_few_steps_from_new_weights_do_not_replace_the_model_of_an_earlier_run():
     trained, fresh = Member(1, first_weights(1)), Member(2, first_weights(2))
     trained.replica.age, fresh.replica.age = 3000, 1
