@@ -393,7 +393,7 @@ class Swarm:
 
             with swarm.together():
                 loss = swarm.mean(validate(model), rows=len(held_out))
-                if loss < best:
+                if loss < best and not swarm.lacking:
                     best = loss
                     torch.save(model.state_dict(), "best.pt")
 
@@ -441,6 +441,14 @@ class Swarm:
                 "`with swarm.together():`"
             )
         return shaped_as(value, self._together.mean(value, rows).scores)
+
+    @property
+    def lacking(self) -> tuple[str, ...]:
+        """The names of the members that were away for the latest `mean`.
+
+        The model then drifts towards the data of those who score it, so the score looks too good.
+        """
+        return () if self._together is None else self._together.lacking
 
     def discard_changes(self) -> None:
         """Set the torch module back to the node's latest model, as after loading other weights."""
@@ -495,6 +503,8 @@ class Swarm:
         with suppress(TaskError) if cause == "replaced" else nullcontext():
             self._close_loop(cause, sync=sync)
         if cause in ("call", "exit"):
+            if self._together is not None:
+                self._together.tell_of_doubts()
             self._thread.check_memory()
 
     def _close_loop(self, cause: CloseCause, *, sync: bool) -> None:

@@ -83,6 +83,14 @@ class Meetings:
         names = sorted(work[key].seat.name for key in self.board.awaited() if key in work)
         return f"waiting for {list_text(names)} in swarm.together()" if names else ""
 
+    @property
+    def has_found_run(self) -> bool:
+        """Whether a restarted member knows where the others are, or has looked long enough."""
+        gossip, now = self._member.gossip, self._node.clock()
+        is_heard = any(link.said.run for link in gossip.links.values())
+        is_found = not self._unfound and is_heard and gossip.is_level(now)
+        return is_found or now >= self._started_at + _FINDING_S
+
     def _present(self) -> Collection[str]:
         """Those who are still waited for."""
         member, now = self._member, self._node.clock()

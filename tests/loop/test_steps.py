@@ -79,3 +79,9 @@ def test_what_is_no_count_gets_one_sentence(loops, count, every):
             swarm.steps(count, every=every)
 
     loops.together(a=program)
+
+
+def test_a_member_that_can_repeat_no_step_says_that_it_is_ahead(loops, caplog):
+    play(loops, stepper("a", 2, count=10, batches=1), stepper("b", 2, batches=20))
+    assert "this member is ahead of the swarm" in caplog.text
+    assert ending(loops) == "a has stopped early"

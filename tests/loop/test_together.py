@@ -73,7 +73,7 @@ def test_a_script_that_never_meets_is_named_once_and_not_awaited(loops, caplog, 
 
 
 @both_ways
-def test_the_others_go_on_after_a_crash_and_the_member_joins_again(loops, caplog, by_steps):
+def test_the_others_go_on_after_a_crash_and_the_member_joins_again(loops, caplog, capsys, by_steps):
     a, b, c = three(loops, by_steps=by_steps, count=12, options={"checkpoint_every_s": 1.0})
 
     async def until(meeting):
@@ -82,16 +82,19 @@ def test_the_others_go_on_after_a_crash_and_the_member_joins_again(loops, caplog
                 await asyncio.sleep(0.1)
 
     async def crash():
-        await until(1)
+        await until(2)
+        await asyncio.sleep(0.1)
         loops.world.kill(loops.host("c"))
-        await until(3)
+        await until(4)
         await loops.run("c", c)
 
     play(loops, a, b, c, meanwhile=crash)
     assert (a.means, a.models) == (b.means, b.models)
-    assert (a.means[3], a.means[11]) == (mean_of("ab"), mean_of("abc"))
+    assert (a.means[4], a.means[11]) == (mean_of("ab"), mean_of("abc"))
     assert c.means.items() <= a.means.items()
-    assert c.models[11] == a.models[11]
+    assert all(a.models[at] == model for at, model in c.models.items())
+    assert 11 in c.models
+    assert capsys.readouterr().err.count("warning: the score lacked a member") == 2
     assert "the score lacks c, so it may be falsely best" in caplog.text
     assert caplog.text.count("has missed a meeting") == 1
     assert "has gone on without" not in caplog.text
@@ -193,3 +196,17 @@ def test_calls_in_the_wrong_place_get_one_sentence(loops):
         return swarm.status()["progress"]["is_partial"]
 
     assert loops.together(a=program, b=program) == [False, False]
+
+
+def test_a_script_can_tell_which_scores_lack_a_member(loops, capsys):
+    lacking = []
+    a, b = Meeter("a", 2, inside=lambda swarm, at: lacking.append(swarm.lacking)), Meeter("b", 2)
+    b.meets = lambda at: at < 2 or 1 / 0
+
+    def failing():
+        with pytest.raises(ZeroDivisionError):
+            b()
+
+    loops.together(a=a, b=failing)
+    assert lacking == [(), (), (), ("b",), ("b",)]  # each of the meeting before
+    assert "the score lacked a member" not in capsys.readouterr().err

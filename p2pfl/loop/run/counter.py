@@ -137,9 +137,11 @@ class Counter:
         return self.loop.has_ended or (self.loop.is_over and self._run.value < DONE)
 
     @property
-    def latest_meeting(self) -> int:
-        """The position of the latest meeting that another member has come to; -1 before any."""
-        return self._board.latest_point * self.plan.batches // DONE
+    def next_meeting(self) -> int:
+        """The first position at which the others may still wait for this member; -1 if unknown."""
+        board = self._board
+        is_missed = board.missed_point == board.latest_point >= 0
+        return board.latest_point * self.plan.batches // DONE + is_missed
 
     def reach(self, position: int, *, has_skipped: bool = False, may_meet: bool = True) -> None:
         """Have this position name the script's next meetings; nobody waits for it at earlier ones.
@@ -149,6 +151,8 @@ class Counter:
             may_meet: all members come to this position.
         """
         point = -(-position * DONE // self.plan.batches)
+        if may_meet and self.loop.place.meetings:
+            self.note("meets", True)
         self.loop.place.reach(point, has_skipped=has_skipped, may_meet=may_meet)
 
     # --- schedules -------------------------------------------------------------------------------
@@ -204,6 +208,9 @@ class Counter:
             for key in list(notes)
             if key.startswith(OF_EPOCHS) and is_resumed
         }
+        if saved.get("meets") and not self.is_alone:  # or it would repeat meetings that are over
+            self.loop.news.wait(lambda: self._run.meetings.has_found_run, in_meeting=True)
+            self.loop.wait_while_paused()
         self.schedules.begin(self.position, saved.get("schedules", {}) if is_resumed else None)
         self._trainable_at_start = self._find_trainable()
         first, latest = saved.get("trainable", ([], []))

@@ -125,7 +125,7 @@ class Epochs:
         """Go on to this epoch, or to the swarm's; skip none in which the others may yet meet."""
         counter, batches = self._counter, self._plan.epoch_batches
         due = min(counter.position // batches, self._plan.epochs - 1)
-        met = (counter.latest_meeting - 1) // batches
+        met = (counter.next_meeting - 1) // batches
         if self._loop.place.meetings or met >= number:
             due = min(due, met)
         if due > number:

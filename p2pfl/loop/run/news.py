@@ -118,6 +118,12 @@ class News:
             self._warned.add(text)
             log.warning("%s", printable(text))
 
+    def alert(self, text: str) -> None:
+        """Warn of a doubtful result, which neither `quiet` nor a log in a file may hide."""
+        tell(f"warning: {text}")
+        if log.hasHandlers():  # else logging would print it once more
+            log.warning("%s", text)
+
     def say(self, text: str) -> None:
         """Print a line, unless the script has asked for quiet."""
         if text and not self._quiet:

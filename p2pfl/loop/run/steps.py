@@ -15,6 +15,8 @@ from p2pfl.loop.run.counter import Counter
 
 _IDLE_MAX = 128
 """Gradients hardly accumulate for longer than this."""
+_AHEAD = 0.05
+"""Of the run."""
 
 
 class Marks(NamedTuple):
@@ -61,13 +63,15 @@ class Steps:
             step = marks.following(step, max(counter.position, step + bool(self._idle)))
             if step == marks.steps or counter.is_cut_short:
                 break
-            if counter.loop.place.was_left_out and counter.latest_meeting > step:
-                step = min(counter.latest_meeting, marks.steps - 1)
+            if counter.loop.place.was_left_out and counter.next_meeting > step:
+                step = min(counter.next_meeting, marks.steps - 1)
                 counter.reach(step, has_skipped=True)
         self._check_trained()
         counter.schedules.check()
         counter.move_schedules(is_in_turn=True, is_at_end=True)
-        counter.end(is_done=step == marks.steps)
+        is_ahead = counter.position < marks.steps - 1
+        plans = {one.plan for one in counter.loop.run.progress.work.values()}
+        counter.end(is_done=step == marks.steps and not (is_ahead and len(plans) > 1))
 
     def _first(self) -> int:
         """Members that begin together all get step 0, though a quick one is past it already."""
@@ -81,6 +85,11 @@ class Steps:
         counter.schedules.on_batches(1)
         if is_mark:
             counter.note_trainable()
+        if self._marks.every < 3 and step > counter.position + 1 + _AHEAD * self._marks.steps:
+            counter.loop.news.warn_once(
+                "this member is ahead of the swarm, and will end the run before the others have "
+                "done their part; give swarm.steps an every= of 3 or more"
+            )
         if counter.activity is not None:
             counter.activity.on_batch()
         self._turns, self._idle = self._turns + 1, self._idle + 1

@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 _MISSED = (
     "this member has missed a meeting of the others, so its best model and its patience may differ "
-    "from theirs; take the saved file of a member that was always there"
+    "from theirs; `p2pfl export` gives the model that all end with"
 )
 
 
@@ -52,13 +52,21 @@ class Together:
         self._meetings = loop.run.meetings
         self._me = loop.run.member.seat.key
         self._members: Collection[str] | None = None  # of the open meeting
-        self._lacking: tuple[str, ...] = ()
+        self._lacking: tuple[str, ...] = ()  # in the latest mean
+        self._doubtful: list[float] = []  # the shares of the run at which a mean has lacked anybody
+        self._is_lacking_read = False
         self._never_meeting: set[str] = set()
 
     @property
     def is_open(self) -> bool:
         """Whether the script is in a meeting."""
         return self._members is not None
+
+    @property
+    def lacking(self) -> tuple[str, ...]:
+        """See `Swarm.lacking`."""
+        self._is_lacking_read = True
+        return self._lacking
 
     @contextmanager
     def meeting(self) -> Iterator[Any]:
@@ -126,7 +134,7 @@ class Together:
             loop.news.wait(lambda: not meetings.is_adding(holders), loop.wait_s, in_meeting=True)
         snapshot = loop.news.ask(self._run.member.freeze)
         self._thread.post(meetings.release)
-        if not (can_be_same and snapshot.history.counts == counts) and len(parts) > 1:
+        if not (can_be_same and snapshot.history.counts == counts) and parts != (own,):
             self.has_same_model = False
             loop.news.warn_once(_MISSED)
         return loop.own.show_common(snapshot)
@@ -140,7 +148,8 @@ class Together:
             self._loop.news.warn_once(f"swarm.mean: {fault}")
         absent = names.keys() - {part.member for part in parts}
         share = min(point if point <= DONE else self._run.value, DONE) / DONE
-        self._tell_of_lacking([names[key] for key in absent - self._never_meeting], share)
+        away = absent - self._never_meeting | (set() if self.has_same_model else {self._me})
+        self._tell_of_lacking([names[key] for key in away], share)
         lacking = tuple(sorted(names[key] for key in absent))
         pooled = Pooled(share, mean_of(parts), lacking)
         self._thread.post(partial(self._run.scores.record, *pooled))
@@ -148,12 +157,23 @@ class Together:
 
     def _tell_of_lacking(self, names: list[str], share: float) -> None:
         before, self._lacking = self._lacking, tuple(sorted(names))
-        if names and self._lacking != before:
+        if names and self._doubtful[-1:] != [share]:
+            self._doubtful.append(share)
+        if names and self._lacking != before and self.has_same_model:
             log.warning(
-                "at %.0f%% of the run, the score lacks %s, so it may be falsely best; check the "
-                "model that this script saves against the sealed one",
+                "at %.0f%% of the run, the score lacks %s, so it may be falsely best",
                 100 * share,
                 printable(list_text(self._lacking)),
+            )
+
+    def tell_of_doubts(self) -> None:
+        """Call at the end, since a warning in mid-run is soon out of sight."""
+        if self._doubtful and not self._is_lacking_read:
+            shares = list_text([f"{share:.0%}" for share in self._doubtful], 3)
+            self._loop.news.alert(
+                f"the score lacked a member at {shares} of the run, so a best model from there may "
+                "know only the others' data; save only `if not swarm.lacking`, or take the sealed "
+                "model with `p2pfl export`"
             )
 
     def _call(self, members: Collection[str] | None, own: Part) -> Gathering:

@@ -53,6 +53,7 @@ class Board:
         open: the call in which it waits.
         latest_point, latest_progress: the highest with which another member has come to a meeting;
             the point is -1 until then.
+        missed_point: the highest at which another has met without this member; else -1.
     """
 
     def __init__(self, me: str) -> None:
@@ -60,6 +61,7 @@ class Board:
         self.skipped_to = 0
         self.open: Gathering | None = None
         self.latest_point, self.latest_progress = -1, 0
+        self.missed_point = -1
         self._me = me
         self._proposals: dict[str, dict[Call, Proposal]] = {}
         self._unanswered: dict[str, Proposal] = {}
@@ -82,6 +84,8 @@ class Board:
             self._proposals[author][proposal.call] = self._unanswered[author] = proposal
             self.latest_point = max(self.latest_point, proposal.call.point)
             self.latest_progress = max(self.latest_progress, proposal.part.progress)
+            if self._me not in proposal.members:
+                self.missed_point = max(self.missed_point, proposal.call.point)
         if note.answer is not None and self.open and note.answer.call == self.open.call:
             self.open.answers[author] = note.answer
 
