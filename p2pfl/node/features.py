@@ -92,6 +92,7 @@ class HostOnDemand:
     def __init__(self, node: Components, sealer: Callable[[], Sealer | None], spawn: Spawn) -> None:
         self.capabilities: int = Capability.UPDATES.value
         self.handlers: Handlers = {ShareUpdates: self}
+        node.incompatible.may_host = True
         self._node = node
         self._sealer = sealer
         self._spawn = spawn

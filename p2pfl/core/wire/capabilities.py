@@ -39,7 +39,9 @@ class Capability(IntFlag):
     """May hold an exchange for its latest steps; announced if its learner can end a cycle early."""
     PLANS = 1 << 13
     """Is in a run by epochs that mixes whole models; only release 0.9 announces it."""
-    UPDATES = 1 << 16
+    SPARSE_UPDATES = 1 << 16
+    """As `UPDATES`, but without factors and notes; only release 0.10 announces it."""
+    UPDATES = 1 << 17
     """Answers `ShareUpdates`; announced in a run by epochs, and by members without data."""
     MASSES = 1 << 2
     """Takes its share of a flow by the ratio of masses; announced as `train.weighting` says."""
@@ -60,6 +62,7 @@ _OF_SOME = (
     | Capability.ROBUST
     | Capability.SEALS
     | Capability.PLANS
+    | Capability.SPARSE_UPDATES
     | Capability.UPDATES
     | Capability.LOCKSTEP
 )

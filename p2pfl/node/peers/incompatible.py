@@ -80,7 +80,8 @@ class Incompatible:
         undescribed: addresses of peers with another model, which are yet to be asked for it.
         expects_other_layouts: the nodes are agreeing on a model, so another one is no mistake.
         is_in_run_by_epochs: this node is a member or a host of one.
-        outdated: names by id, of the peers that are in such a run of release 0.9.
+        may_host: it would be the host of such a run.
+        outdated: names by id, of the peers that are in such a run of an earlier release.
     """
 
     me: str
@@ -100,6 +101,7 @@ class Incompatible:
     undescribed: dict[str, None] = field(default_factory=dict)
     expects_other_layouts: bool = False
     is_in_run_by_epochs: bool = False
+    may_host: bool = False
     outdated: dict[str, str] = field(default_factory=dict)
 
     @cached_property
@@ -154,18 +156,27 @@ class Incompatible:
         self.recorder.notice("incompatible", text, address)
 
     def refuse_outdated(self, packet: Packet) -> Refused | None:
-        """Refuse a member of a run by epochs of 0.9, which would end ours with its own model."""
-        if not (self.is_in_run_by_epochs and packet.capabilities & Capability.PLANS.value):
+        """Refuse a member of an older run by epochs, which would end ours with its model."""
+        if not (release := self._outdated_release(packet.capabilities)):
             self.outdated.pop(packet.sender, None)
             return None
         if packet.sender not in self.outdated:
             put_bounded(self.outdated, packet.sender, printable(packet.name), self.limit)
             log.warning(
-                "%s runs p2pfl 0.9, and so cannot take part in this run by epochs; upgrade it",
+                "%s runs p2pfl %s, and so cannot take part in this run by epochs; upgrade it",
                 named(packet.name, packet.address),
+                release,
             )
-        # of all reasons, 0.9 warns at once only of this one
-        return Refused(Reason.LAYOUT, "its run by epochs needs a p2pfl after 0.9, so upgrade here")
+        # of all reasons, they warn at once only of this one
+        return Refused(
+            Reason.LAYOUT, f"its run by epochs needs a p2pfl after {release}, so upgrade here"
+        )
+
+    def _outdated_release(self, capabilities: int) -> str:
+        if capabilities & Capability.SPARSE_UPDATES.value:
+            is_member = not capabilities & Capability.NO_DATA.value
+            return "0.10" if is_member and (self.is_in_run_by_epochs or self.may_host) else ""
+        return "0.9" if self.is_in_run_by_epochs and capabilities & Capability.PLANS.value else ""
 
     def unmark(self, addresses: Iterable[str]) -> None:
         """Remove these addresses from the list."""
