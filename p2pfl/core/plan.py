@@ -6,7 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pfl.config import NodeConfig
+from p2pfl.errors import ConfigError
 
+MODEL_VALUES_MAX = 1 << 31
+"""Places have 32 bits, and the largest update still has a few directions of each matrix."""
 BATCHES_MAX = 2**40
 
 
@@ -39,6 +42,15 @@ class Plan:
     def batches(self) -> int:
         """Those of all epochs."""
         return self.epochs * self.epoch_batches
+
+
+def check_size(size: int) -> None:
+    """Raise a `ConfigError` if a model of so many shared values is too large for such a run."""
+    if size > MODEL_VALUES_MAX:
+        raise ConfigError(
+            f"this model has {size:,} shared values, but a run by epochs takes at most "
+            f"{MODEL_VALUES_MAX:,}; freeze layers, or train adapters such as LoRA"
+        )
 
 
 def obstacle(config: NodeConfig, *, keeps_models: bool, reveals_rows: bool = True) -> str:

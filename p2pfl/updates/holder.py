@@ -129,7 +129,7 @@ class Holder:
             self._take_download(gossip.download)
         while gossip.replica.can_add and values < _VALUES_PER_TURN:
             change = gossip.replica.add_next()
-            values += change.move.at.size
+            values += change.move.size
             self._on_added(change)
         return True
 

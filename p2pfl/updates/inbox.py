@@ -7,9 +7,9 @@ from typing import Protocol
 import numpy as np
 
 from p2pfl.core.parameters import Vector
+from p2pfl.updates.rules.pieces import Pieces
 from p2pfl.updates.rules.update import Change
 
-_BYTES_PER_VALUE = 12
 _LEAST_BYTES = 16 << 20
 
 
@@ -53,7 +53,7 @@ class Inbox:
         self.dense: Vector | None = None
         self.generation = 0
         self._size = size
-        self._values = 0
+        self._nbytes = 0
 
     @property
     def is_empty(self) -> bool:
@@ -63,13 +63,13 @@ class Inbox:
     def put(self, change: Change) -> None:
         """Add an update. While a program validates, they take no more memory than two models."""
         self.changes.append(change)
-        self._values += change.move.at.size + change.statistics.size
-        if self._values * _BYTES_PER_VALUE > max(4 * self._size, _LEAST_BYTES):
+        self._nbytes += change.move.nbytes + change.statistics.nbytes
+        if self._nbytes > max(4 * self._size, _LEAST_BYTES):
             changes, dense = self.take()
             self.dense = dense = np.zeros(self._size, np.float32) if dense is None else dense
-            for _, move, statistics, _ in changes:
-                dense[move.at] += move.values
-                dense[self._size - statistics.size :] += statistics
+            for one in changes:
+                Pieces([dense]).add(one.move)
+                dense[self._size - one.statistics.size :] += one.statistics
 
     def put_dense(self, values: Vector) -> None:
         """Add (d,) float32, which are owned from now on."""
@@ -78,7 +78,7 @@ class Inbox:
     def take(self) -> tuple[list[Change], Vector | None]:
         """Empty it."""
         taken = self.changes, self.dense
-        self.changes, self.dense, self._values = [], None, 0
+        self.changes, self.dense, self._nbytes = [], None, 0
         return taken
 
     def on_replaced(self) -> None:

@@ -22,6 +22,7 @@ from p2pfl.updates.rules.gossip import Delivery
 from p2pfl.updates.rules.link import Message
 from p2pfl.updates.rules.notes import Counting, Note
 from p2pfl.updates.rules.pace import UpdatePace
+from p2pfl.updates.rules.products import matrices_of
 from p2pfl.updates.rules.progress import SwarmProgress, Work, work_of
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster, Seat
@@ -86,7 +87,7 @@ class Member(Holder):
         least_s = 1 / (_REQUEST_SHARE * node.config.limits.requests_per_peer_per_s)
         self.seat = seat
         self.inbox = Inbox(node.layout.size, lock)
-        self.pace = UpdatePace(node.layout.trained_size, least_s)
+        self.pace = UpdatePace(node.layout.trained_size, least_s, matrices_of(node.layout))
         self.progress = SwarmProgress(seat.key, self._work())
         self.is_under_way = self.has_stopped = self._has_submitted = False
         self.present = frozenset([seat.key])
@@ -202,7 +203,7 @@ class Member(Holder):
     def _on_added(self, change: Change) -> None:
         if change is self._own and self._draft is not None:
             self._published, self._draft, self._own = self._draft.counted, None, None
-        elif change.move.at.size or change.statistics.size or change.moments:
+        elif change.move.size or change.statistics.size or change.moments:
             self.inbox.put(change)
             self.received += 1
 

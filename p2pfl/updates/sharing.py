@@ -11,7 +11,8 @@ script; it only gives the node a copy now and then.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Protocol
@@ -29,10 +30,15 @@ from p2pfl.updates.guard import Guard
 from p2pfl.updates.guests import Guests
 from p2pfl.updates.member import Draft, Member
 from p2pfl.updates.meter import Meter
-from p2pfl.updates.rules.author import Author, Pieces, statistics_of
+from p2pfl.updates.rules.author import Author, statistics_of
+from p2pfl.updates.rules.closing import Closing, Unsent, too_little
+from p2pfl.updates.rules.coding import pack_moments
+from p2pfl.updates.rules.common import Move
 from p2pfl.updates.rules.notes import Health, Note
+from p2pfl.updates.rules.pieces import Trained
+from p2pfl.updates.rules.products import matrices_of
 from p2pfl.updates.rules.progress import Work, shares_of
-from p2pfl.updates.rules.update import Change
+from p2pfl.updates.rules.update import Change, Stream
 from p2pfl.updates.weighing import Weighing
 
 log = logging.getLogger(__name__)
@@ -50,7 +56,7 @@ class Weights(Protocol):
         """Whether `lend` costs no pass over them."""
         ...
 
-    def lend(self, *, with_statistics: bool) -> AbstractContextManager[tuple[Pieces, Vector]]:
+    def lend(self, *, with_statistics: bool) -> AbstractContextManager[tuple[Trained, Vector]]:
         """Give the trained values and, if asked, the running statistics; changes to both stay."""
         ...
 
@@ -93,7 +99,7 @@ class Sharing:
         self._weights = weights
         self._cpu_clock = cpu_clock
         self._post = post
-        self._author = Author(rng)
+        self._author = Author(rng, matrices_of(node.layout))
         self._moments = node.learner.moments if node.config.shares_moments else None
         self._meter = meter
         self._guard = Guard(member, meter, post, self._warn)
@@ -101,6 +107,10 @@ class Sharing:
         self._generation = member.inbox.generation
         self._is_torn = False
         self._stepped_at = node.clock()
+        self._first_step_at = math.inf
+        self._steps = self._updates = 0
+        self._closing: Closing | None = None
+        self._unsent = Unsent(member.gossip.replica.weights[: node.layout.trained_size])
         self._step_s = self._cost_s = 0.0
         self._measures_due = 0
         self._node_before = member.cpu_s, member.received
@@ -110,10 +120,20 @@ class Sharing:
         """Whether z must be set to the common model before further steps are of any use."""
         return self._is_torn or self._generation != self._member.inbox.generation
 
+    @property
+    def has_more(self) -> bool:
+        """Whether a further closing update is to come before the last, once the line is free."""
+        member, closing = self._member, self._closing
+        return (
+            not member.is_alone and closing is not None and closing.wants_more(self._unsent.share)
+        )
+
     def is_due(self) -> bool:
         """Take note of a step, and return whether `share` has anything to do."""
         member, now = self._member, self._node.clock()
         self._step_s, self._stepped_at = now - self._stepped_at, now
+        self._first_step_at = min(self._first_step_at, now)
+        self._steps += not member.is_alone
         has_time = now >= member.pace.due
         if self.is_outdated or (has_time and not member.is_under_way):
             return True
@@ -167,6 +187,12 @@ class Sharing:
             self._pace(draft)
             member.is_under_way = True
             self._post(partial(member.submit, draft))
+
+    def moves_up_to(self, counts: Mapping[Stream, int]) -> list[Move]:
+        """Return what a common model with so many updates has gained since z was last lent."""
+        changes = list(self._member.inbox.changes)
+        held = (one for one in changes if one.entry.number <= counts.get(one.entry.stream, 0))
+        return [self._author.last_move, *(one.move for one in held)]
 
     def reload(self) -> None:
         """Set z to the common model; the steps that no update has are lost."""
@@ -223,7 +249,9 @@ class Sharing:
             has_statistics = dense is not None or any(one.entry.is_last for one in changes)
             is_needed = (is_measuring or has_statistics) and self._statistics_size > 0
             with self._weights.lend(with_statistics=is_needed) as (z, statistics):
-                _add(changes, dense, z, statistics)
+                add = partial(self._author.level, z) if is_updating else z.add
+                add(*(change.move for change in changes))
+                _add_rest(changes, dense, z, statistics)
                 if is_updating:
                     measured = statistics if is_measuring else statistics[:0]
                     draft = self._update(z, measured, work, shares, is_closing, is_last)
@@ -238,7 +266,8 @@ class Sharing:
         self._swap_moments(self._moments, changes, shares, is_asked=is_measuring)
         if draft is None:
             return None
-        return draft._replace(content=draft.content._replace(moments=self._moments.take_means()))
+        moments = pack_moments(self._moments.take_means())
+        return draft._replace(content=draft.content._replace(moments=moments))
 
     @property
     def _statistics_size(self) -> int:
@@ -246,7 +275,7 @@ class Sharing:
 
     def _update(
         self,
-        z: Pieces,
+        z: Trained,
         statistics: Vector,
         work: dict[str, Work],
         shares: dict[str, float],
@@ -256,7 +285,15 @@ class Sharing:
         member, me = self._member, self._member.seat.key
         common, pace = member.gossip.replica.weights, member.pace
         weight = self._weighing.next_weight(work, shares)
-        count = pace.closing_count if is_closing else pace.count
+        count = pace.count
+        if is_closing:
+            now = self._node.clock()
+            self._closing = self._closing or Closing(now, now - self._first_step_at)
+            self._unsent.measure(z, common, weight)
+            count = pace.closing_count(self._closing.times)
+        self._updates += not is_closing
+        if is_last:
+            self._warn_if_too_little(work[me].batches)
         content, move = self._author.take(z, common, count, weight)
         self._weighing.record(me, move)
         # the statistics of an absent member would be those of an earlier model
@@ -265,6 +302,13 @@ class Sharing:
         moved = statistics_of(statistics, of_common, shares[me] / present)
         content = content._replace(statistics=moved.astype("<f4").tobytes())
         return self._draft(is_last=is_last)._replace(content=content, change=(move, moved))
+
+    def _warn_if_too_little(self, batches: int) -> None:
+        """After a late restart, this process has seen too little of the run to judge it."""
+        member, counts = self._member, (self._unsent.share, self._updates, self._steps)
+        text = too_little(*counts, is_cut_by_line=member.pace.is_cut_by_line)
+        if text and 4 * member.progress.trained.batches > batches:
+            self._warn(text)
 
     def _swap_moments(
         self,
@@ -290,6 +334,9 @@ class Sharing:
         if draft.weights is not None:
             member.pace.on_copy(now, cost_s)
             return
+        if self._closing is not None:
+            self._closing.on_update(now, cost_s + member.cpu_s - cpu_s, member.pace.line_s)
+            return
         # Faster members send several updates for each of this one's. If those lengthened its
         # period, there would be room for ever more of them.
         peers = max(len(member.present) - 1, 1)
@@ -297,10 +344,9 @@ class Sharing:
         member.pace.on_update(now, (cost_s + member.cpu_s - cpu_s) / rounds, self._step_s)
 
 
-def _add(changes: list[Change], dense: Vector | None, z: Pieces, statistics: Vector) -> None:
-    """Add what the `Inbox` held to the weights that train."""
+def _add_rest(changes: list[Change], dense: Vector | None, z: Trained, statistics: Vector) -> None:
+    """Add what the `Inbox` held besides moves."""
     for change in changes:
-        z.add(change.move)
         # All last updates must lead from the same statistics, so that their sum is the mean.
         if change.entry.is_last and change.statistics.size == statistics.size:
             statistics += change.statistics

@@ -14,11 +14,13 @@ import numpy as np
 from p2pfl.config import StopConfig
 from p2pfl.core.generations import generation_of
 from p2pfl.core.parameters import Vector
+from p2pfl.core.plan import check_size
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.seal import Seal, model_digest
 from p2pfl.errors import ConfigError
 from p2pfl.node.components import Components
 from p2pfl.support.text import printable
+from p2pfl.updates.rules.products import matrices_of
 from p2pfl.updates.rules.progress import DONE, Work, work_of
 from p2pfl.updates.rules.records import pack
 from p2pfl.updates.rules.replica import Replica
@@ -39,6 +41,7 @@ def own_seat(node: Components) -> Seat:
     """Return that of a node whose learner has a plan."""
     plan, name = node.learner.plan, printable(node.config.name)
     assert plan is not None
+    check_size(node.layout.size)
     rows = node.learner.samples if node.config.tells_samples else 0
     terms = plan.epochs, plan.epoch_batches, rows, plan.at_least
     seat = Seat(node.id, node.incarnation, "", name, *terms)
@@ -100,8 +103,8 @@ def first_replica(node: Components, weights: Vector, saved: Saved, ended: Seal |
     if ended is not None and saved.seats and ended.candidate.number >= history.attempt:
         entries = taken_up(_work(saved), history.entries, ended.signers)
         history = History(b"", ended.candidate.number + 1, history.age, entries)
-    statistics = node.layout.size - node.layout.trained_size
+    parts = node.layout.size - node.layout.trained_size, frozenset(matrices_of(node.layout))
     if history.origin and model == saved.model:
-        return Replica(history, weights, np.frombuffer(saved.carry, "<f4"), statistics)
+        return Replica(history, weights, np.frombuffer(saved.carry, "<f4"), *parts)
     facts = model, generation_of(history.age), history.attempt, sorted(history.entries)
-    return Replica(history._replace(origin=digest_of(pack(facts))), weights, None, statistics)
+    return Replica(history._replace(origin=digest_of(pack(facts))), weights, None, *parts)

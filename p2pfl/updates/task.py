@@ -15,7 +15,7 @@ from p2pfl.ports import Update
 from p2pfl.updates.guests import Guests
 from p2pfl.updates.member import Member
 from p2pfl.updates.meter import Meter
-from p2pfl.updates.rules.author import Pieces
+from p2pfl.updates.rules.pieces import Pieces
 from p2pfl.updates.sharing import Sharing
 
 

@@ -25,14 +25,24 @@ _BYTES_AT_ONCE = 64 * PIECE_BYTES
 
 def checksums(data: Tensor) -> list[int]:
     """Return a checksum for each `PIECE_BYTES` of (n,) uint8; only these leave the device."""
-    if data.numel() % _WORD_BYTES or data.storage_offset() % _WORD_BYTES:
-        data = nn.functional.pad(data, (0, -data.numel() % _WORD_BYTES))
     if data.is_cpu:  # each cycle checks many small pieces, and numpy's calls cost far less
-        words = data.numpy().view(np.int32)
+        words = _in_words(data).numpy().view(np.int32)
         pieces = (words[at] for at in chunks(len(words), _PIECE_WORDS))
         return [int(piece @ _FACTORS[: len(piece)]) for piece in pieces]
+    return checksums_on_device(data).tolist()
+
+
+def checksums_on_device(data: Tensor) -> Tensor:
+    """The same as a tensor of int64, for which the host need not wait."""
+    data = _in_words(data)
     sums = [_sums(data[at].view(torch.int32)) for at in chunks(len(data), _BYTES_AT_ONCE)]
-    return torch.cat(sums).tolist() if sums else []
+    return torch.cat(sums) if sums else data.long()
+
+
+def _in_words(data: Tensor) -> Tensor:
+    if data.numel() % _WORD_BYTES or data.storage_offset() % _WORD_BYTES:
+        return nn.functional.pad(data, (0, -data.numel() % _WORD_BYTES))
+    return data
 
 
 def _sums(words: Tensor) -> Tensor:

@@ -22,6 +22,7 @@ from torch import Tensor
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.update.moments import SharedMoments, decode, encode
+from p2pfl.learning.pytorch import bus
 from p2pfl.learning.pytorch.weights import ModuleWeights
 
 _UNREAD_UPDATES_MAX = 32
@@ -92,19 +93,29 @@ class AdamMoments:
     def means(self) -> Vector:
         """Return the bias-corrected means of rows and columns, as Adafactor keeps them."""
         out = np.full(self._places[-1][-1].stop, np.nan, np.float32)
-        for second, bias_correction, places in self._matrices():
-            for axis, place in zip((1, 0), places, strict=True):
-                mean = second.mean(axis, dtype=torch.float32).cpu().numpy()
-                out[place] = mean / bias_correction
+        parts = [
+            (second.mean(axis, dtype=torch.float32), bias_correction, place)
+            for second, bias_correction, places in self._matrices()
+            for axis, place in zip((1, 0), places, strict=True)
+        ]
+        means = bus.download([mean for mean, _, _ in parts])
+        for mean, (_, bias_correction, place) in zip(means, parts, strict=True):
+            out[place] = mean / bias_correction
         return out
 
     def mix_means(self, theirs: Vector, share: float) -> None:
         """Leave out the arrays of which the peer knows nothing."""
+        if theirs.size != self._places[-1][-1].stop:
+            return
+        known, factors = [], np.nan_to_num(theirs)
         for second, bias_correction, (rows, columns) in self._matrices():
-            if theirs.size == self._places[-1][-1].stop and np.isfinite(theirs[rows]).all():
-                factors = theirs[rows] * (bias_correction / theirs[rows].mean()), theirs[columns]
-                own = (torch.from_numpy(np.nan_to_num(one)).to(second) for one in factors)
-                second.addr_(*own, beta=1 - share, alpha=share)
+            if np.isfinite(theirs[rows]).all():
+                factors[rows] *= bias_correction / theirs[rows].mean()
+                known.append((second, rows, columns))
+        on = cache(torch.from_numpy(factors).to)
+        for second, rows, columns in known:
+            own = on(second.device, second.dtype)
+            second.addr_(own[rows], own[columns], beta=1 - share, alpha=share)
 
     @cached_property
     def _places(self) -> list[tuple[slice, slice]]:
@@ -115,13 +126,22 @@ class AdamMoments:
         return list(zip(spans[::2], spans[1::2], strict=True))
 
     def _matrices(self) -> Iterator[tuple[Tensor, float, tuple[slice, slice]]]:
-        for piece in self._pieces(slice(0, self._ends[-1])):
+        for piece in self._pieces(slice(0, self._ends[-1]), counts=self._counts()):
             if piece.second.numel():
                 rows, columns = self._places[bisect_right(self._ends, piece.at.start)]
                 matrix = piece.second.view(rows.stop - rows.start, -1)
                 yield matrix, piece.bias_correction, (rows, columns)
 
-    def _pieces(self, at: slice, *, only_cpu: bool = False) -> Iterator[_Piece]:
+    def _counts(self) -> dict[int, float]:
+        """The counts of steps that a fused optimizer keeps on its accelerator, by their ids."""
+        states = chain(*(getattr(one, "state", {}).values() for one in self._optimizers()))
+        counts = [state.get("step") for state in states if isinstance(state, dict)]
+        far = [one for one in counts if isinstance(one, Tensor) and not one.is_cpu]
+        return {id(one): count.item() for one, count in zip(far, bus.download(far), strict=True)}
+
+    def _pieces(
+        self, at: slice, *, only_cpu: bool = False, counts: dict[int, float] | None = None
+    ) -> Iterator[_Piece]:
         owners = {
             id(parameter): (optimizer, group)
             for optimizer in self._optimizers()
@@ -141,7 +161,8 @@ class AdamMoments:
                 continue
             if only_cpu and not second.is_cpu:
                 continue
-            steps = float(state.get("step", group.get("step", 0)))
+            count = state.get("step", group.get("step", 0))
+            steps = float((counts or {}).get(id(count), count))
             if not steps or "betas" not in group:
                 continue
             low = max(at.start, begin)

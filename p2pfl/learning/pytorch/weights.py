@@ -13,7 +13,7 @@ Private heads: Arivazhagan et al., arXiv:1912.00818. Private norms: Li et al., a
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import islice
 
 import numpy as np
@@ -273,11 +273,9 @@ class ModuleWeights:
             views.append(as_array(tensor.sqrt() if entry.name.endswith(SQRT) else tensor).ravel())
         return views
 
-    @contextmanager
-    def viewing(self) -> Iterator[list[Vector]]:
-        """Give the shared parameters as flat views to write into; only if `is_flat`."""
-        with unmerged(self._adapters):
-            yield [one.detach().numpy().reshape(-1) for one in self.parameters()]
+    def writing(self) -> AbstractContextManager[None]:
+        """Give a block in which the shared `parameters` may be changed directly."""
+        return unmerged(self._adapters)
 
     @property
     def is_flat(self) -> bool:

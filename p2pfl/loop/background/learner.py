@@ -244,8 +244,13 @@ class LoopLearner(Learner):
         """Hand over nothing from now on, since a run by epochs shares the steps."""
         self._copy.release()
 
-    def end_cycle(self, *, is_thorough: bool = False) -> tuple[int, float]:
+    def end_cycle(
+        self, *, is_thorough: bool = False, with_moments: bool = True
+    ) -> tuple[int, float]:
         """Note the private values and moments in such a run; return the new steps and the loss.
+
+        Args:
+            with_moments: a thorough one copies those of an accelerator, as for a last checkpoint.
 
         Raises:
             LearnerError: a private value has become NaN.
@@ -254,7 +259,7 @@ class LoopLearner(Learner):
         if steps:
             self.schedule.on_update()
             self.weights.after_training()
-        if not self._capture(is_thorough=is_thorough):
+        if not self._capture(is_thorough=is_thorough, with_moments=with_moments):
             raise LearnerError("the weights are not finite")
         return steps, float(self._loss)
 
@@ -329,7 +334,7 @@ class LoopLearner(Learner):
         self._is_asked, self._descend, self._steps = False, None, 0
         self._updates.put(update)
 
-    def _capture(self, *, is_thorough: bool = False) -> bool:
+    def _capture(self, *, is_thorough: bool = False, with_moments: bool = True) -> bool:
         """Note the private values and the moments; False if a private value has become NaN."""
         private = self.weights.state(is_thorough=is_thorough)
         if any(
@@ -341,7 +346,7 @@ class LoopLearner(Learner):
         self._captured = private
         self.settings = self.weights.settings
         if self._optimizers:
-            self._optimizers.capture(must_copy=is_thorough)
+            self._optimizers.capture(must_copy=is_thorough and with_moments)
         return True
 
 

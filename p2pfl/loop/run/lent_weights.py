@@ -1,8 +1,8 @@
 """A program's model, as a run by epochs reads and changes it between two steps.
 
-Parameters of float32 in the CPU's memory are changed in place. Any other model goes through a copy
-in float32, and what its type rounds away is kept. Otherwise a small update would be lost in it, and
-the member would then send that update's negative.
+It goes through a copy in float32, and what its type rounds away is kept. Otherwise a small update
+would be lost in it, and the member would then send that update's negative. Most torch modules need
+no copy; see `lent_module.py`.
 """
 
 from __future__ import annotations
@@ -13,11 +13,8 @@ from contextlib import contextmanager
 import numpy as np
 
 from p2pfl.core.parameters import Vector
-from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.updates.rules.author import Pieces
-
-_NOTHING = np.empty(0, np.float32)
+from p2pfl.updates.rules.pieces import Pieces
 
 
 class LentWeights:
@@ -27,28 +24,24 @@ class LentWeights:
         common: the model that the program holds, but for its rounding.
     """
 
+    is_direct = False
+
     def __init__(self, learner: LoopLearner, common: Vector) -> None:
         self._learner = learner
         self._weights = learner.weights
         self._rounded_away: Vector | None = None
-        if not self.is_direct:
+        if not self._weights.is_exact:
             self._keep_rest(common, self._weights.read())
 
-    @property
-    def is_direct(self) -> bool:
-        """See `Weights`."""
-        return not isinstance(self._weights, ArrayWeights) and self._weights.is_flat
+    def take_rest(self) -> Vector | None:
+        """Give up what was rounded away, (d,) float32."""
+        rest, self._rounded_away = self._rounded_away, None
+        return rest
 
     @contextmanager
     def lend(self, *, with_statistics: bool) -> Iterator[tuple[Pieces, Vector]]:
         """See `Weights`."""
-        weights = self._weights
-        is_in_place = self.is_direct and not with_statistics and self._rounded_away is None
-        if is_in_place and not isinstance(weights, ArrayWeights):
-            with weights.viewing() as views:
-                yield Pieces(views), _NOTHING
-            return
-        z, trained = self.read(), weights.layout.trained_size
+        z, trained = self.read(), self._weights.layout.trained_size
         yield Pieces([z[:trained]]), z[trained:]
         self.load(z)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -23,6 +23,10 @@ from p2pfl.updates.guard import CURE, WildStepsError
 from p2pfl.updates.rules.snapshot import Snapshot
 from p2pfl.updates.run import PlannedRun
 from p2pfl.updates.sharing import Sharing
+
+if TYPE_CHECKING:
+    from p2pfl.learning.pytorch.device_copy import DeviceCopy
+    from p2pfl.loop.run.lent_module import LentModule
 
 _CYCLE_S = 0.25
 """So often does the node get the counts, the private values and the moments."""
@@ -58,11 +62,17 @@ class OwnSteps:
         self._checked = checked
         self._on_steps = on_steps
         learner.stop_mixing()
+        common = run.member.gossip.replica.weights
+        self._module: LentModule | None = None
+        if not isinstance(learner.weights, ArrayWeights):
+            from p2pfl.loop.run import lent_module  # it needs torch
+
+            self._module = lent_module.LentModule(learner, common)
         self._sharing = Sharing(
             thread.node,
             run.member,
             run.guests,
-            LentWeights(learner, run.member.gossip.replica.weights),
+            self._module or LentWeights(learner, common),
             meter=meter_for(learner),
             rng=run.rng,
             cpu_clock=learner.cpu_clock,
@@ -71,8 +81,8 @@ class OwnSteps:
         self._cycle_began = self._node.clock()
         self._cycle_due = 0.0
         self._failures, self._failed_at = 0, -1
-        self._set_aside: Vector | None = None
-        self._at_meeting: Vector | None = None  # the trained weights, until the next step
+        self._set_aside: Vector | DeviceCopy | None = None
+        self._at_meeting: Vector | DeviceCopy | None = None  # z, until the next step
         self._owed: Vector | None = None  # what a meeting has added to the program's arrays
         self._last_shown: Checkpoint | None = None  # a report after `mixed` is still of that one
 
@@ -102,10 +112,16 @@ class OwnSteps:
             with self._checked():
                 self._guarded(self._sharing.share if is_due else lambda: None)
 
+    @property
+    def has_more(self) -> bool:
+        """See `Sharing`."""
+        return self._sharing.has_more
+
     def close(self, *, is_last: bool) -> None:
         """Send a larger update now; the member must be settled."""
         self.put_back()
-        self._guarded(partial(self._sharing.share, is_closing=True, is_last=is_last), at_end=True)
+        share = partial(self._sharing.share, is_closing=True, is_last=is_last)
+        self._guarded(share, at_end=not self.has_more)
 
     def follow_replacement(self) -> None:
         """Load the common model if it is another by now; a program's arrays get it with `mix`."""
@@ -151,8 +167,8 @@ class OwnSteps:
                     "leaves the run; lower the learning rate, or look for NaN in its data"
                 ) from error
 
-    def _end_cycle(self, *, is_thorough: bool) -> None:
-        steps, loss = self._learner.end_cycle(is_thorough=is_thorough)
+    def _end_cycle(self, *, is_thorough: bool, with_moments: bool = True) -> None:
+        steps, loss = self._learner.end_cycle(is_thorough=is_thorough, with_moments=with_moments)
         now = self._node.clock()
         if steps:
             self._thread.post(partial(self._record, steps, loss, now - self._cycle_began))
@@ -176,31 +192,37 @@ class OwnSteps:
         is_common = model in (None, MEAN, SHARED)
         if model == LATEST or (is_common and self._run.member.is_alone):
             return None
-        load = self._common if is_common else partial(self._thread.keeper.frozen_model, model or "")
-        if (kept := self._thread.call(load, _LOAD_S)) is None:
-            return None
-        return self._write(kept, is_common=is_common)
+        if is_common:
+            snapshot = self._thread.call(self._run.member.freeze, _LOAD_S)
+            return None if snapshot is None else self.show_common(snapshot)
+        kept = self._thread.call(partial(self._thread.keeper.frozen_model, model or ""), _LOAD_S)
+        return None if kept is None else self._write(kept, None)
 
-    def _write(self, kept: Checkpoint, *, is_common: bool) -> Any:
+    def _write(self, kept: Checkpoint, common: Snapshot | None) -> Any:
         self._last_shown = kept
         if isinstance(self._weights, ArrayWeights):
             return self._weights.tree(kept.weights)
-        self._end_cycle(is_thorough=True)
+        self._end_cycle(is_thorough=True, with_moments=False)
+        if self._module and common:
+            moves = self._sharing.moves_up_to(common.history.counts)
+            self._set_aside = self._module.show_mirror(kept.weights, moves)
+            if self._set_aside is not None:
+                return None
         self._set_aside = self._copy()
         self._weights.write(kept.weights)
-        if not is_common:  # an earlier model fits only the local values of its time
+        if not common:  # an earlier model fits only the local values of its time
             self._weights.restore(kept.learner)
         return None
 
-    async def _common(self, snapshot: Snapshot | None = None) -> Checkpoint:
-        snapshot, keeper = snapshot or await self._run.member.freeze(), self._thread.keeper
+    async def _common(self, snapshot: Snapshot) -> Checkpoint:
+        keeper = self._thread.keeper
         return keeper.results.model(snapshot.weights, self._run.provenance(keeper.latest()))
 
     def put_back(self) -> None:
         """Undo `show`."""
-        if (own := self._set_aside) is not None:
+        if self._module and (own := self._set_aside) is not None:
             self._weights.restore(self._learner.state_without_moments())
-            self._weights.write(own)
+            self._module.put_back(own)
             self._set_aside = None
 
     def _copy(self) -> Vector:
@@ -232,7 +254,7 @@ class OwnSteps:
     def show_common(self, snapshot: Snapshot) -> Any:
         """As `show`, for the model of a meeting."""
         kept = self._thread.call(partial(self._common, snapshot), _LOAD_S)
-        return None if kept is None else self._write(kept, is_common=True)
+        return None if kept is None else self._write(kept, snapshot)
 
     @property
     def norm_batches(self) -> int:
@@ -274,5 +296,5 @@ class OwnSteps:
             self.put_back()
             yield
 
-    def _differs_from(self, written: Vector) -> bool:
-        return not isinstance(self._weights, ArrayWeights) and bool(self._weights.edits(written))
+    def _differs_from(self, written: Vector | DeviceCopy) -> bool:
+        return self._module is not None and self._module.differs_from(written)

@@ -1,4 +1,4 @@
-"""What a member sends: the largest part of its own movement, times its weight (`gain.py`).
+"""What a member sends: the strongest part of its own movement, times its weight (`gain.py`).
 
 The member trains weights z of its own, and adds the others' updates to them too. So `z - common` is
 the movement that it has not sent yet, and what one update leaves out waits for a later one. That is
@@ -11,15 +11,18 @@ the others' updates, which are on their way.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from itertools import accumulate, pairwise
+from collections.abc import Sequence
 
 import numpy as np
 
-from p2pfl.core.parameters import CHUNK, Vector, chunks
+from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError, TaskError
-from p2pfl.updates.rules.common import UNIT, WEIGHT_MAX, Move, on_grid
-from p2pfl.updates.rules.update import VALUES_MAX, Content, Integers, encode, values_of
+from p2pfl.updates.rules import budget, factors
+from p2pfl.updates.rules.coding import pack_products
+from p2pfl.updates.rules.common import NO_MOVE, UNIT, WEIGHT_MAX, Move, on_grid
+from p2pfl.updates.rules.pieces import Trained
+from p2pfl.updates.rules.products import REACH_MAX, Factor, Matrix, Product
+from p2pfl.updates.rules.update import VALUES_MAX, Content, encode, values_of
 
 _SAMPLE = 1 << 14
 """So many values give the threshold, which saves sorting the model."""
@@ -30,47 +33,32 @@ _FINEST = 1 / 16
 _MULTIPLE_MAX = 1 << 15
 
 
-class Pieces:
-    """The trained weights z, which may lie in several flat arrays of float32."""
-
-    def __init__(self, arrays: Sequence[Vector]) -> None:
-        self._arrays = arrays
-        self._starts = [0, *accumulate(array.size for array in arrays)]
-        self.size = self._starts[-1]
-
-    def add(self, move: Move) -> None:
-        """Change them in place; places beyond their end are left out."""
-        cuts = pairwise(np.searchsorted(move.at, self._starts).tolist())
-        for array, start, (first, last) in zip(self._arrays, self._starts, cuts, strict=False):
-            if first < last:
-                np.add.at(array, move.at[first:last] - start, move.values[first:last])
-
-    def add_dense(self, values: Vector) -> None:
-        """Add the beginning of (d,) float32."""
-        for array, start in zip(self._arrays, self._starts, strict=False):
-            array += values[start : start + array.size]
-
-    def beside(self, common: Vector) -> Iterator[tuple[int, Vector, Vector]]:
-        """Yield chunks: where each begins, its values, and those of the common model."""
-        arrays = self._arrays if self.size > CHUNK else [np.concatenate(self._arrays)]
-        for array, start in zip(arrays, self._starts, strict=False):
-            for at in chunks(array.size):
-                yield start + at.start, array[at], common[start + at.start : start + at.stop]
-
-
 class Author:
-    """Turns one member's movement into updates."""
+    """Turns one member's movement into updates; `budget.py` says which parts get factors."""
 
-    def __init__(self, rng: np.random.Generator) -> None:
+    def __init__(self, rng: np.random.Generator, matrices: Sequence[Matrix] = ()) -> None:
         self._rng = rng
-        self._in_full: Move | None = None  # cuts the last update in z down to its weighted size
+        self._matrices = matrices
+        self._ranks = budget.Ranks(matrices)
+        self._probes: dict[Matrix, Factor] = {}
+        self._in_full = NO_MOVE, 1.0  # the last update, and its weight
 
     def forget(self) -> None:
         """Take note that z was set to the common model."""
-        self._in_full = None
+        self._in_full = NO_MOVE, 1.0
 
-    def take(self, z: Pieces, common: Vector, count: int, weight: float) -> tuple[Content, Move]:
-        """Return an update of about `count` values, and what it adds to the common model.
+    @property
+    def last_move(self) -> Move:
+        """That of its last update, until `level`."""
+        return self._in_full[0]
+
+    def level(self, z: Trained, *others: Move) -> None:
+        """Cut the last update in z down to its weighted size, and add others in the same pass."""
+        (own, weight), self._in_full = self._in_full, (NO_MOVE, 1.0)
+        z.add(*others, own=own, times=1 - 1 / weight)
+
+    def take(self, z: Trained, common: Vector, nbytes: int, weight: float) -> tuple[Content, Move]:
+        """Return an update of about so many bytes, and what it adds to the common model.
 
         The common model must have the previous update, and z all others that it has.
 
@@ -78,34 +66,75 @@ class Author:
             LearnerError: z is not finite.
             TaskError: it is too large for exact sums.
         """
-        if self._in_full is not None:
-            z.add(self._in_full)
-            self._in_full = None
-        parts = list(z.beside(common))
+        self.level(z)
         with np.errstate(invalid="ignore", over="ignore"):
-            threshold = self._threshold(parts, z.size, count)
-            at, moved, weights = _above(parts, threshold, min(2 * count, VALUES_MAX))
-        largest = check_range(moved, weights)
+            ranks, count = self._ranks.take(self._without_embeddings(z, common), z.size, nbytes)
+            products, failed = self._products(z, common, ranks, weight)
+            spans = budget.spans_between((one for one in ranks if one not in failed), z.size)
+            count = max(count, nbytes * len(failed) // max(len(ranks), 1))
+            content, move = self._single_values(z, common, spans, min(count, VALUES_MAX), weight)
+        move = move._replace(products=tuple(products))
+        self._in_full = move, weight
+        return content._replace(factors=pack_products(products)), move
+
+    def _without_embeddings(self, z: Trained, common: Vector) -> Sequence[Matrix]:
+        tall = list(filter(budget.may_be_embedding, self._matrices))
+        if not tall:
+            return self._matrices
+        spans = [one.span for one in tall]
+        stride, offset = self._stride(spans, _SAMPLE // 4)
+        counts = [
+            len(range(at.start + (offset - at.start) % stride, at.stop, stride)) for at in spans
+        ]
+        samples = np.split(z.sample(common, spans, stride, offset), np.cumsum(counts)[:-1])
+        still = {
+            one for one, moved in zip(tall, samples, strict=True) if budget.is_mostly_still(moved)
+        }
+        return [one for one in self._matrices if one not in still]
+
+    def _products(
+        self, z: Trained, common: Vector, ranks: dict[Matrix, int], weight: float
+    ) -> tuple[list[Product], set[Matrix]]:
+        """Also return the matrices that have moved too far for a product, or are not finite."""
+        probes = {
+            matrix: factors.probes_for(matrix, rank, self._probes.get(matrix), self._rng)
+            for matrix, rank in ranks.items()
+            if rank
+        }
+        products, failed = [], set()
+        for matrix, sketch in zip(probes, z.sketches(common, probes), strict=True):
+            if (directions := factors.directions_of(sketch)) is None:
+                failed.add(matrix)
+                continue
+            self._probes[matrix] = factors.as_probes(directions)
+            product = factors.rounded(matrix, directions, ranks[matrix], weight)
+            if product.reach > REACH_MAX:
+                failed.add(matrix)
+            elif product.steps.size:
+                products.append(product)
+        return products, failed
+
+    def _single_values(
+        self, z: Trained, common: Vector, spans: list[slice], count: int, weight: float
+    ) -> tuple[Content, Move]:
+        if not spans:
+            return Content(), NO_MOVE
+        threshold = self._threshold(z, common, spans, count)
+        at, moved, _ = z.above(common, spans, threshold)
+        if at.size > (most := min(2 * count, VALUES_MAX)):
+            kept = np.sort(np.argpartition(np.abs(moved), -most)[-most:])
+            at, moved = at[kept], moved[kept]
+        largest = check_range(moved, common[at] + moved)
         step = max(_STEP * threshold, largest / _MULTIPLE_MAX)
         weighted = max(round(weight * step / UNIT), 1) * UNIT
         multiples = np.rint(moved * (weight / weighted)).astype(np.int64)
         if not (is_sent := multiples != 0).all():
             at, multiples = at[is_sent], multiples[is_sent]
-        values = values_of(multiples, weighted)
-        # z has moved by values / weight, and common moves by values; the next take levels them
-        self._in_full = Move(at, values * np.float32(1 - 1 / weight))
-        return encode(at, multiples, weighted), Move(at, values)
+        return encode(at, multiples, weighted), Move(at, values_of(multiples, weighted))
 
-    def _threshold(self, parts: list[tuple[int, Vector, Vector]], size: int, count: int) -> float:
-        # a random stride does not keep to one column of a matrix
-        least = -(-size // _SAMPLE)
-        stride = int(self._rng.integers(least, least + least // 2 + 1))
-        offset = int(self._rng.integers(stride))
-        samples = [
-            own[(first := (offset - start) % stride) :: stride] - common[first::stride]
-            for start, own, common in parts
-        ]
-        sample = np.abs(np.concatenate(samples))
+    def _threshold(self, z: Trained, common: Vector, spans: list[slice], count: int) -> float:
+        stride, offset = self._stride(spans, _SAMPLE)
+        sample = np.abs(z.sample(common, spans, stride, offset))
         sample = sample[sample > UNIT]
         if not sample.size:
             return UNIT
@@ -114,25 +143,11 @@ class Author:
         # with room for over half of the values, they get more bits instead
         return float(np.partition(sample, rank)[rank]) * min(max(0.5 / share, _FINEST), 1)
 
-
-def _above(
-    parts: list[tuple[int, Vector, Vector]], threshold: float, most: int
-) -> tuple[Integers, Vector, Vector]:
-    """Find the movement from a threshold on, and any NaN, in one pass; and the weights there."""
-    work = np.empty(max(own.size for _, own, _ in parts), np.float32)
-    places, moves, weights = [], [], []
-    for start, own, common in parts:
-        size = np.subtract(own, common, out=work[: own.size])
-        is_small = np.abs(size, out=size) < np.float32(threshold)
-        found = np.flatnonzero(np.logical_not(is_small, out=is_small))
-        places.append(found + start)
-        weights.append(own[found])
-        moves.append(weights[-1] - common[found])
-    at, moved = np.concatenate(places), np.concatenate(moves)
-    if at.size > most:
-        kept = np.sort(np.argpartition(np.abs(moved), -most)[-most:])
-        at, moved = at[kept], moved[kept]
-    return at, moved, np.concatenate(weights)
+    def _stride(self, spans: list[slice], count: int) -> tuple[int, int]:
+        """Return a sample's, and its offset. A random one does not keep to one column."""
+        least = -(-sum(at.stop - at.start for at in spans) // count)
+        stride = int(self._rng.integers(least, least + least // 2 + 1))
+        return stride, int(self._rng.integers(stride))
 
 
 def statistics_of(own: Vector, common: Vector, share: float) -> Vector:

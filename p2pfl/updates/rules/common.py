@@ -13,8 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector, chunks
+from p2pfl.updates.rules.products import MATRICES_MAX, Matrix, Product
+from p2pfl.updates.rules.products import UNIT as UNIT
 
-UNIT = 2.0**-22
 WEIGHT_MAX = 2.0**25
 """Up to twice this, a carry is exact too."""
 _AT_ONCE = 1 << 13
@@ -23,10 +24,31 @@ _EXACT = 2**24 * UNIT
 
 
 class Move(NamedTuple):
-    """A sparse change of a model: rising places, (n,) int64, and what is added there."""
+    """A change of a model: rising places, (n,) int64, what is added there, and products."""
 
     at: NDArray[np.int64]
     values: Vector
+    products: tuple[Product, ...] = ()
+
+    @property
+    def size(self) -> int:
+        """The number of weights that it reaches."""
+        return self.at.size + sum(one.matrix.rows * one.matrix.columns for one in self.products)
+
+    @property
+    def nbytes(self) -> int:
+        """The memory that it takes."""
+        factors = sum(one.left.nbytes + one.right.nbytes for one in self.products)
+        return self.at.nbytes + self.values.nbytes + factors
+
+    def scaled(self, times: float) -> Move:
+        """Return a multiple of it, which is no longer exact."""
+        factor = np.float32(times)
+        products = tuple(one._replace(steps=one.steps * factor) for one in self.products)
+        return Move(self.at, self.values * factor, products)
+
+
+NO_MOVE = Move(np.empty(0, np.int64), np.empty(0, np.float32))
 
 
 def on_grid(values: Vector) -> Vector:
@@ -46,6 +68,9 @@ class CommonModel:
     def __init__(self, weights: Vector, carry: Vector | None = None) -> None:
         self.weights = weights
         self._carry: Vector | None = None
+        # No weight has moved further than this. It saves looking for large ones in every pass.
+        self._travelled = 0.0
+        self._small_until: dict[Matrix, float] = {}
         if carry is not None and carry.size:
             self._carries()[np.abs(weights) >= _EXACT] = carry
 
@@ -53,6 +78,32 @@ class CommonModel:
         """Add values that are multiples of `UNIT`."""
         for part in chunks(move.at.size, _AT_ONCE):
             self._add(Move(move.at[part], move.values[part]))
+        reaches = [product.reach for product in move.products]
+        self._travelled += float(np.abs(move.values).max(initial=0)) + max(reaches, default=0)
+        for product, reach in zip(move.products, reaches, strict=True):
+            if self._travelled < self._small_until.get(product.matrix, 0):
+                product.add_to(self.weights[product.matrix.span])
+            else:
+                self._add_product(product, reach)
+
+    def _add_product(self, product: Product, reach: float) -> None:
+        """Add to a matrix that may be off the grid, or have large weights."""
+        matrix, peak = product.matrix, 0.0
+        small = _EXACT - reach  # a smaller weight cannot come to need a carry
+        for at, values in product.bands():
+            band = self.weights[matrix.span][at]
+            if matrix not in self._small_until:
+                band[:] = on_grid(band) + np.float32(0)
+            sizes = np.abs(band)
+            if (largest := float(sizes.max())) >= small:
+                large = np.flatnonzero(sizes >= small)
+                self._add(Move(large + (matrix.start + at.start), values[large]))
+                values[large] = 0
+            band += values
+            peak = max(peak, largest)
+        if len(self._small_until) > MATRICES_MAX:  # a host takes any shapes
+            self._small_until.clear()
+        self._small_until[matrix] = self._travelled + small - peak
 
     def _add(self, move: Move) -> None:
         old = on_grid(self.weights[move.at])

@@ -44,8 +44,11 @@ class AdamGain:
 
     def record(self, author: str, move: Move) -> None:
         """Take any member's update."""
-        sketch = np.bincount(move.at % _BUCKETS, move.values, _BUCKETS)
-        self._sketches.setdefault(author, np.zeros(_BUCKETS))[:] += sketch
+        sketch = self._sketches.setdefault(author, np.zeros(_BUCKETS))
+        sketch += np.bincount(move.at % _BUCKETS, move.values, _BUCKETS)
+        for product in move.products:
+            folded = product.folded()
+            sketch[product.matrix.start % (_BUCKETS - folded.size) :][: folded.size] += folded
 
     def next_gain(self, shares: Mapping[str, float]) -> float:
         """Return the gain of this member's next update."""

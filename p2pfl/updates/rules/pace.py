@@ -2,14 +2,19 @@
 
 One update is under way at a time. The processor sets the period: sharing takes at most a fifth of
 it. The line sets the size: an update should reach the slowest neighbour within one period.
+Beyond the size that costs little more than a pass, it grows only while the processor has room too.
 """
 
 from __future__ import annotations
 
-from p2pfl.core.cycle.pace import SHARE
-from p2pfl.updates.rules.update import VALUES_MAX
+from collections.abc import Sequence
 
-_SHARE_MAX, _SHARE_MIN = 0.02, 0.001
+from p2pfl.core.cycle.pace import SHARE
+from p2pfl.updates.rules.budget import cheap_bytes, has_factors
+from p2pfl.updates.rules.products import Matrix
+from p2pfl.updates.rules.update import BYTES_MAX
+
+_SHARE_MIN = 0.001
 """Of the model's values."""
 _ROOMY_VALUES = 1 << 14
 """So many cost about as much processor time as the request that carries them."""
@@ -18,6 +23,11 @@ _LEAST_VALUES = 1 << 8
 in `thin-line`, 300 values every 4 steps end 3.7 points above 2,000 every 13."""
 _FILL = 0.7
 """Of a period, so that an update is usually there before the next is due."""
+_FACTORS_PERIOD = 3
+"""Times the shortest period, on a thin line. A small update costs about twice the processor time
+with factors, so there are fewer and larger ones."""
+_IDLE = 0.25
+"""The processor has room while sharing takes under this part of its fifth."""
 _ALONE_SHARE, _ALONE_MIN_S = 0.02, 0.25
 """A member alone copies its model only for checkpoints, and for those who may come."""
 
@@ -30,32 +40,40 @@ class UpdatePace:
         least_s: the shortest period that peers allow.
 
     Attributes:
-        count: the values of the next update.
+        count: the bytes of the next update; a single value takes about one.
         due: when it may be made.
+        line_s: how long the latest took to arrive.
     """
 
-    def __init__(self, size: int, least_s: float) -> None:
-        self._most = min(max(round(_SHARE_MAX * size), _ROOMY_VALUES), VALUES_MAX)
-        self._least = min(max(round(_SHARE_MIN * size), _LEAST_VALUES), self._most)
+    def __init__(self, size: int, least_s: float, matrices: Sequence[Matrix] = ()) -> None:
+        self._size, self._matrices = size, matrices
+        # half of the values hold nearly all of a movement
+        self._largest = min(max(size // 2, _ROOMY_VALUES), BYTES_MAX // 2)
+        self._cheap = min(max(cheap_bytes(size, matrices), _ROOMY_VALUES), self._largest)
+        self._most = self._cheap
+        self._least = min(max(round(_SHARE_MIN * size), _LEAST_VALUES), self._cheap // 8)
         self._least_s = self._period_s = least_s
         self._delivered = self._cut = 0
-        self.count = max(self._most // 4, self._least)
-        self.due = 0.0
+        self.count = self._cheap // 4
+        self.due = self.line_s = 0.0
 
-    @property
-    def closing_count(self) -> int:
-        """The values of the last two updates, after which the rest is dropped."""
-        return min(2 * self.count, VALUES_MAX)
+    def closing_count(self, times: int) -> int:
+        """Return the bytes of one of the last updates; see `closing.py`."""
+        return min(times * self.count, 2 * self._largest)
 
     @property
     def is_cut_by_line(self) -> bool:
-        """Whether most updates had under half of the values that a free line would carry."""
+        """Whether most updates had under half of the bytes that cost the processor little."""
         return 2 * self._cut > self._delivered
 
     def on_update(self, now: float, cost_s: float, step_s: float) -> None:
         """Record an update, the processor time of sharing since the last, and the latest step."""
-        pause_s = max(cost_s / SHARE - cost_s, self._least_s)
+        is_costly = self.is_cut_by_line and has_factors(self._size, self._matrices, self.count)
+        needed_s = cost_s / SHARE - cost_s
+        pause_s = max(needed_s, self._least_s * (_FACTORS_PERIOD if is_costly else 1))
         self.due, self._period_s = now + pause_s, max(pause_s, step_s)
+        room = min(_IDLE * self._period_s / needed_s, 2) if needed_s > 0 else 1
+        self._most = min(max(round(room * self.count), self._cheap), self._largest)
 
     def on_copy(self, now: float, cost_s: float) -> None:
         """Record a copy of the model of a member alone."""
@@ -71,4 +89,5 @@ class UpdatePace:
         factor = allowed_s / max(seconds - round_trip_s, allowed_s / (2 if may_grow else 1))
         self.count = min(max(round(self.count * max(factor, 0.5)), self._least), self._most)
         self._delivered += 1
-        self._cut += 2 * self.count < self._most
+        self._cut += 2 * self.count < self._cheap
+        self.line_s = seconds

@@ -21,6 +21,7 @@ from p2pfl.support.pages import page_out
 from p2pfl.updates.rules.common import CommonModel, Move
 from p2pfl.updates.rules.log import UpdateLog
 from p2pfl.updates.rules.notes import Note
+from p2pfl.updates.rules.products import Matrix
 from p2pfl.updates.rules.records import pack
 from p2pfl.updates.rules.snapshot import History, Snapshot, digest_of
 from p2pfl.updates.rules.update import Change, Entry, Stream, Update, decode, unpack_update
@@ -53,6 +54,7 @@ class Replica:
     Args:
         weights: (d,) float32, changed in place from now on.
         statistics: how many of them are running statistics; a host does not know.
+        matrices: those that may have factors; likewise.
 
     Attributes:
         origin, attempt, age: as in `History`.
@@ -68,9 +70,11 @@ class Replica:
         weights: Vector,
         carry: Vector | None = None,
         statistics: int | None = None,
+        matrices: frozenset[Matrix] | None = None,
     ) -> None:
         self.weights = weights
         self._statistics = statistics
+        self._matrices = matrices
         self.waiting = deque[Change]()
         self.notes = deque[tuple[str, Note]]()
         self._begin(history, carry)
@@ -110,7 +114,7 @@ class Replica:
 
     def decode(self, update: Update) -> Change:
         """Check an update for this model; raises as `receive`."""
-        return decode(update, self.weights.size, self._statistics)
+        return decode(update, self.weights.size, self._statistics, self._matrices)
 
     def keep(self, change: Change, data: bytes) -> None:
         """Take the next update of its stream, both decoded and packed."""

@@ -1,34 +1,38 @@
-"""An update: a sparse change of the common model, with its name and the work that it stands for.
+"""An update: a change of the common model, with its name and the work that it stands for.
 
-The change consists of whole multiples of one step. They and the gaps between their places are
-Huffman-coded, which takes about a byte for each value. All of an update is checked before any of it
-is used.
+The change consists of products (`products.py`), and of single values that are whole multiples of
+one step. All of an update is checked before any of it is used.
 """
 
 from __future__ import annotations
 
-import zlib
+from collections.abc import Container
 from typing import Annotated, NamedTuple, TypeAlias
 
 import numpy as np
-from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
 from p2pfl.core.wire.fields import count_to, flag, matches, optional, packed, parsed
 from p2pfl.core.wire.messages import UPDATES_BYTES_MAX, Count, Real
 from p2pfl.errors import WireError
-from p2pfl.updates.rules.common import UNIT, WEIGHT_MAX, Move, on_grid
+from p2pfl.updates.rules.coding import (
+    Integers,
+    pack_numbers,
+    unpack_moments,
+    unpack_numbers,
+    unpack_products,
+)
+from p2pfl.updates.rules.common import NO_MOVE, UNIT, WEIGHT_MAX, Move, on_grid
 from p2pfl.updates.rules.notes import Note
+from p2pfl.updates.rules.products import Matrix
 from p2pfl.updates.rules.records import Proof, pack, unpacker
 
 VALUES_MAX = 1 << 21
-"""Of one update."""
+"""The single values of one update."""
 BYTES_MAX = UPDATES_BYTES_MAX // 2
-_ESCAPE = 255
 
 Stream: TypeAlias = tuple[str, int]
 """The updates of one author since one of its starts."""
-Integers: TypeAlias = NDArray[np.int64]
 _Data: TypeAlias = Annotated[bytes, packed(BYTES_MAX)]
 _Point: TypeAlias = Annotated[int, count_to(62)]
 
@@ -67,10 +71,11 @@ class Content(NamedTuple):
     """What an update carries.
 
     Attributes:
-        size: the number of values.
+        size: the number of single values.
         step: of which they are multiples; the author's weight is in it.
         statistics: float32 that are added to the last values of the model.
-        moments: see `SharedMoments.take_means`.
+        moments: see `SharedMoments.take_means` and `pack_moments`.
+        factors: see `pack_products`.
     """
 
     size: Count = 0
@@ -79,6 +84,7 @@ class Content(NamedTuple):
     multiples: _Data = b""
     statistics: _Data = b""
     moments: _Data = b""
+    factors: _Data = b""
     note: Annotated[Note | None, optional(parsed(Note))] = None
 
 
@@ -110,7 +116,7 @@ def values_of(multiples: Integers, step: float) -> Vector:
 def encode(at: Integers, multiples: Integers, step: float) -> Content:
     """Return the content that adds `multiples` x `step`, none of them 0, at rising places."""
     signed = 2 * np.abs(multiples) - 2 + (multiples < 0)
-    return Content(at.size, step, _pack(np.diff(at, prepend=-1) - 1), _pack(signed))
+    return Content(at.size, step, pack_numbers(np.diff(at, prepend=-1) - 1), pack_numbers(signed))
 
 
 def pack_update(entry: Entry, content: Content) -> bytes:
@@ -118,7 +124,12 @@ def pack_update(entry: Entry, content: Content) -> bytes:
     return pack(Update(entry, content))
 
 
-def decode(update: Update, size: int, statistics: int | None = None) -> Change:
+def decode(
+    update: Update,
+    size: int,
+    statistics: int | None = None,
+    matrices: Container[Matrix] | None = None,
+) -> Change:
     """Check an update for a model of so many values, and of so many statistics among them.
 
     Raises:
@@ -126,21 +137,23 @@ def decode(update: Update, size: int, statistics: int | None = None) -> Change:
     """
     try:
         move = _move(update.content, size - (statistics or 0))
+        products = unpack_products(update.content.factors, size, matrices)
+        moments = unpack_moments(update.content.moments)
         measured = _statistics(update.content, size, statistics)
     except WireError as error:
         raise WireError(f"update {update.entry.number} of {update.entry.author}: {error}") from None
-    return Change(update.entry, move, measured, update.content.moments)
+    return Change(update.entry, move._replace(products=products), measured, moments)
 
 
 def _move(content: Content, size: int) -> Move:
     if content.size > (most := min(size, VALUES_MAX)):
         raise WireError(f"it has {content.size} values, expected at most {most}")
     if not content.size:
-        return Move(np.empty(0, np.int64), np.empty(0, np.float32))
-    at = np.cumsum(_unpack(content.gaps, content.size) + 1) - 1
+        return NO_MOVE
+    at = np.cumsum(unpack_numbers(content.gaps, content.size) + 1) - 1
     if at[-1] >= size:
         raise WireError(f"it changes value {at[-1]}, but the model has {size}")
-    signed = _unpack(content.multiples, content.size)
+    signed = unpack_numbers(content.multiples, content.size)
     largest = (int(signed.max()) // 2 + 1) * content.step
     if content.step % UNIT or largest > 4 * WEIGHT_MAX:
         raise WireError(f"it adds up to {largest:g}, expected small multiples of {UNIT:g}")
@@ -155,32 +168,3 @@ def _statistics(content: Content, size: int, expected: int | None) -> Vector:
     if values.size and not (np.abs(values).max() <= 4 * WEIGHT_MAX):
         raise WireError("its statistics are not finite, or too large")
     return on_grid(values)
-
-
-def _pack(numbers: Integers) -> bytes:
-    """Compress numbers below 2^32: a byte for each, and then the few that need more."""
-    wide = numbers[numbers >= _ESCAPE].astype("<u4").view(np.uint8).reshape(-1, 4)
-    huffman = zlib.compressobj(1, strategy=zlib.Z_HUFFMAN_ONLY)
-    narrow = huffman.compress(np.minimum(numbers, _ESCAPE).astype(np.uint8).tobytes())
-    return narrow + huffman.flush() + (zlib.compress(wide.T.tobytes(), 1) if wide.size else b"")
-
-
-def _unpack(data: bytes, count: int) -> Integers:
-    narrow, rest = _inflate(data, count)
-    numbers = narrow.astype(np.int64)
-    if (escaped := np.flatnonzero(narrow == _ESCAPE)).size:
-        planes, _ = _inflate(rest, 4 * escaped.size)
-        numbers[escaped] = planes.reshape(4, -1).T.copy().view("<u4")[:, 0]
-    return numbers
-
-
-def _inflate(data: bytes, nbytes: int) -> tuple[NDArray[np.uint8], bytes]:
-    """Return exactly so many bytes, and what follows their stream."""
-    stream = zlib.decompressobj()
-    try:
-        found = stream.decompress(data, nbytes + 1)
-    except zlib.error as error:
-        raise WireError(f"its values cannot be decompressed: {error}") from None
-    if len(found) != nbytes or not stream.eof:
-        raise WireError(f"its values do not have the {nbytes} bytes that it states")
-    return np.frombuffer(found, np.uint8), stream.unused_data

@@ -2,9 +2,10 @@
 
 import numpy as np
 
-from p2pfl.updates.rules.author import Author, Pieces
+from p2pfl.updates.rules.author import Author
 from p2pfl.updates.rules.gossip import Gossip
 from p2pfl.updates.rules.link import unpack_message
+from p2pfl.updates.rules.pieces import Pieces
 from p2pfl.updates.rules.records import pack
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster, Seat
@@ -23,7 +24,8 @@ def finish(work):
 
 
 class Member:
-    def __init__(self, number, weights):
+    def __init__(self, number, weights, matrices=()):
+        self.matrices = matrices
         self.id, self.starts = f"{number:08x}", 0
         self.rng = np.random.default_rng(number)
         history = History(digest_of(weights.tobytes()), 0, 0, ())
@@ -41,7 +43,7 @@ class Member:
         return np.empty_like(self.replica.weights)
 
     def load(self):
-        self.z, self.author = self.replica.weights.copy(), Author(self.rng)
+        self.z, self.author = self.replica.weights.copy(), Author(self.rng, self.matrices)
 
     def freeze(self):
         return finish(self.replica.freezing(self.room()))

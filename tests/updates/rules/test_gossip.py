@@ -8,6 +8,7 @@ import pytest
 from p2pfl.errors import WireError
 from p2pfl.updates.rules import log
 from p2pfl.updates.rules.link import unpack_message
+from p2pfl.updates.rules.products import Matrix
 from p2pfl.updates.rules.records import pack
 from p2pfl.updates.rules.snapshot import PIECE_VALUES
 from tests.updates.rules.swarm import Member, state_of, talk
@@ -22,10 +23,14 @@ def first_weights(seed=0, size=300):
 @pytest.mark.parametrize(
     "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.extended) for n in range(6, 12))]
 )
-def test_equal_updates_mean_equal_bits_under_any_faults(seed, monkeypatch):
+@pytest.mark.parametrize(
+    "matrices", [(), pytest.param([Matrix(7, 32, 33)], marks=pytest.mark.slow)]
+)
+def test_equal_updates_mean_equal_bits_under_any_faults(seed, matrices, monkeypatch):
     monkeypatch.setattr(log, "_KEPT_PER_STREAM", (1, 4, 32)[seed % 3])
     rng = np.random.default_rng(seed)
-    members = [Member(n, first_weights(n * (seed % 4 == 0))) for n in range(4)]
+    size = 1100 if matrices else 300
+    members = [Member(n, first_weights(n * (seed % 4 == 0), size), matrices) for n in range(4)]
     edges = list(pairwise(members) if seed % 2 else combinations(members, 2))
     bits, under_way, sides = {}, [], dict.fromkeys(members, 0)
 
@@ -36,7 +41,7 @@ def test_equal_updates_mean_equal_bits_under_any_faults(seed, monkeypatch):
 
     for tick in range(400):
         now, one = tick / 100, members[rng.integers(4)]
-        one.step(now, scale=10.0 ** rng.integers(-3, 2))
+        one.step(now, scale=10.0 ** rng.integers(-3, 0 if matrices else 2))
         if (fate := rng.random()) < 0.02:
             one.start(one.saved)  # a crash
         elif fate < 0.06:

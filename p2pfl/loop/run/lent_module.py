@@ -1,0 +1,146 @@
+"""The `LentWeights` of a torch module, which avoids copies of the model wherever it can.
+
+    in place   float32 in the CPU's memory
+    mirrored   on one accelerator, or in 16 bits (`learning/pytorch/mirror.py`)
+    copied     all else: on several devices, in float64, or without room for a mirror
+
+A program may move or cast its model at any time, so that is looked at for each use.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+
+from p2pfl.core.parameters import Vector
+from p2pfl.learning.pytorch.device_copy import DeviceCopy, correct, differences
+from p2pfl.learning.pytorch.mirror import Mirrored, add_product, can_mirror, lacking_bytes
+from p2pfl.learning.pytorch.statistics import read_statistics, write_statistics
+from p2pfl.learning.pytorch.tensors import placement
+from p2pfl.learning.pytorch.weights import ModuleWeights
+from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.run.lent_weights import LentWeights
+from p2pfl.support.units import size_text
+from p2pfl.updates.rules.common import Move
+from p2pfl.updates.rules.pieces import Pieces, Trained
+
+log = logging.getLogger(__name__)
+
+
+class LentModule:
+    """The `sharing.Weights` of such a loop; the arguments are those of `LentWeights`."""
+
+    def __init__(self, learner: LoopLearner, common: Vector) -> None:
+        assert isinstance(learner.weights, ModuleWeights)
+        self._weights = learner.weights
+        self._copied = LentWeights(learner, common)
+        self._mirrored: Mirrored | None = None
+        self._placed: object = None
+
+    @property
+    def is_direct(self) -> bool:
+        """See `Weights`."""
+        return self._weights.is_flat
+
+    @contextmanager
+    def lend(self, *, with_statistics: bool) -> Iterator[tuple[Trained, Vector]]:
+        """See `Weights`."""
+        weights = self._weights
+        with torch.inference_mode(False), weights.writing():
+            if (z := self._trained()) is None:
+                with self._copied.lend(with_statistics=with_statistics) as lent:
+                    yield lent
+                return
+            before = read_statistics(weights) if with_statistics else np.empty(0, np.float32)
+            yield z, (statistics := before.copy())
+            if with_statistics and not np.array_equal(before, statistics):
+                write_statistics(weights, statistics)
+
+    def _trained(self) -> Trained | None:
+        """Return None if the model must be copied."""
+        parameters = self._weights.parameters()
+        if self._placed != (placed := placement(parameters)):
+            self._placed, self._mirrored = placed, None
+            if not self.is_direct and self._has_room():
+                self._mirrored = Mirrored(parameters, self._copied.take_rest())
+        if self._mirrored is None and self.is_direct:
+            self._copied.take_rest()
+            return Pieces([one.detach().numpy().reshape(-1) for one in parameters], add_product)
+        return self._mirrored
+
+    def _has_room(self) -> bool:
+        parameters = self._weights.parameters()
+        if not can_mirror(parameters):
+            return False
+        if lacking := lacking_bytes(parameters):
+            log.warning(
+                "%s lacks %s for a copy of the common model, so the whole model crosses to the CPU "
+                "and back for each update, and updates are fewer; a smaller batch would make room",
+                parameters[0].device,
+                size_text(round(lacking)),
+            )
+        return not lacking
+
+    def read(self) -> Vector:
+        """See `Weights`."""
+        z = self._copied.read()
+        if self._mirrored is not None:
+            self._mirrored.add_rest_to(z)
+            self._mirrored.forget_common()  # a member alone makes this copy the common model
+        return z
+
+    def load(self, weights: Vector) -> None:
+        """See `Weights`."""
+        self._copied.load(weights)
+        if self._mirrored is not None:
+            self._mirrored = None  # its memory first
+            with torch.inference_mode(False):
+                self._mirrored = Mirrored(self._weights.parameters(), self._copied.take_rest())
+
+    def merge_moments(self) -> None:
+        """See `Weights`."""
+        self._copied.merge_moments()
+
+    # --- showing another model -------------------------------------------------------------------
+
+    def show_mirror(self, common: Vector, moves: Sequence[Move]) -> DeviceCopy | None:
+        """Set z aside on its device and write the common model, if there is a mirror.
+
+        Args:
+            moves: what the mirror lacks of that model. Wrong ones cost transfers, but no bit.
+        """
+        weights, parameters, mirrored = self._weights, self._weights.parameters(), self._mirrored
+        if not (mirrored and mirrored.has_mirror and self._placed == placement(parameters)):
+            return None
+        own = DeviceCopy(parameters, read_statistics(weights))
+        try:
+            with weights.writing():
+                mirrored.write_common(moves)
+                correct(parameters, common)
+            write_statistics(weights, common[mirrored.size :])
+        except BaseException:  # such as Ctrl-C
+            self.put_back(own)
+            raise
+        return own
+
+    def put_back(self, own: Vector | DeviceCopy) -> None:
+        """Write what was set aside; what its type had rounded away still counts."""
+        if not isinstance(own, DeviceCopy):
+            self._weights.write(own)
+            return
+        with self._weights.writing():
+            own.write_to(self._weights.parameters())
+        write_statistics(self._weights, own.statistics)
+
+    def differs_from(self, written: Vector | DeviceCopy) -> bool:
+        """Whether the parameters have been changed since these were written."""
+        parameters = self._weights.parameters()
+        if isinstance(written, DeviceCopy):
+            return written.differs_from(parameters)
+        if parameters[0].is_cpu:
+            return bool(self._weights.edits(written))
+        return any(differences(parameters, written))

@@ -1,0 +1,109 @@
+"""In a run by epochs, only updates cross the bus."""
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from p2pfl.learning.pytorch import mirror
+from p2pfl.updates.rules.author import Author
+from p2pfl.updates.rules.common import CommonModel
+from p2pfl.updates.rules.pieces import Pieces
+from p2pfl.updates.rules.products import Matrix
+from tests.accelerator.standin import NAME
+from tests.loop.programs import join
+
+
+def values(tensors):
+    return torch.cat([one.detach().cpu().float().flatten() for one in tensors]).numpy()
+
+
+@pytest.mark.parametrize(
+    ("place", "dtype"), [(NAME, torch.float32), (NAME, torch.bfloat16), ("cpu", torch.float16)]
+)
+def test_the_passes_give_what_those_of_the_host_do(place, dtype, device, monkeypatch):
+    monkeypatch.setattr(mirror, "_SEARCHED_AT_ONCE", 1000)
+    device.missing = "take", "put_", "linalg_qr"
+    torch.manual_seed(0)
+    tensors = [
+        one.to(place, dtype) for one in (torch.randn(70), torch.randn(40, 64), torch.randn(9))
+    ]
+    tensors[1] = tensors[1].T
+    matrix, rng, z = Matrix(70, 64, 40), np.random.default_rng(0), values(tensors)
+    common, spans = CommonModel(z.copy()), [slice(3, 1500), slice(2000, z.size)]
+    both = mirror.Mirrored(tensors, None), Pieces([z])
+    probes = {matrix: rng.integers(-9, 9, (3, 40), np.int8)}
+
+    def move():  # mostly too small for 16 bits
+        moved = rng.standard_normal(z.size, np.float32) / 1000
+        found = Author(rng, [matrix]).take(Pieces([moved]), 0 * moved, 200, 1.0)[1]
+        common.add(found)
+        return found
+
+    for _ in range(3):
+        theirs, own, found = move(), move(), []
+        for one in both:
+            one.add(theirs, own=own, times=-0.5)
+            (sketch,) = one.sketches(common.weights, probes)
+            above = one.above(common.weights, spans, 2e-3)
+            found.append([one.sample(common.weights, spans, 7, 2), *above[:2], *sketch])
+        assert np.array_equal(found[0][1], found[1][1])
+        for ours, expected in zip(*found, strict=True):
+            assert ours == pytest.approx(expected, abs=1e-3 * float(abs(expected).max()))
+
+
+def member(device, place, dtype=torch.float32, moves_to=None):
+    """Return the use of the bus, and the values in each meeting and at the end."""
+    torch.manual_seed(0)
+    small = (nn.Linear(8, 8) for _ in range(8))
+    layers = nn.Linear(1024, 1024), nn.Linear(1024, 8), nn.BatchNorm1d(8), *small
+    layers[0].weight.data[0, :9] = 9  # where a mirror is not exact
+    model = nn.Sequential(*layers).to(place, dtype)
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-3, fused=True)
+    batches, used, seen = torch.randn(2, 5, 4, 1024)[int(place == NAME)], [], []
+    with join(model, optimizer, samples=20) as swarm:
+        for epoch in swarm.epochs(2, batches, wait_for=2):
+            for x in epoch:
+                optimizer.zero_grad()
+                model(x.to(layers[0].weight)).square().mean().backward()
+                optimizer.step()
+                with device.counting() as usage:
+                    swarm.step()
+                used.append(usage)
+            before = values(model.parameters())
+            if epoch == 0:
+                with device.counting() as shown, swarm.mixed():
+                    pass
+                assert np.array_equal(values(model.parameters()), before)
+            with torch.inference_mode(), swarm.together():
+                seen.append(values([*model.parameters(), layers[2].running_mean]).tobytes())
+            if moves_to:
+                model.to(moves_to)
+                optimizer.state.clear()
+    return used, shown, seen
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_steps_and_mixed_move_little_and_meetings_have_the_bits_of_a_cpu(loops, device, dtype):
+    (used, shown, seen), (*_, on_cpu) = loops.together(
+        a=lambda: member(device, NAME, dtype), b=lambda: member(device, "cpu", dtype)
+    )
+    assert seen == on_cpu
+    assert any(one.bytes_down > 1000 for one in used[3:])
+    for one in (*used[3:], shown):  # at first, the mirror and a checkpoint cross
+        assert one.bytes_up + one.bytes_down < 500_000, "the model has a million values"
+        assert one.waits < 22, "that would be one for each parameter"
+
+
+def test_a_model_may_leave_its_device_during_the_run(loops, device):
+    a, b = loops.together(
+        a=lambda: member(device, NAME, moves_to="cpu"), b=lambda: member(device, "cpu")
+    )
+    assert a[2] == b[2]
+
+
+def test_without_room_for_a_mirror_the_model_is_copied(loops, device, monkeypatch, caplog):
+    monkeypatch.setattr(device, "mem_get_info", lambda _: (1 << 20, 1 << 30), raising=False)
+    a, b = loops.together(a=lambda: member(device, NAME), b=lambda: member(device, "cpu"))
+    assert a[2] == b[2]
+    assert caplog.text.count("the whole model crosses to the CPU") == 1

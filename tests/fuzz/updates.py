@@ -1,0 +1,43 @@
+"""The updates of a run by epochs, as a host takes them: it knows only the model's size."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+
+from p2pfl.errors import WireError
+from p2pfl.updates.rules.author import Author
+from p2pfl.updates.rules.coding import pack_moments
+from p2pfl.updates.rules.pieces import Pieces
+from p2pfl.updates.rules.products import Matrix
+from p2pfl.updates.rules.replica import Replica
+from p2pfl.updates.rules.snapshot import History
+from p2pfl.updates.rules.update import Entry, pack_update
+from tests.fuzz.feeding import Target
+
+_SIZE = 3000
+
+
+def _update(data: bytes, _: Path) -> None:
+    replica = Replica(History(b"origin", 0, 0, ()), np.ones(_SIZE, np.float32))
+    try:
+        replica.receive(data)
+    except WireError:
+        assert not (replica.waiting or replica.log.counts)
+        raise
+    while replica.waiting:
+        replica.add_next()
+    assert np.isfinite(replica.weights).all()
+
+
+def _updates() -> list[bytes]:
+    rng = np.random.default_rng(0)
+    z = rng.standard_normal(_SIZE, np.float32) / 100
+    author = Author(rng, [Matrix(10, 32, 40), Matrix(1400, 48, 32)])
+    content, _ = author.take(Pieces([z]), np.zeros_like(z), 250, 0.5)
+    content = content._replace(moments=pack_moments(bytes(range(40))), statistics=bytes(8))
+    return [pack_update(Entry("000000aa", 1, 1), content)]
+
+
+UPDATES = {"update": Target(_update, _updates, (WireError,))}
