@@ -14,16 +14,14 @@ from lightning.pytorch.callbacks import StochasticWeightAveraging
 
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.copies import check_options, state_for_copy
+from p2pfl.integrations.lightning_averages import is_averaging
 from p2pfl.integrations.lightning_epochs import LightningEpochs
-from p2pfl.integrations.loaders import rows_of
 from p2pfl.loop import Swarm
 from p2pfl.loop.joining import join_trainer
+from p2pfl.loop.run.planning import rows_of
 from p2pfl.loop.swarm import put_back, show_mean
 
 log = logging.getLogger(__name__)
-
-_AVERAGING = {"WeightAveraging", "StochasticWeightAveraging"}
-"""Lightning's callbacks that end with an average of the weights; older releases lack the first."""
 
 
 class SwarmCallback(Callback):
@@ -39,6 +37,7 @@ class SwarmCallback(Callback):
         wait_for: makes it a run by epochs, which so many members begin together; see
             `Swarm.epochs`. Rate, epochs and end then follow the swarm, and all get one sealed
             model. While such a run with others is unfinished, the node's checkpoint wins.
+            Whatever has a `monitor` goes by the mean of all members' scores.
 
     Attributes:
         swarm: the handle to the node, once training has begun.
@@ -92,14 +91,17 @@ class SwarmCallback(Callback):
             self.swarm = self._epochs.begin(self._name, self._options, self._wait_for)
         else:
             self.swarm = self._join(trainer, module)
-        if any(map(_is_averaging, trainer.callbacks)):
+        if any(map(is_averaging, trainer.callbacks)):
             # they go after this callback, or the swarm's result would overwrite their average
             at = trainer.callbacks.index(self) + 1
             ahead, behind = trainer.callbacks[:at], trainer.callbacks[at:]
-            trainer.callbacks = sorted(ahead, key=_is_averaging) + behind
+            trainer.callbacks = sorted(ahead, key=is_averaging) + behind
             log.warning(
-                "an average of the weights stays with this trainer and is not the swarm's result; "
-                "`p2pfl export` gives that"
+                "the average of the weights follows the swarm's model, but differs a little "
+                "between the members; `p2pfl export` gives the sealed model, which is no average"
+                if self._epochs
+                else "an average of the weights stays with this trainer and is not the swarm's "
+                "result; `p2pfl export` gives that"
             )
         # Lightning calls no hook before it saves only the weights
         trainer.save_checkpoint = partial(self._mix_and_save, trainer, trainer.save_checkpoint)
@@ -177,7 +179,9 @@ class SwarmCallback(Callback):
                 )
             self._has_told_of_swap = True
             return
-        logged = {k: float(v) for k, v in trainer.callback_metrics.items() if k.startswith("val")}
+        own = self._epochs.scores.own if self._epochs and self._epochs.scores else {}
+        metrics = trainer.callback_metrics | own
+        logged = {name: float(value) for name, value in metrics.items() if name.startswith("val")}
         for name in [name for name in logged if name[4:] in ("acc", "accuracy", "loss")]:
             if name.endswith("loss") or 0 <= logged[name] <= 1:
                 logged["loss" if name.endswith("loss") else "accuracy"] = logged.pop(name)
@@ -220,10 +224,6 @@ class SwarmCallback(Callback):
             self.swarm.result()
         elif self.swarm:
             show_mean(self.swarm)
-
-
-def _is_averaging(callback: Any) -> bool:
-    return any(kind.__name__ in _AVERAGING for kind in type(callback).mro())
 
 
 def _training_epochs(trainer: Any) -> float:

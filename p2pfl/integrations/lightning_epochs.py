@@ -1,8 +1,6 @@
 """Has Lightning's `Trainer` follow a run by epochs.
 
-An epoch of Lightning remains one pass through the loader, but gets the number of the swarm's epoch.
-So a fast device repeats numbers. A slow one ends a pass with the swarm's epoch, or, where that
-would leave out the same rows every time, skips numbers. `global_step` counts the trainer's own
+Its epochs and validations are those of the run's timetable. `global_step` counts the trainer's own
 steps, and `max_steps` moves by as much as that is ahead of the position in the plan.
 """
 
@@ -10,20 +8,24 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 from lightning.pytorch.callbacks import StochasticWeightAveraging
-from torch.utils.data import RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from p2pfl.errors import ConfigError
-from p2pfl.integrations.loaders import rows_of
+from p2pfl.integrations.lightning_averages import follow_common_model, is_averaging
+from p2pfl.integrations.lightning_passes import LightningPasses, is_stopping
+from p2pfl.integrations.lightning_scores import LightningScores, deciders_of
+from p2pfl.integrations.overrides import Overrides
 from p2pfl.loop import Swarm
+from p2pfl.loop.run.planning import rows_of
 from p2pfl.loop.schedules.schedulers import Scheduler
-from p2pfl.loop.trainer_run import TrainerPlan, TrainerRun
+from p2pfl.loop.trainer.plan import Timetable, TrainerPlan
+from p2pfl.loop.trainer.run import TrainerRun
 
-_SHUFFLING = RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 _COUNTS = "ready", "started", "processed", "completed"
 
 
@@ -35,16 +37,17 @@ class LightningEpochs:
 
     Attributes:
         ahead: the trainer's own steps, less its position.
-        run: from `begin` on.
+        run, scores: from `begin` on.
     """
 
     def __init__(self, trainer: Any, ahead: int) -> None:
         self.run: TrainerRun
+        self.scores: LightningScores | None = None
         self._trainer = trainer
         self._max_steps: int = trainer.max_steps
-        self._reloads: int = trainer.reload_dataloaders_every_n_epochs
-        self._val_check_batches: list[float | None] = []  # the trainer's, while it is replaced
-        self._pass_began_at: int | None = None
+        self._overrides = Overrides()
+        self._follows = False  # the swarm; until it has to, this is the plain trainer
+        self._owes_validation = False
         self._set_ahead(ahead)  # now, or a fast device's checkpoint may look finished
 
     def begin(self, name: str | None, options: dict[str, Any], wait_for: int) -> Swarm:
@@ -61,39 +64,51 @@ class LightningEpochs:
             name, module, trainer.optimizers, options, plan=plan, wait_for=wait_for
         )
         self._scheduled = plan.position if trainer.ckpt_path else 0
-        self._schedules = [_take_over(one, module) for one in trainer.lr_scheduler_configs]
+        self._schedules = [
+            _take_over(one, module)
+            for one in trainer.lr_scheduler_configs
+            if not one.reduce_on_plateau
+        ]
+        overrides = self._overrides
+        self._passes = LightningPasses(trainer, plan.epoch_steps, overrides)
+        self.scores = LightningScores(trainer, self.run, overrides)
+        overrides.add(trainer.fit_loop.epoch_loop, "_should_check_val_fx", self._take_validation)
+        for callback in filter(is_averaging, trainer.callbacks):
+            follow_common_model(callback, self.run, overrides)
         self._follow()
-        if self.ahead:
+        if self._follows:
             self._number_epoch(self._next_epoch(), _COUNTS)
         return self.run.swarm
 
     def show(self) -> None:
         """Put the model to validate or save into the module; the result if the trainer stops."""
-        trainer = self._trainer
-        if trainer.sanity_checking:
+        if self._trainer.sanity_checking:
             return
-        may_stop = trainer.fit_loop.epoch_progress.current.processed >= (trainer.min_epochs or 0)
-        if trainer.should_stop and may_stop and trainer.global_step >= (trainer.min_steps or 0):
+        if is_stopping(self._trainer) and not self.run.is_in_meeting:  # a score is of that model
             self.run.end()
         self.run.show()
 
     def close(self) -> None:
         """Give the trainer its own settings back."""
         self._trainer.fit_loop.epoch_loop.max_steps = self._max_steps
-        self._restore_validation()
-        self._trainer.reload_dataloaders_every_n_epochs = self._reloads
+        self._overrides.undo()
+        if self.scores:
+            self.scores.close()
 
     def _make_plan(self) -> TrainerPlan:
         trainer, epoch_steps = self._trainer, self._epoch_steps()
         _check(trainer, epoch_steps, self._max_steps)
         by_epochs = trainer.max_epochs * epoch_steps
         is_by_epochs = by_epochs > 0 and not 0 <= self._max_steps <= by_epochs
+        steps = by_epochs if is_by_epochs else self._max_steps
         return TrainerPlan(
-            steps=by_epochs if is_by_epochs else self._max_steps,
+            steps=steps,
             epoch_steps=epoch_steps,
             is_by_epochs=is_by_epochs,
             position=trainer.global_step - self.ahead,
             own_steps=trainer.global_step,
+            timetable=Timetable(steps, epoch_steps, _validation_steps(trainer, epoch_steps)),
+            decides_at=self._decides_at if deciders_of(trainer) else None,
         )
 
     def _epoch_steps(self) -> int:
@@ -104,29 +119,25 @@ class LightningEpochs:
 
     def on_batch_start(self) -> None:
         self.run.put_back()
-        self._schedule(self.run.position)
+        if self.scores:
+            self.scores.after_meeting()
 
     def on_step(self, loss: Any) -> None:
-        trainer, epoch_steps = self._trainer, self._plan.epoch_steps
-        self.run.step(loss)
-        position = self._follow()
-        if self.run.is_over:
-            if self.ahead or self.run.swarm.has_shared_result:
-                self._end_pass(validates=True)
-                if epoch_steps:
-                    self._number_epoch(max(position - 1, 0) // epoch_steps, _COUNTS)
-            if position < self._plan.steps:  # the run was ended early
-                trainer.fit_loop.epoch_loop.max_steps = trainer.global_step
-        elif epoch_steps and position // epoch_steps > trainer.current_epoch:
-            sampler = getattr(trainer.train_dataloader, "sampler", None)
-            if isinstance(sampler, _SHUFFLING) and not trainer.is_last_batch:
-                self._end_pass(validates=trainer.check_val_every_n_epoch is not None)
+        trainer, run = self._trainer, self.run
+        run.step(loss)
+        self._follow()
+        if self._follows:
+            self._follow_timetable()
+        has_epochs_left = trainer.current_epoch + 1 < trainer.max_epochs
+        if run.is_over and (run.position < self._plan.steps or has_epochs_left):
+            trainer.fit_loop.epoch_loop.max_steps = trainer.global_step
 
-    def _follow(self) -> int:
-        position = self.run.position
-        self._schedule(position)
-        self._set_ahead(self._trainer.global_step - position)
-        return position
+    def _follow(self) -> None:
+        run = self.run
+        self._schedule(run.position)
+        self._set_ahead(self._trainer.global_step - run.position)
+        self._follows |= run.has_company or bool(self.ahead)
+        self._passes.is_endless = self._follows and bool(run.timetable.epoch_steps)
 
     def _set_ahead(self, ahead: int) -> None:
         self.ahead = ahead
@@ -148,49 +159,60 @@ class LightningEpochs:
                     scheduler.step(is_in_turn=True)
             self._scheduled += 1
 
+    # --- validations -----------------------------------------------------------------------------
+
+    def _follow_timetable(self) -> None:
+        run, table = self.run, self.run.timetable
+        steps = run.passed[-1:] if run.is_in_meeting else run.passed
+        is_due = any(self._validates_at(table, step) for step in steps)
+        self._owes_validation = run.is_over or (is_due and run.is_in_meeting == run.meets)
+        ends = [step for step in steps if _ends_epoch(table, step)]
+        if run.is_over or ends:
+            self._passes.end_epoch()
+        if table.epoch_steps and steps:
+            step = ends[-1] if ends and not run.is_over else steps[-1]
+            self._number_epoch(self._epoch_after(step - 1), _COUNTS)
+
+    def _validates_at(self, table: Timetable, step: int) -> bool:
+        """Whether the plain trainer with this timetable would validate after so many steps."""
+        epochs = self._trainer.check_val_every_n_epoch
+        if epochs is None or not table.epoch_steps:
+            return table.ends_interval(step)
+        epoch, at = divmod(step - 1, table.epoch_steps)
+        return not (epoch + 1) % epochs and table.ends_interval(at + 1)
+
+    def _decides_at(self, table: Timetable, step: int) -> bool:
+        """Callbacks and schedulers also decide at the end of an epoch that has no validation."""
+        return _ends_epoch(table, step) or self._validates_at(table, step)
+
+    def _take_validation(self, by_own_count: Callable[[Any], bool], fetcher: Any) -> bool:
+        is_owed, self._owes_validation = self._owes_validation, False
+        if not (is_owed or (self._follows and self.run.timetable.every)):
+            return by_own_count(fetcher)
+        return bool(self._trainer.enable_validation) and (is_owed or is_stopping(self._trainer))
+
     # --- epochs ----------------------------------------------------------------------------------
 
     def on_epoch_start(self) -> None:
         count = self._trainer.fit_loop.epoch_progress.current
         count.completed = count.processed
-        self._trainer.reload_dataloaders_every_n_epochs = self._reloads
-        if not self._trainer.fit_loop.restarting:  # a pass that is resumed may be shorter
-            self._pass_began_at = self._trainer.global_step
-        self._check_length(self._epoch_steps())
+        self._passes.check_length(self._epoch_steps())
 
     def on_epoch_end(self) -> None:
-        trainer = self._trainer
-        began_at, self._pass_began_at = self._pass_began_at, None
-        self._restore_validation()
-        if self.run.is_over or not self._plan.epoch_steps:
-            return
-        if trainer.should_stop and not self.ahead:
-            return
-        if began_at is not None and not trainer.should_stop:
-            self._check_length(trainer.global_step - began_at)
-        # `completed` is the number that checkpoints of this epoch still need
-        self._number_epoch(number := self._next_epoch(), _COUNTS[:-1])
-        if not number:  # in epoch 0, Lightning begins a pass only with a loader that it has loaded
-            trainer.reload_dataloaders_every_n_epochs = -1
-
-    def _end_pass(self, *, validates: bool) -> None:
-        trainer = self._trainer
-        trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
-        self._pass_began_at = None
-        if validates:  # as at the end of a stream
-            self._val_check_batches.append(trainer.val_check_batch)
-            trainer.val_check_batch = math.inf
-
-    def _restore_validation(self) -> None:
-        if self._val_check_batches:
-            self._trainer.val_check_batch = self._val_check_batches.pop()
+        if self.run.timetable.epoch_steps and not (self.run.is_over or is_stopping(self._trainer)):
+            # `completed` is the number that checkpoints of this epoch still need
+            self._number_epoch(self._next_epoch(), _COUNTS[:-1])
 
     def _next_epoch(self) -> int:
-        """The swarm's epoch that has the nearest start."""
-        steps, epoch_steps = self._plan.steps, self._plan.epoch_steps or sys.maxsize
-        return min(
-            (self.run.position + (epoch_steps - 1) // 2) // epoch_steps, (steps - 1) // epoch_steps
-        )
+        """A plain trainer that has resumed may be off by some steps, and takes the nearest."""
+        slack = 0 if self._follows else (self._plan.epoch_steps - 1) // 2
+        return self._epoch_after(self.run.reached + slack)
+
+    def _epoch_after(self, steps: int) -> int:
+        """Another member may plan more epochs, which must not stop this trainer."""
+        table, most = self.run.timetable, int(self._trainer.max_epochs)
+        number = min(steps, table.steps - 1) // (table.epoch_steps or sys.maxsize)
+        return min(number, most - 1) if most > 0 else number
 
     def _number_epoch(self, number: int, counts: tuple[str, ...]) -> None:
         count = self._trainer.fit_loop.epoch_progress.current
@@ -198,13 +220,21 @@ class LightningEpochs:
         for name in counts:
             setattr(count, name, getattr(count, name) + shift)
 
-    def _check_length(self, steps: int) -> None:
-        if steps != self._plan.epoch_steps:
-            raise ConfigError(
-                f"SwarmCallback: wait_for= has planned epochs of {self._plan.epoch_steps:,} steps, "
-                f"but this one has {steps:,}; keep loader and accumulation the same, or give "
-                "members= and steps= instead"
-            )
+
+def _ends_epoch(table: Timetable, step: int) -> bool:
+    return bool(table.epoch_steps) and not step % table.epoch_steps
+
+
+def _validation_steps(trainer: Any, epoch_steps: int) -> float:
+    """The steps between two validations; 0 if they go by the clock, or by the ends of a stream."""
+    batches = trainer.val_check_batch
+    if not trainer.enable_validation or batches == trainer.num_training_batches:
+        return float(epoch_steps)
+    if batches in (None, math.inf):
+        return 0.0
+    if epoch_steps and trainer.check_val_every_n_epoch is None:  # a pass may end with a short step
+        return float(batches * epoch_steps / trainer.num_training_batches)
+    return float(batches / trainer.accumulate_grad_batches)
 
 
 def _take_over(config: Any, module: Any) -> tuple[Scheduler, str, int]:
@@ -235,8 +265,10 @@ def _check(trainer: Any, epoch_steps: int, max_steps: int) -> None:
             'max_steps in place of max_epochs, and schedulers with "interval": "step"'
         )
     for config in trainer.lr_scheduler_configs:
-        if config.reduce_on_plateau:
+        is_by_steps = config.reduce_on_plateau and config.interval == "step"
+        is_validated = trainer.enable_validation and config.frequency == trainer.val_check_batch
+        if is_by_steps and not is_validated:
             raise ConfigError(
-                f"SwarmCallback: {type(config.scheduler).__name__} would follow each member's own "
-                "scores; with wait_for=, use a schedule by steps or epochs"
+                f"SwarmCallback: {type(config.scheduler).__name__} gets the swarm's score only at "
+                'a validation; give it "interval": "epoch", or val_check_interval as "frequency"'
             )

@@ -2,53 +2,50 @@
 
 Before any hook of a training runs, the Trainer fixes two numbers: its steps, from which it builds
 the schedule, and its passes through the loader. A fast device needs more passes, but the same
-schedule. Larger arguments would change both, and mislead whatever else reads them. So the arguments
-keep their values, and only the Trainer's rounding up to whole passes finds no end:
-
-    passes = ceil(num_train_epochs)
-    passes = max_steps // epoch_steps + int(max_steps % epoch_steps > 0)
-
-A Trainer without the callback still stops at its last step, and copies are plain numbers.
-`is_open` shows whether a release of transformers has computed its passes in this way.
+schedule. So only the Trainer's own loop gets no limit, as over a stream; its arguments and its
+state keep their values. A Trainer without the callback still stops at its last step.
 """
 
 from __future__ import annotations
 
+import inspect
+import sys
+from collections.abc import Callable
 from typing import Any
 
-_PASSES = 2**40
+from transformers import Trainer
+
+from p2pfl.integrations.overrides import Overrides
+
+_PLANNING = "set_initial_training_values"
 
 
-class _Epochs(float):
-    def __ceil__(self) -> int:
-        return _PASSES
-
-    def __reduce__(self) -> tuple[type[float], tuple[float]]:
-        return float, (float(self),)
-
-
-class _Steps(int):
-    def __mod__(self, epoch_steps: int) -> int:
-        rest = int(self) % epoch_steps
-        return _Rest(rest) if isinstance(rest, int) else rest
-
-    def __reduce__(self) -> tuple[type[int], tuple[int]]:
-        return int, (int(self),)
+def calling_trainer() -> Any:
+    """Return the Trainer whose hook is running, or None; it does not pass itself to callbacks."""
+    frame = inspect.currentframe()
+    while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
+        frame = frame.f_back
+    return frame and frame.f_locals["self"]
 
 
-class _Rest(int):
-    def __gt__(self, other: int) -> Any:
-        return _PASSES if other == 0 else int(self) > other
+def open_end(trainer: Any) -> None:
+    """Take the limit on passes out of all its trainings."""
+    passes = 0
+
+    def plan(method: Callable[..., Any], *arguments: Any, **options: Any) -> tuple[Any, ...]:
+        nonlocal passes
+        passes, *others = method(*arguments, **options)
+        return sys.maxsize, *others
+
+    def begin(method: Callable[..., Any], args: Any, state: Any, *others: Any, **more: Any) -> Any:
+        state.num_train_epochs = passes or state.num_train_epochs
+        return method(args, state, *others, **more)
+
+    overrides = Overrides()
+    overrides.add(trainer, _PLANNING, plan)
+    overrides.add(trainer.callback_handler, "on_train_begin", begin)
 
 
-def open_end(args: Any) -> None:
-    """Take the limit on passes out of `TrainingArguments`."""
-    if args.max_steps > 0:
-        args.max_steps = _Steps(args.max_steps)
-    else:
-        args.num_train_epochs = _Epochs(args.num_train_epochs)
-
-
-def is_open(state: Any) -> bool:
-    """Whether a training that has begun has no limit on its passes, as over a stream."""
-    return bool(state.num_train_epochs >= _PASSES)
+def is_open(trainer: Any) -> bool:
+    """Whether `open_end` was called for it."""
+    return _PLANNING in vars(trainer)

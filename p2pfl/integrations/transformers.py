@@ -10,11 +10,11 @@ from transformers import TrainerCallback
 
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.copies import check_options, state_for_copy
-from p2pfl.integrations.loaders import rows_of
-from p2pfl.integrations.open_end import open_end
+from p2pfl.integrations.open_end import calling_trainer, open_end
 from p2pfl.integrations.transformers_epochs import TransformersEpochs
 from p2pfl.loop import Swarm
 from p2pfl.loop.joining import join_trainer
+from p2pfl.loop.run.planning import rows_of
 from p2pfl.loop.swarm import put_back, show_mean
 
 log = logging.getLogger(__name__)
@@ -33,6 +33,7 @@ class SwarmCallback(TrainerCallback):
         wait_for: makes it a run by epochs, which so many members begin together; see
             `Swarm.epochs`. Rate, epochs and end then follow the swarm, and all get one sealed
             model. While such a run with others is unfinished, the node's checkpoint wins.
+            With `metric_for_best_model`, the trainer decides by the mean of all members' scores.
 
     Attributes:
         swarm: the handle to the node, once training has begun.
@@ -57,14 +58,16 @@ class SwarmCallback(TrainerCallback):
         return state_for_copy(self)
 
     def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if self._wait_for is not None:
-            open_end(args)
+        if self._wait_for is not None and (trainer := calling_trainer()):
+            open_end(trainer)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         check_options(self._options)
         if args.world_size > 1:
             raise ConfigError(f"world size is {args.world_size}, expected 1: run a node per GPU")
         if self._wait_for is not None:
+            if self._epochs:  # no hook tells of an exception that has ended a training
+                self._epochs.close()
             parts = self._name, {"processor": _processor(given)} | self._options, self._wait_for
             self._epochs = TransformersEpochs(*parts, args, state, given)
             self.swarm = self._epochs.run.swarm
@@ -162,6 +165,8 @@ class SwarmCallback(TrainerCallback):
         if not self.swarm:
             return
         self._tell_of_unreported()
+        if self._epochs:
+            self._epochs.close()
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
         if best is None or self._epochs:
             self.swarm.close()

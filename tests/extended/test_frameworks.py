@@ -1,10 +1,13 @@
 """Loops in JAX and in Keras, each with five of the ten digits, learn all ten together."""
 
 import os
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
+from pathlib import Path
 from threading import Event
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import numpy as np
@@ -157,3 +160,25 @@ def test_two_keras_loops_end_their_epochs_with_one_model(swarms):
     tested.set_weights(result_of_epochs(nodes, step))
     x, y = digits().test
     assert (np.asarray(tested(x)).argmax(axis=1) == y).mean() > 0.85
+
+
+def test_the_manuals_fit_keeps_one_best_and_one_last_model(swarms, tmp_path):
+    page = (Path(__file__).parents[2] / "docs/training-loop.md").read_text()
+    (example,) = (one for one in re.findall(r"```py\n(.*?)```", page, re.S) if "model.fit" in one)
+    models = [build(), build()]
+    nodes = swarms(models[0].weights)
+
+    def train(half):
+        x, y = (one[digits().train[1] // 5 == half] for one in digits().train)
+        model, path = models[half], tmp_path / f"{half}.weights.h5"
+        given = {"model": model, "x": x[100:], "y": y[100:], "x_val": x[:100], "y_val": y[:100]}
+        given |= {"np": np, "p2pfl": SimpleNamespace(join=lambda *_, **__: nodes[half])}
+        exec(example.replace("best.weights.h5", path.as_posix()), given)
+        last = model.get_weights()
+        model.load_weights(path)
+        return last, model.get_weights()
+
+    with ThreadPoolExecutor(2) as pool:
+        np.testing.assert_equal(*pool.map(train, range(2)))
+    x, y = digits().test
+    assert (np.asarray(models[0](x)).argmax(axis=1) == y).mean() > 0.85

@@ -1,17 +1,21 @@
 """The trainers' callbacks with `wait_for`, in virtual time."""
 
 import copy
+import math
+from collections import UserList
 from dataclasses import replace
 
 import pytest
 
 from p2pfl.errors import ConfigError
-from tests.loop.trainers import EPOCH_STEPS, EPOCHS, STEPS, Fit
+from p2pfl.integrations.overrides import Overrides
+from tests.loop.trainers import EPOCH_STEPS, EPOCHS, PLATEAU, STEPS, Fit
 
 pytestmark = pytest.mark.slow
 
 HF, LIGHTNING = BOTH = "transformers", "lightning"
 BY_STEPS = {"eval_strategy": "steps", "eval_steps": 4, "save_strategy": "steps", "save_steps": 4}
+ON_PLATEAU = {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": PLATEAU}
 SLOW_S, FAST_S = 1.5, 0.5
 
 
@@ -42,6 +46,8 @@ def follows(fit, plain):
         (HF, {"load_best_model_at_end": True, "greater_is_better": True}, False),
         (HF, BY_STEPS | {"num_train_epochs": 2.5, "lr_scheduler_type": "cosine"}, False),
         (HF, {"max_steps": 15}, True),
+        (HF, ON_PLATEAU, False),
+        (LIGHTNING, {"plateau": {}}, False),
         (LIGHTNING, {"interval": "epoch", "val_check_interval": 0.5}, False),
         (LIGHTNING, {"max_steps": 15}, False),
         (LIGHTNING, {"max_steps": 15, "max_epochs": None}, True),
@@ -87,8 +93,8 @@ def test_unequal_trainers_follow_one_schedule_to_one_model(loops, tmp_path, libr
         assert fit.epochs[-1] == pytest.approx(plain.epochs[-1])
         if library == HF:
             assert fit.epochs == pytest.approx(plain.epochs, abs=0.6)
-        elif not options:
-            assert sorted(set(fit.epochs)) == plain.epochs
+        else:
+            assert fit.epochs == plain.epochs
     receipts = fast.swarm.provenance.sealed.seal.receipts
     assert [one.test_rows for one in receipts] == [6, 6]
 
@@ -177,8 +183,7 @@ def test_in_gossip_the_last_checkpoint_is_the_final_model(loops, tmp_path, libra
         (HF, {"members": 2}, {}, "but not both"),
         (HF, {"wait_for": 0}, {}, "wait_for is 0"),
         (HF, {"train": {"weighting": "equal"}}, {}, "give all trainers the same max_steps"),
-        (HF, {"wait_for": 2}, {"load_best_model_at_end": True}, "turn load_best_model_at_end off"),
-        (HF, {}, {"lr_scheduler_type": "reduce_lr_on_plateau"}, "ReduceLROnPlateau"),
+        (LIGHTNING, {}, {"plateau": {"interval": "step"}}, "score only at a validation"),
         (LIGHTNING, {}, {"max_epochs": -1}, "needs an end"),
     ],
 )
@@ -190,7 +195,7 @@ def test_what_cannot_follow_the_swarm_is_refused(loops, tmp_path, library, joins
     loops.together(a=program)
 
 
-def test_the_arguments_keep_their_values_and_a_callback_that_is_added_later_is_refused(tmp_path):
+def test_a_callback_that_is_added_later_is_refused(tmp_path):
     plain = Fit(HF, tmp_path, options={"max_steps": 3})()
     from p2pfl.integrations.transformers import SwarmCallback
 
@@ -198,9 +203,58 @@ def test_the_arguments_keep_their_values_and_a_callback_that_is_added_later_is_r
     trainer.add_callback(callback)
     with pytest.raises(ConfigError, match=r"Trainer\(callbacks="):
         trainer.train()
-    trainer.remove_callback(callback)
-    before = trainer.args.to_json_string()
-    callback.on_init_end(trainer.args, trainer.state, trainer.control)
-    assert trainer.args.to_json_string() == before
-    assert type(copy.deepcopy(trainer.args).max_steps) is int
-    assert trainer.train().global_step == 3
+
+
+def test_other_callbacks_see_the_epochs_that_the_script_has_given(loops, tmp_path):
+    transformers = pytest.importorskip(HF, reason=f"{HF} is not installed")
+
+    class Read(transformers.TrainerCallback):
+        def on_train_begin(self, args, state, control, **_):
+            seen.append((math.ceil(args.num_train_epochs), state.num_train_epochs))
+
+    seen = []
+    (fit,) = loops.together(a=Fit(HF, tmp_path, {"wait_for": 1}, {"callbacks": [Read()]}))
+    assert seen == [(EPOCHS, EPOCHS)]
+    fit.trainer.remove_callback(fit.callbacks[0])
+    assert fit.trainer.train().global_step == STEPS
+
+
+@pytest.mark.parametrize("reloads", [0, 1])
+def test_lightning_goes_round_its_loader_whatever_the_epochs(loops, tmp_path, reloads):
+    lightning = pytest.importorskip(LIGHTNING, reason=f"{LIGHTNING} is not installed")
+
+    class Record(lightning.Callback):
+        def __init__(self):
+            self.batches, self.epochs = [], []
+
+        def on_train_epoch_start(self, trainer, module):
+            self.epochs.append(trainer.current_epoch)
+
+        def on_train_batch_start(self, trainer, module, batch, index):
+            self.batches.append(batch["labels"][0].item())
+            assert index < trainer.num_training_batches
+
+    options = {"shuffle": False, "reload_dataloaders_every_n_epochs": reloads}
+    fast, slow = pair(loops, tmp_path, LIGHTNING, options)
+    fast.options["callbacks"], slow.options["callbacks"] = records = [Record()], [Record()]
+    loops.together(fast=fast, slow=slow)
+    for (seen,) in records:
+        assert seen.epochs == list(range(EPOCHS))
+        assert len(set(seen.batches)) == 11
+        assert seen.batches[11:] == seen.batches[:-11]
+
+
+def test_a_copy_of_a_trainer_has_its_plain_methods():
+    owner, overrides = UserList([1, 1]), Overrides()
+    overrides.add(owner, "count", lambda method, value: -method(value))
+    assert (owner.count(1), copy.deepcopy(owner).count(1)) == (-2, 2)
+    overrides.undo()
+    assert owner.count(1) == 2
+
+
+def test_lightning_can_be_pickled_for_a_spawned_worker(loops, tmp_path):
+    pytest.importorskip(LIGHTNING, reason=f"{LIGHTNING} is not installed")
+    from tests.loop.spawned import fit_and_pickle
+
+    (copies,) = loops.together(a=lambda: fit_and_pickle(tmp_path, {"wait_for": 1, "quiet": True}))
+    assert [one.global_step for one in copies] == [2, 4]

@@ -13,6 +13,8 @@ from torch.utils.data import DataLoader
 ROWS, EPOCHS, EPOCH_STEPS = 22, 4, 6
 """Eleven batches of two rows, of which two make a step."""
 STEPS = EPOCHS * EPOCH_STEPS
+PLATEAU = {"factor": 0.5, "patience": 0, "threshold": 0.9}
+"""Every score but the first halves the rate."""
 
 
 class Net(nn.Module):
@@ -40,7 +42,9 @@ class Fit:
     Attributes:
         options: are the trainer's, and `joins` the callback's.
         fails_at, resumes: own steps, at which Ctrl-C comes, and of the checkpoint to begin with.
+        rows, offset: how many it trains on, and what is added to their labels.
         rates, epochs: of each step, and of each evaluation.
+        scores: the loss of each evaluation, as a callback sees it.
     """
 
     library: str
@@ -50,15 +54,17 @@ class Fit:
     is_stream: bool = False
     fails_at: int | None = None
     resumes: int | None = None
+    rows: int = ROWS
+    offset: float = 0.0
 
     def __call__(self):
         pytest.importorskip(self.library, reason=f"{self.library} is not installed")
-        self.rates, self.epochs, self.callbacks = [], [], []
+        self.rates, self.epochs, self.scores, self.callbacks = [], [], [], []
         if self.joins is not None:
             make = import_module(f"p2pfl.integrations.{self.library}").SwarmCallback
-            self.callbacks = [make("loop", name="any", quiet=True, **self.joins)]
+            self.callbacks = [make("loop", **{"name": "any", "quiet": True} | self.joins)]
         torch.manual_seed(0)
-        rows = [{"x": x, "labels": x.sum()} for x in torch.randn(ROWS, 3)]
+        rows = [{"x": x, "labels": x.sum() + self.offset} for x in torch.randn(self.rows, 3)]
         try:
             getattr(self, self.library)(Stream(rows) if self.is_stream else rows, rows[:6])
         except (KeyboardInterrupt, InterruptedError):
@@ -97,8 +103,9 @@ class Fit:
                     raise KeyboardInterrupt
                 fit.rates.append(optimizer.param_groups[0]["lr"])
 
-            def on_evaluate(self, args, state, control, **_):
+            def on_evaluate(self, args, state, control, metrics, **_):
                 fit.epochs.append(state.epoch)
+                fit.scores.append(metrics["eval_loss"])
 
         usual = {
             "num_train_epochs": EPOCHS,
@@ -129,10 +136,13 @@ class Fit:
         fit, schedulers = self, torch.optim.lr_scheduler
         options = {"max_epochs": EPOCHS, "accumulate_grad_batches": 2} | self.options
         interval, shuffle = options.pop("interval", "step"), options.pop("shuffle", True)
+        plateau = options.pop("plateau", None)
 
         class Module(Net, lightning.LightningModule):
             def training_step(self, batch):
-                return self(**batch)["loss"]
+                loss = self(**batch)["loss"]
+                self.log("train_loss", loss, on_epoch=True, batch_size=2)
+                return loss
 
             def on_before_optimizer_step(self, optimizer):
                 if self.global_step == fit.fails_at:
@@ -143,8 +153,14 @@ class Fit:
                 self.log("val_loss", self(**batch)["loss"], batch_size=6)
                 fit.epochs.append(self.current_epoch + 1)
 
+            def on_validation_end(self):
+                fit.scores.append(self.trainer.callback_metrics["val_loss"].item())
+
             def configure_optimizers(self):
                 optimizer = torch.optim.AdamW(self.parameters(), 0.01)
+                if plateau is not None:
+                    scheduler = schedulers.ReduceLROnPlateau(optimizer, **PLATEAU)
+                    return [optimizer], [{"scheduler": scheduler, "monitor": "val_loss"} | plateau]
                 if interval == "step":
                     steps = self.trainer.estimated_stepping_batches
                     steps = steps if 0 < steps < math.inf else STEPS
