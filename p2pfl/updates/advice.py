@@ -54,7 +54,8 @@ class Advice:
                 f"the learning rates stay apart: at {theirs.span / SPANS:.0%} of the run, this "
                 f"member has {own.high:.3g} and {name} has {theirs.high:.3g}, so the data at the "
                 "lower rate count less. Give a plateau schedule the result of swarm.mean(), inside "
-                "swarm.together(), and let any other follow each_step=, each_epoch= or swarm.steps",
+                "swarm.together(), and give any other to each_step= or each_epoch=, with its "
+                "lengths as shares of all steps",
             )
 
     def _warn(self, kind: str, text: str) -> None:

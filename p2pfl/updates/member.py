@@ -6,6 +6,7 @@ member's own updates, one at a time, and passes the others' on to the thread tha
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable
 from typing import NamedTuple
@@ -26,6 +27,7 @@ from p2pfl.updates.rules.products import matrices_of
 from p2pfl.updates.rules.progress import SwarmProgress, Work, work_of
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster, Seat
+from p2pfl.updates.rules.snapshot import History
 from p2pfl.updates.rules.update import Change, Content, Entry, Update, pack_update
 
 _REQUEST_SHARE = 0.6
@@ -117,6 +119,18 @@ class Member(Holder):
     def begin_anew(self, replica: Replica) -> None:
         """Go on with the same weights in another run."""
         self.gossip.replica, self.gossip.roster = replica, Roster([self.seat])
+        self._open_next_stream()
+
+    async def roll_back(self, weights: Vector, meeting: History) -> None:
+        """See `Replica`; the thread that trains waits meanwhile, and then reloads."""
+        while self._readers:  # noqa: ASYNC110 (a copy yields between its chunks)
+            await asyncio.sleep(0)
+        if self.gossip.replica.rollbacks == meeting.rollbacks:  # else it has fetched another's
+            self.gossip.replica.roll_back(weights, meeting)
+            self._open_next_stream()
+            self.gossip.choose_source(self._node.clock())
+
+    def _open_next_stream(self) -> None:
         self.gossip.download = self.gossip.offered = None
         self.gossip.start += 1
         self.inbox.generation += 1

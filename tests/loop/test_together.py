@@ -210,3 +210,10 @@ def test_a_script_can_tell_which_scores_lack_a_member(loops, capsys):
     loops.together(a=a, b=failing)
     assert lacking == [(), (), (), ("b",), ("b",)]  # each of the meeting before
     assert "the score lacked a member" not in capsys.readouterr().err
+
+
+def test_those_who_met_before_a_latecomer_are_told_at_the_end(loops, capsys):
+    a, b, c = three(loops, wait_for=2, count=8)
+    play(loops, a, b, c, starts={"c": 2})
+    assert (a.means[0], a.means[7]) == (mean_of("ab"), mean_of("abc"))
+    assert capsys.readouterr().err.count("warning: the first scores lacked c") == 2

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from torch.optim import lr_scheduler
 
+from p2pfl.sim.threads import sleep
 from tests.loop.programs import join
 
 
@@ -110,7 +111,9 @@ def test_a_scheduler_follows_the_swarms_step(loops, caplog):
     [
         (lambda rank, step, own: 0.5 ** (rank * (step > 30)), True),  # a plateau of its own
         (lambda rank, step, own: 0.97**own, True),  # a scheduler that the script steps
+        (lambda rank, step, own: min(own / 10, 1) * 0.3**rank, True),
         (lambda rank, step, own: min(own / 25, 1), False),
+        (lambda rank, step, own: 0.1 if own < 15 else 1, False),
         (lambda rank, step, own: min(step / 25, 1) * (1 - step / 100) ** 2, False),
         (lambda rank, step, own: 0.1 ** (step // 30), False),
         (lambda rank, step, own: 1 - step % 7 / 7, False),
@@ -166,3 +169,71 @@ def test_the_example_by_steps_saves_one_good_file(loops, tmp_path, monkeypatch):
     first, second = map(torch.load, tmp_path.glob("best-*.pt"))
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     assert bests[0] == bests[1] > 0.8
+
+
+@pytest.mark.parametrize("meets_first", [False, True])
+@pytest.mark.parametrize("pause_s", [0, 2])
+def test_a_best_file_that_all_load_in_mid_run_is_taken_once(loops, caplog, meets_first, pause_s):
+    def program(rank):
+        site, met = Site(rank), {}
+        site.optimizer = torch.optim.Adam(site.model.parameters(), 0.01)
+        with site.join() as swarm:
+            for step in swarm.steps(50, every=10, wait_for=2):
+                if not meets_first:
+                    site.train(), swarm.step()
+                if step % 10 == 0:
+                    with swarm.together():
+                        met[step] = copy.deepcopy(site.model.state_dict())
+                if step == 30:
+                    sleep(rank * pause_s)
+                    site.model.load_state_dict(met[10])
+                    site.optimizer.param_groups[0]["lr"] = 1e-5
+                if meets_first:
+                    site.train(), swarm.step()
+        best, worse, later = (met[step]["0.weight"] for step in (10, 30, 40))
+        assert later.dist(best) < 0.01 * worse.dist(best)
+        return later.tolist()
+
+    first, second = pair(loops, program)
+    assert first == second
+    assert "missed" not in caplog.text
+
+
+@pytest.mark.parametrize("block", ["together", "mixed"])
+def test_a_best_file_that_is_loaded_some_steps_later_stays_for_the_test(loops, block):
+    def program(rank):
+        site = Site(rank)
+        with site.join() as swarm:
+            steps = swarm.steps(50, every=10, wait_for=2)
+            for step in steps:
+                if step == 10:
+                    with swarm.together():
+                        best = copy.deepcopy(site.model.state_dict())
+                site.train(), swarm.step()
+                if step == 30:
+                    break
+            site.model.load_state_dict(best)
+            with getattr(swarm, block)():
+                is_tested = site.model[0].weight.equal(best["0.weight"])
+        return is_tested, site.model[0].weight.equal(best["0.weight"])
+
+    assert pair(loops, program) == [(True, True)] * 2
+
+
+def test_after_the_end_late_steps_are_undone_and_unequal_loads_are_told(loops, caplog):
+    def program(rank):
+        site = Site(rank)
+        with site.join() as swarm:
+            for _ in swarm.steps(10, wait_for=2):
+                site.train(), swarm.step()
+            site.train(), swarm.step()
+            with swarm.together():
+                file = site.file()
+                assert "different weights" not in caplog.text
+            nn.init.constant_(site.model[0].bias, rank)
+            with swarm.together():
+                return file
+
+    first, second = pair(loops, program)
+    assert first == second
+    assert caplog.text.count("the members hold different weights") == 2

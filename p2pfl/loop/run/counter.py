@@ -85,6 +85,7 @@ class Counter:
         self.count(batches.take_trained() if batches else 0)
         self.steps += steps
         if loop.has_ended:
+            loop.has_late_steps = True
             loop.news.warn_once("the run is over: further steps do not enter its result")
             return
         self.on_turn(steps)
@@ -151,6 +152,7 @@ class Counter:
             may_meet: all members come to this position.
         """
         point = -(-position * DONE // self.plan.batches)
+        self.loop.own.follow_load()
         if may_meet and self.loop.place.meetings:
             self.note("meets", True)
         self.loop.place.reach(point, has_skipped=has_skipped, may_meet=may_meet)
@@ -162,6 +164,7 @@ class Counter:
         activity = self.activity
         assert activity is not None
         self._notes.before_step()
+        self.loop.own.follow_load()
         if self._batches and not self.schedules.is_counted and not self.loop.has_ended:
             self.schedules.before_first_step(
                 min(self.position, self.plan.batches - 1),
@@ -234,7 +237,7 @@ class Counter:
     def end(self, *, is_done: bool = False) -> None:
         """See `PlannedLoop.end`."""
         with self.loop.checked():
-            self.loop.end(is_done=is_done or self._value == DONE)
+            self.loop.end(is_done=is_done or self._value == DONE, keeps_loaded=True)
 
     def cause_to_close(self, cause: CloseCause) -> CloseCause:
         """A script that has left its loop by `break` means to end the run, also if it exits."""

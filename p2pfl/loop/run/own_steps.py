@@ -16,11 +16,12 @@ from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.run.lent_weights import LentWeights
+from p2pfl.loop.run.met_models import MetModels
 from p2pfl.loop.run.metering import meter_for
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
 from p2pfl.updates.guard import CURE, WildStepsError
-from p2pfl.updates.rules.snapshot import Snapshot
+from p2pfl.updates.rules.snapshot import History, Snapshot
 from p2pfl.updates.run import PlannedRun
 from p2pfl.updates.sharing import Sharing
 
@@ -83,6 +84,8 @@ class OwnSteps:
         self._failures, self._failed_at = 0, -1
         self._set_aside: Vector | DeviceCopy | None = None
         self._at_meeting: Vector | DeviceCopy | None = None  # z, until the next step
+        self._met = MetModels(learner.contract)
+        self._meeting: History | None = None  # of the latest
         self._owed: Vector | None = None  # what a meeting has added to the program's arrays
         self._last_shown: Checkpoint | None = None  # a report after `mixed` is still of that one
 
@@ -134,6 +137,7 @@ class OwnSteps:
         self._set_aside = self._at_meeting = None
         self._weights.restore(self._learner.state_without_moments())
         self._sharing.reload()
+        self._met.on_trained()
 
     def _guarded(self, share: Callable[[], None], *, at_end: bool = False) -> None:
         """Go back to the common model if the steps have diverged.
@@ -190,11 +194,11 @@ class OwnSteps:
         self.put_back()
         self._last_shown = None
         is_common = model in (None, MEAN, SHARED)
-        if model == LATEST or (is_common and self._run.member.is_alone):
+        if model == LATEST or (is_common and (self._run.member.is_alone or self.has_loaded())):
             return None
         if is_common:
             snapshot = self._thread.call(self._run.member.freeze, _LOAD_S)
-            return None if snapshot is None else self.show_common(snapshot)
+            return None if snapshot is None else self._show_common(snapshot)
         kept = self._thread.call(partial(self._thread.keeper.frozen_model, model or ""), _LOAD_S)
         return None if kept is None else self._write(kept, None)
 
@@ -243,7 +247,7 @@ class OwnSteps:
     def share_for_meeting(self) -> None:
         """Send an update now, unless no step has followed the last meeting; see `close`."""
         self.put_back()
-        if self._at_meeting is not None:
+        if self._at_meeting is not None or self.has_loaded():
             return
         before = self._weights.read() if isinstance(self._weights, ArrayWeights) else None
         self._guarded(partial(self._sharing.share, is_meeting=True))
@@ -251,8 +255,30 @@ class OwnSteps:
             added = self._weights.read() - before
             self._owed = added if self._owed is None else self._owed + added
 
-    def show_common(self, snapshot: Snapshot) -> Any:
+    def has_loaded(self) -> bool:
+        """Whether the program has put the model of an earlier meeting in place of its own."""
+        return self._set_aside is None and self._met.is_loaded()
+
+    def follow_load(self) -> None:
+        """Call before the program trains on: a model that it has loaded becomes the common one."""
+        if self._at_meeting is not None and self._meeting is not None and self.has_loaded():
+            with self._checked():
+                self._end_cycle(is_thorough=True)
+                member = self._run.member
+                self._thread.call(partial(member.roll_back, self._copy(), self._meeting), _LOAD_S)
+                self.reload()
+
+    def show_met(self, snapshot: Snapshot) -> Any:
         """As `show`, for the model of a meeting."""
+        self._meeting = snapshot.history
+        if self.has_loaded():
+            return None
+        self._met.on_trained()
+        shown = self._show_common(snapshot)
+        self._met.on_shown()
+        return shown
+
+    def _show_common(self, snapshot: Snapshot) -> Any:
         kept = self._thread.call(partial(self._common, snapshot), _LOAD_S)
         return None if kept is None else self._write(kept, snapshot)
 
@@ -274,7 +300,7 @@ class OwnSteps:
             self._weights.restore({**state, **counts})
 
     def after_meeting(self) -> None:
-        """Undo `show_common`, unless the program has loaded other weights, as it could alone."""
+        """Undo `show_met`, unless the program has loaded other weights, as it could alone."""
         own, shown = self._set_aside, self._last_shown
         if own is not None and shown is not None:
             self._at_meeting = own if self._at_meeting is None else self._at_meeting
@@ -287,12 +313,14 @@ class OwnSteps:
         """A block for the last updates: what was loaded since the last meeting is no training."""
         self.put_back()
         trained, self._at_meeting = self._at_meeting, None
-        if trained is None or not self._differs_from(trained):
+        if not (self.has_loaded() if trained is None else self._differs_from(trained)):
             yield
             return
         assert not isinstance(self._weights, ArrayWeights)
         with self._weights.undoing() if puts_back else nullcontext():
             self._set_aside = trained
+            if trained is None:
+                self.reload()
             self.put_back()
             yield
 

@@ -27,7 +27,6 @@ from p2pfl.loop.run.own_steps import OwnSteps
 from p2pfl.loop.run.place import Place
 from p2pfl.ports import Evaluation
 from p2pfl.results.rules import wording
-from p2pfl.support.spool import tell
 from p2pfl.updates.rules.meetings import AFTER_END
 from p2pfl.updates.rules.progress import DONE
 from p2pfl.updates.run import PlannedRun
@@ -48,6 +47,7 @@ class PlannedLoop:
         has_last_batch: the program has been given all its batches.
         was_left: it has left its loop by `break`.
         has_ended: it has taken its last step.
+        has_late_steps: it has trained the result further, as with a loader that draws ahead.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class PlannedLoop:
         self.place = Place(run.meetings.board)
         self.own = OwnSteps(thread, learner, run, checked, gossip.on_steps)
         self.held = gossip.held
-        self.has_last_batch = self.was_left = self.has_ended = False
+        self.has_last_batch = self.was_left = self.has_ended = self.has_late_steps = False
         self._gossip = gossip
         self._thread = thread
         self._learner = learner
@@ -178,7 +178,7 @@ class PlannedLoop:
                 "this evaluation comes after the seal, so `p2pfl report` lacks it; evaluate "
                 "before the swarm is closed"
             )
-        elif self._digest() != self._written:
+        elif self.digest() != self._written:
             self.news.warn_once("this evaluation is not of the run's result, so the seal lacks it")
         else:
             self._reported = {self._model: found}
@@ -246,9 +246,10 @@ class PlannedLoop:
         self._model, weights = self.news.ask(agreed)
         if not (self._is_alone and np.array_equal(self._weights.read(), weights)):
             self._weights.write(weights)
-        self._written = self._digest()
+        self._written, self.has_late_steps = self.digest(), False
 
-    def _digest(self) -> bytes:
+    def digest(self) -> bytes:
+        """Return that of the program's model."""
         return model_digest(self._weights.layout.digest, self._weights.read())
 
     def close(self, cause: CloseCause, *, sync: bool) -> None:
@@ -271,9 +272,9 @@ class PlannedLoop:
         run.sealer.reported = self._reported
         self.news.wait(lambda: run.last_words)
         final = run.sealer.final
-        is_changed = self._digest() != self._written
+        is_changed = self.digest() != self._written
         last_words = run.last_words
-        if is_changed and self.place.meetings:  # all have chosen it by the same scores
+        if is_changed and self.place.meetings and not self.has_late_steps:
             last_words += (
                 ". The seal is of the last model, not of the one that this script has loaded"
             )
@@ -299,10 +300,7 @@ class PlannedLoop:
                 ". It may have forgotten what the absent knew; start all members again to complete "
                 "the run, or see `p2pfl models` for earlier models"
             )
-        # no exception tells of it, so neither `quiet` nor a log in a file may hide it
-        tell(f"warning: {text}")
-        if log.hasHandlers():  # else logging would print it once more
-            log.warning("%s", text)
+        self.news.alert(text)
 
     def _leave(self, *, sync: bool) -> None:
         member = self.run.member

@@ -32,11 +32,12 @@ class StepNotes:
         self._run = run
         self._rates = RateRecorder()
         self._is_first = False
+        self._first_step: tuple[float, ...] = ()
         self._arrays: Vector | None = None
 
     def begin(self) -> None:
         """Call when the members have met."""
-        self._is_first = bool(self._run.progress.others) and not self._run.is_resumed
+        self._is_first = not self._run.is_resumed
         if self._is_first and self._learner.contract is None:
             self._arrays = self._sample()
 
@@ -53,7 +54,8 @@ class StepNotes:
         self._is_first = False
         has_rate = self._learner.contract is not None and 0 <= rate <= REAL_MAX
         if has_rate and (rates := self._rates.on_step(progress, float(rate))):
-            self._share(Note(rates=(rates,)))
+            # now and then the first step too, for members that have come since
+            self._share(Note(rates=(rates,), first_step=() if rates.span % 5 else self._first_step))
 
     def _sample(self) -> Vector:
         views = self._learner.layout.views(self._learner.weights.read()).values()
@@ -62,7 +64,8 @@ class StepNotes:
     def _share_first(self, values: Vector) -> None:
         self._is_first = False
         if values.size:
-            self._share(Note(first_step=sketch_of(values)))
+            self._first_step = sketch_of(values)
+            self._share(Note(first_step=self._first_step))
 
     def _share(self, note: Note) -> None:
         if self._thread.is_running:

@@ -15,6 +15,8 @@ from p2pfl.loop.run.counter import Counter
 
 _IDLE_MAX = 128
 """Gradients hardly accumulate for longer than this."""
+_ACCUMULATIONS_MAX = 8
+"""Fewer may be batches that the script has skipped."""
 _AHEAD = 0.05
 """Of the run."""
 
@@ -45,6 +47,7 @@ class Steps:
         self._counter = counter
         self._marks = Marks(counter.plan.batches, every or counter.plan.batches)
         self._turns = 0  # those that are not counted yet
+        self._accumulations = 0
         self._idle = 0  # those since the script's latest step
 
     def __iter__(self) -> Iterator[int]:
@@ -97,6 +100,12 @@ class Steps:
     def take_trained(self) -> int:
         """See `Batches`."""
         turns, self._turns = self._turns, 0
+        self._accumulations += turns > 1
+        if self._accumulations > _ACCUMULATIONS_MAX:
+            self._counter.loop.news.warn_once(
+                "steps of swarm.steps often pass without swarm.step(); if gradients accumulate "
+                "over them, do that within one step instead, since their numbers repeat and skip"
+            )
         return turns if turns <= _IDLE_MAX else 1
 
     def after_shared(self) -> None:

@@ -11,7 +11,7 @@ member that is not in the meeting trains on. After the last step, all hold the r
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -55,6 +55,8 @@ class Together:
         self._lacking: tuple[str, ...] = ()  # in the latest mean
         self._doubtful: list[float] = []  # the shares of the run at which a mean has lacked anybody
         self._is_lacking_read = False
+        self._known: set[str] = set()  # the members' names at the latest mean
+        self._newcomers: set[str] = set()
         self._never_meeting: set[str] = set()
 
     @property
@@ -110,8 +112,16 @@ class Together:
         if not (loop.has_ended or run.member.is_alone):
             loop.settle()
             loop.own.share_for_meeting()
-        own = Part(self._me, run.value, self._place.meetings, loop.own.norm_batches)
+        elif loop.has_late_steps and not run.member.is_alone:
+            loop.discard_changes()
+        kept = loop.digest() if loop.has_ended or loop.own.has_loaded() else b""
+        own = Part(self._me, run.value, self._place.meetings, loop.own.norm_batches, kept)
         arrival = self._call(None, own)
+        if len({part.origin for part in arrival.parts}) > 1:
+            loop.news.warn_once(
+                "the members hold different weights in this meeting, since they have loaded "
+                "different files; save them inside swarm.together(), by the score of swarm.mean()"
+            )
         if any(part.meetings > own.meetings for part in arrival.parts):
             loop.news.warn_once(_MISSED)
         return arrival
@@ -137,7 +147,7 @@ class Together:
         if not (can_be_same and snapshot.history.counts == counts) and parts != (own,):
             self.has_same_model = False
             loop.news.warn_once(_MISSED)
-        return loop.own.show_common(snapshot)
+        return loop.own.show_met(snapshot)
 
     def mean(self, value: Any, rows: Any) -> Pooled:
         """See `Swarm.mean`."""
@@ -146,6 +156,7 @@ class Together:
         names = {key: one.seat.name for key, one in self._run.progress.work.items()}
         for fault in faults_of(parts, names) if len(names) > 1 else ():
             self._loop.news.warn_once(f"swarm.mean: {fault}")
+        self._tell_of_newcomers(names)
         absent = names.keys() - {part.member for part in parts}
         share = min(point if point <= DONE else self._run.value, DONE) / DONE
         away = absent - self._never_meeting | (set() if self.has_same_model else {self._me})
@@ -154,6 +165,19 @@ class Together:
         pooled = Pooled(share, mean_of(parts), lacking)
         self._thread.post(partial(self._run.scores.record, *pooled))
         return pooled
+
+    def _tell_of_newcomers(self, names: Mapping[str, str]) -> None:
+        known, self._known = self._known, set(names.values())
+        if known and self._known - known:
+            self._newcomers |= self._known - known
+            self._loop.news.warn_once(self._newcomers_text())
+
+    def _newcomers_text(self) -> str:
+        return (
+            f"the first scores lacked {list_text(sorted(self._newcomers))}, so a best model from "
+            "then may know only the others' data; take the sealed model with `p2pfl export`, or "
+            f"begin together with wait_for={len(self._known)}"
+        )
 
     def _tell_of_lacking(self, names: list[str], share: float) -> None:
         before, self._lacking = self._lacking, tuple(sorted(names))
@@ -168,6 +192,8 @@ class Together:
 
     def tell_of_doubts(self) -> None:
         """Call at the end, since a warning in mid-run is soon out of sight."""
+        if self._newcomers:
+            self._loop.news.alert(printable(self._newcomers_text()))
         if self._doubtful and not self._is_lacking_read:
             shares = list_text([f"{share:.0%}" for share in self._doubtful], 3)
             self._loop.news.alert(

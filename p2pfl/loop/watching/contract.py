@@ -97,12 +97,14 @@ class Contract:
         """The shared parameters, as of the latest call."""
         return self._shared
 
+    def sample_weights(self, count: int) -> Vector:
+        """About so many values of each shared parameter, (n,) float32."""
+        return _sample(self._shared, count)
+
     def sample_gradients(self, count: int) -> Vector:
-        """The first values of each dense gradient, (n,) float32, in one transfer from a device."""
-        dense = [one.grad for one in self._shared if type(one.grad) is Tensor]
-        firsts = [one.detach().flatten()[:count].float() for one in dense if not one.is_sparse]
-        sample = torch.cat([one.to(firsts[0].device) for one in firsts] or [torch.empty(0)])
-        return sample.cpu().numpy()
+        """The same of their dense gradients."""
+        plain = (one.grad for one in self._shared if type(one.grad) is Tensor)
+        return _sample([one for one in plain if not one.is_sparse], count)
 
     def places(self, optimizer: Any) -> list[int]:
         """Which of the shared parameters an optimizer trains."""
@@ -251,3 +253,9 @@ class Contract:
                     f"the shared weights have not moved in {_STILL_STEPS} steps; if the program "
                     "now trains a copy of the model, load that into the joined one and train there"
                 )
+
+
+def _sample(tensors: Sequence[Tensor], count: int) -> Vector:
+    """It crosses a device's bus in one transfer. An odd stride does not keep to one column."""
+    parts = [one.detach().flatten()[:: one.numel() // count | 1].float() for one in tensors]
+    return torch.cat([one.to(parts[0].device) for one in parts] or [torch.empty(0)]).cpu().numpy()

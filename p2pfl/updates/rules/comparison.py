@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from itertools import pairwise
 
 import numpy as np
 
@@ -71,21 +70,32 @@ class Comparison:
         """Return the rates of two members where they have stayed apart, if they have.
 
         Members learn of the progress at different moments, so a rate is compared with the other's
-        before and after it too. A rising rate is not compared: a warm-up of so many steps ends at
-        another progress for each size of data.
+        before and after it too.
         """
         own, theirs = (sorted(self._rates.get(key, {}).values()) for key in (one, other))
         spans = 0
-        for earlier, rates in pairwise(theirs):
+        for rates in theirs:
             before = [ours for ours in own if ours.span < rates.span][-1:]
             after = [ours for ours in own if ours.span > rates.span][:1]
             around = [*before, *(ours for ours in own if ours.span == rates.span), *after]
             if not (before and after):
                 continue
             low, high = min(ours.low for ours in around), max(ours.high for ours in around)
-            is_rising = rates.high > earlier.high or after[0].high > before[0].high
+            is_rising = _is_warming_up(
+                rates.span, *((own, theirs) if high < rates.low else (theirs, own))
+            )
             is_apart = rates.low > _APART * high or low > _APART * rates.high
             spans = spans + 1 if is_apart and not is_rising else 0
             if spans == _APART_SPANS:
                 return around[1], rates
         return None
+
+
+def _is_warming_up(span: int, lower: Sequence[Rates], higher: Sequence[Rates]) -> bool:
+    """Whether one member has yet to rise, from a rate that the other has had too.
+
+    A warm-up of so many steps ends at another progress for each size of data.
+    """
+    so_far = [one.high for one in lower if one.span <= span]
+    is_at_peak = so_far[-1] == max(so_far)
+    return 2 * span < SPANS and is_at_peak and higher[0].low <= _APART * so_far[-1]

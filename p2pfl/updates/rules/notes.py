@@ -75,7 +75,8 @@ class Part(NamedTuple):
     Attributes:
         progress, meetings: on arrival, where it sees the run, and how often its script has met.
         norm_batches: also on arrival, as its BatchNorm layers have counted them.
-        origin, held: of its common model, when all have arrived.
+        origin, held: of its common model, when all have arrived. On arrival, `origin` is the digest
+            of the script's model instead, if the meeting will leave that in place.
         rows, scores: for a mean.
     """
 

@@ -37,13 +37,14 @@ class Rank(NamedTuple):
 
     generation: Count
     attempt: Count
+    rollbacks: Count
     work: Real
     age: Age
 
     def yields_to(self, other: Rank) -> bool:
         """Whether this is the lower. A few steps from new weights do not beat an earlier run."""
         is_newcomer = is_behind(self.age, other.age, _NEWCOMER_AGE)
-        if self[:2] == other[:2] and (is_newcomer or is_behind(other.age, self.age, _NEWCOMER_AGE)):
+        if self[:3] == other[:3] and (is_newcomer or is_behind(other.age, self.age, _NEWCOMER_AGE)):
             return is_newcomer
         return self < other
 
@@ -57,7 +58,7 @@ class Replica:
         matrices: those that may have factors; likewise.
 
     Attributes:
-        origin, attempt, age: as in `History`.
+        origin, attempt, age, rollbacks: as in `History`.
         entries: by stream, of the newest update that was added.
         log: also has those that are `waiting`.
         limit: by stream, the last update that may be added for now; None if all may.
@@ -81,6 +82,7 @@ class Replica:
 
     def _begin(self, history: History, carry: Vector | None) -> None:
         self.origin, self.attempt, self.age = history.origin, history.attempt, history.age
+        self.rollbacks = history.rollbacks
         self.entries = {entry.stream: entry for entry in history.entries}
         self.log = UpdateLog(history.entries, _LOG_SHARE * self.weights.nbytes)
         self.waiting.clear()
@@ -90,13 +92,15 @@ class Replica:
     @property
     def history(self) -> History:
         """That of the weights."""
-        return History(self.origin, self.attempt, self.age, tuple(self.entries.values()))
+        return History(
+            self.origin, self.attempt, self.age, tuple(self.entries.values()), self.rollbacks
+        )
 
     @property
     def rank(self) -> Rank:
         """Its work is counted as the progress counts it, by the sizes of the members."""
         work = sum(one.batches * max(one.epoch_batches, 1) for one in self.entries.values())
-        return Rank(generation_of(self.age), self.attempt, float(work), self.age)
+        return Rank(generation_of(self.age), self.attempt, self.rollbacks, float(work), self.age)
 
     def receive(self, data: bytes) -> Entry | None:
         """Take a packed update if it is the next of its stream, and return its entry then.
@@ -145,7 +149,17 @@ class Replica:
         self.weights[:] = weights
         origin = digest_of(self.origin + pack(entry))
         entries = self.entries | {entry.stream: entry}
-        self._begin(History(origin, self.attempt, self.age, tuple(entries.values())), None)
+        self._begin(self.history._replace(origin=origin, entries=tuple(entries.values())), None)
+
+    def roll_back(self, weights: Vector, meeting: History) -> None:
+        """Take weights that were loaded after a meeting, as a new origin.
+
+        Members that load the same get the same history, so only the others have to fetch it.
+        """
+        self.weights[:] = weights
+        origin = digest_of(meeting.origin + digest_of(self.weights.view(np.uint8).data))
+        rollbacks = meeting.rollbacks + 1
+        self._begin(meeting._replace(origin=origin, age=self.age, rollbacks=rollbacks), None)
 
     def freezing(self, room: Vector) -> Generator[None, None, Snapshot]:
         """Copy the model into (d,) float32, chunk by chunk; nothing may be added meanwhile."""

@@ -16,7 +16,7 @@ import numpy as np
 from blake3 import blake3
 
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.core.wire.fields import many, packed, parsed, raw
+from p2pfl.core.wire.fields import ADDED, many, packed, parsed, raw
 from p2pfl.core.wire.messages import Age, Count
 from p2pfl.errors import WireError
 from p2pfl.support.pages import page_out
@@ -42,12 +42,14 @@ class History(NamedTuple):
         attempt: grows when a partial run is taken up again.
         age: of the model, as in gossip; it has no part in the bits.
         entries: of the newest update of each stream.
+        rollbacks: how often the scripts have gone back to the model of an earlier meeting.
     """
 
     origin: Annotated[bytes, raw(0, DIGEST_BYTES)]
     attempt: Count
     age: Age
     entries: Annotated[tuple[Entry, ...], many(parsed(Entry), LIST_MAX)]
+    rollbacks: Annotated[Count, ADDED] = 0
 
     @property
     def counts(self) -> dict[Stream, int]:
