@@ -73,7 +73,6 @@ class Swarm:
         self._loop: Loop
         self._counter: Counter | None = None
         self._together: Together | None = None
-        self._trainer_steps: object = None  # if they were dropped, that would look like a `break`
         self._has_stepped = False
         self._is_closed = False
         self._harmless_errors = standing_errors()
