@@ -192,7 +192,7 @@ ATTEMPTS = {
     ),
     "JAX or Keras": (
         lambda _, folder: join_arrays(folder, members=2, steps=10),
-        "arrays can only gossip",
+        "with arrays, use swarm.epochs",
     ),
     "one model at all sites, and a report": (
         lambda column, folder: refusal("report", state_of(column, folder)),

@@ -297,7 +297,7 @@ def test_who_does_not_count_is_named_with_the_reason_until_the_time_is_up(loops)
         ({"result": "best"}, "one result"),
         ({"kept_models_bytes": 0}, "one result"),
         ({"optimizer": None}, "and its optimizer"),
-        ({"model": np.zeros(3), "optimizer": None}, "arrays can only gossip"),
+        ({"model": np.zeros(3), "optimizer": None}, "with arrays, use swarm.epochs"),
     ],
 )
 def test_what_cannot_work_is_refused_before_the_start(options, text):

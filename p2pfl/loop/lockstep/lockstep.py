@@ -85,7 +85,7 @@ def share_of(
         )
     if not optimizers:
         raise ConfigError(
-            "join: members= needs a torch module and its optimizer; arrays can only gossip"
+            "join: members= needs a torch module and its optimizer; with arrays, use swarm.epochs"
         )
     if steps is None:
         raise ConfigError("join: members= needs steps=, the optimizer steps that this loop takes")
