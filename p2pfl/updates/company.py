@@ -11,7 +11,6 @@ import logging
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from p2pfl.core.replication.reader import Reader
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.node.components import Components
 from p2pfl.results.rules.sealing import Sealing
@@ -19,6 +18,7 @@ from p2pfl.results.rules.statement import STATEMENT
 from p2pfl.results.rules.trainers import key_of
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, duration_text, list_text
+from p2pfl.updates.apart import STAYED_AWAY, TOOK_NO_STEP, Apart
 from p2pfl.updates.member import Member
 from p2pfl.updates.namesakes import VOUCHING_S, Namesakes
 from p2pfl.updates.rules.progress import DONE, Work
@@ -29,15 +29,8 @@ from p2pfl.updates.start import next_run_option
 
 log = logging.getLogger(__name__)
 
-_STAYED_AWAY, _TOOK_NO_STEP = " stayed away for ", " took no step for "
-"""Members state these in their reasons for an end."""
 _STUCK_SHARE, _STUCK_MAX_S = 1 / 4, 120.0
 """Of its time, and at once, that a run may stand still for a neighbour who delivers nothing."""
-
-
-def is_given_up(ending: str) -> bool:
-    """Whether a run ends for this reason since a wait has reached its limit."""
-    return _STAYED_AWAY in ending or _TOOK_NO_STEP in ending
 
 
 class _Wait(NamedTuple):
@@ -66,7 +59,6 @@ class Company:
         has_begun: the members have met, and have the same model.
         waiting: says why no step may be taken now; else empty.
         given_up: says why the run must end, since a wait has reached its limit; else empty.
-        apart: the ids of those whom this member has given up on, or who have given up on it.
         failure: says why this member must leave the run to the others, and the fix; else empty.
     """
 
@@ -78,7 +70,7 @@ class Company:
         self.has_begun = False
         self.waiting = "starting"
         self.given_up = self.failure = ""
-        self.apart: frozenset[str] = frozenset()
+        self.apart = Apart(node, member.gossip, sealing)
         self._node = node
         self._member = member
         self._sealing = sealing
@@ -87,9 +79,6 @@ class Company:
         self._began_at = node.clock()
         self._waits = Waits(node.clock())
         self._namesakes = Namesakes(member.seat, node.peers, is_resumed=self._is_resumed)
-        self._awaited: set[str] = set()
-        self._starts_before_end: dict[str, int] = {}
-        self._statements = Reader(STATEMENT)
         self._known_since: dict[str, int] = {}
         self._told: set[str] = set()
 
@@ -98,7 +87,7 @@ class Company:
         member, progress = self._member, self._member.progress
         seats = [one.seat for one in progress.work.values()]
         self.members = {seat.node: seat.name for seat in seats}
-        self.apart = frozenset(self._across_a_given_up_wait() | self._crashing_at_the_end())
+        self.apart.observe(self.members.keys(), self.present, self.restarted())
         here = [seat for seat in seats if self._is_present(seat)]
         self.present = frozenset(seat.node for seat in here)
         member.present = frozenset(seat.key for seat in here)
@@ -143,7 +132,7 @@ class Company:
         if seat.node == node.id:
             return True
         link = gossip.links.get(seat.node)
-        if seat.node in self.apart or (link and link.said.run not in (0, gossip.run)):
+        if seat.node in self.apart.ids or (link and link.said.run not in (0, gossip.run)):
             return False
         is_current = node.peers.incarnation_of(seat.node) <= seat.incarnation
         return is_current and ledger.is_member(seat.node) and not ledger.is_of_other_run(seat.node)
@@ -174,9 +163,9 @@ class Company:
             self._limit_catching_up(waited_s, now)
         if self._sealing.ending or self.given_up:
             return
-        self._awaited = {one.seat.node for one in members}
+        self.apart.awaited = {one.seat.node for one in members}
         if members and waited_s >= wait_s:
-            how = _TOOK_NO_STEP if self._awaited & self.present else _STAYED_AWAY
+            how = TOOK_NO_STEP if self.apart.awaited & self.present else STAYED_AWAY
             self.given_up = _names(members, 2) + how + duration_text(wait_s)
 
     def _limit_catching_up(self, waited_s: float, now: float) -> None:
@@ -187,38 +176,13 @@ class Company:
         ahead = gossip.neighbours_ahead()
         beside = {key_of(peer) for peer in (gossip.links.keys() & self.present) - ahead}
         if self.has_begun and self._member.progress.has_half(beside):
-            for peer in ahead:
-                gossip.links[peer].ignored_until = now + stuck_s / _STUCK_SHARE
+            self.apart.ignore(ahead, until=now + stuck_s / _STUCK_SHARE)
             self._waits.forget()
         elif waited_s >= wait_s:
             self.failure = (
                 f"this member got no further for {duration_text(wait_s)} in {self.waiting}, so it "
                 "leaves the run to the others; check the line, and start it again"
             )
-
-    def _across_a_given_up_wait(self) -> set[str]:
-        """A side that has given up must not end the other's run, if they meet again."""
-        own, absent = self._sealing.ledger.own, self.members.keys() - self.present
-        if is_given_up(own.ending):
-            return absent | self._awaited
-        # the ledger lags by a tick, and would then follow their request at once
-        statements = self._statements.read(self._node.documents.store)
-        ending = {
-            node
-            for node, one in statements.items()
-            if is_given_up(one.ending) and one.epoch == own.epoch and node != self._node.id
-        }
-        if self._awaited:  # it joins the end of those who have waited beside it
-            ending &= absent | self._awaited
-        return ending - self.restarted()
-
-    def _crashing_at_the_end(self) -> set[str]:
-        """Such a member may be restarted too quickly for the failure detector, and never signs."""
-        starts = {one: self._node.peers.incarnation_of(one) for one in self.members}
-        if not self._sealing.ending:
-            self._starts_before_end = starts
-        before = self._starts_before_end.items()
-        return {one for one, then in before if 0 <= then < starts.get(one, 0) - 1}
 
     def _wait(self, at_most: str) -> _Wait:
         progress, gossip = self._member.progress, self._member.gossip

@@ -38,8 +38,9 @@ from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.sealing import Planned
 from p2pfl.results.sealed_run import SealedRun
 from p2pfl.updates.advice import Advice
+from p2pfl.updates.apart import is_given_up
 from p2pfl.updates.arrivals import Arrivals
-from p2pfl.updates.company import Company, is_given_up
+from p2pfl.updates.company import Company
 from p2pfl.updates.guests import Guests
 from p2pfl.updates.inbox import Lock, NoLock
 from p2pfl.updates.last_model import LastModel
@@ -331,7 +332,7 @@ class PlannedRun(SealedRun):
             sites=company.members,
             unfinished={one: company.members[one] for one in sorted(late)},
             restarted=company.restarted(),
-            apart=company.apart,
+            apart=company.apart.ids,
             trainers={one.seat.node: one.seat.name for one in work if one.batches},
             model=self._last.digest,
             shortfall=self.status.shortfall() or given_up,
