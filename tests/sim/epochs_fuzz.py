@@ -1,93 +1,205 @@
-"""A fuzzer of loops with `swarm.epochs`, which start late, validate, break and fail, under faults.
+"""A fuzzer of runs by epochs or steps, whose scripts validate, meet, break and fail, under faults.
 
 Every program ends. Its progress never falls, and none of its epochs is empty. It ends with the
-weights that its disk has sealed, and all members of a complete end have the same.
+weights that its disk has sealed. A complete end has each member once, the same bits at all of them,
+the whole schedule, and a loss near that of the undisturbed run. Members that count each other in a
+meeting get the same mean, and hold the same bits unless they are warned.
 """
 
 import asyncio
-from contextlib import suppress
+import logging
+import zlib
+from contextlib import contextmanager
+from functools import cache, partial
+from itertools import combinations, count
 
 import numpy as np
 
 from p2pfl.errors import RunError
+from p2pfl.sim.loop import HOST
 from p2pfl.sim.threads import sleep
-from tests.loop.epochs import Script, add_host
+from tests.loop import epochs
+from tests.loop.digits import SIZE, Digits, loss_of
 from tests.loop.programs import Loops
-from tests.sim.mishaps import Mishaps, check_disk, checked, conditions_of, pick
+from tests.sim.mishaps import check_disk, checked, conditions_of, pick
+from tests.sim.troubles import Troubles
 
-FAULTS_S = 8.0
-_OPTIONS = {"wait_minutes": 0.8, "checkpoint_every_s": 2.0, "train": {"cycle_min_s": 0.5}}
+FAULTS_S = 30.0
+_ENDED_S = 900.0
+"""A seal waits five minutes for a member that is here and does not sign."""
+_EPOCHS = 8
+_SWARMS = [  # each member's batches in an epoch, and its seconds for a step
+    ((12, 0.35), (12, 0.35)),
+    ((12, 0.35), (4, 0.5)),
+    ((12, 0.35), (12, 0.35), (12, 0.35)),
+    ((12, 0.25), (12, 0.7), (1, 1.0)),
+    ((10, 0.4), (10, 0.4), (10, 0.4), (10, 0.4)),
+]
+_NEAR = 0.1
+"""Of what the undisturbed run takes off the loss."""
 
 
 def play(seed):
-    return checked(_Run(seed))
+    run = _Run(seed)
+    with _warnings_to(run.mishaps.tell):
+        return checked(run)
+
+
+def _scripts(loops, swarm, **given):
+    return {
+        loops.host(name, step_s): Digits(name, len(swarm), batches, _EPOCHS, **given)
+        for name, (batches, step_s) in zip(epochs.NAMES, swarm, strict=False)
+    }
+
+
+@cache
+def _undisturbed_loss(swarm, skew, by_steps):
+    loops = Loops()
+    first, *others = _scripts(loops, swarm, skew=skew, by_steps=by_steps).values()
+    epochs.play(loops, first, *others)
+    return loss_of(first.result)
+
+
+@contextmanager
+def _warnings_to(tell):
+    log, handler = logging.getLogger("p2pfl"), logging.Handler(logging.WARNING)
+    handler.emit = lambda record: tell(f"    {HOST.get().name}: {record.getMessage()}")
+    handler.addFilter(lambda record: "has given no" not in record.getMessage())  # of our tokens
+    disabled = log.manager.disable
+    logging.disable(logging.NOTSET)
+    log.addHandler(handler)
+    try:
+        yield
+    finally:
+        log.removeHandler(handler)
+        logging.disable(disabled)
 
 
 class _Run:
     def __init__(self, seed):
         rng = self._rng = np.random.default_rng([seed, 0xE90C])
+        swarm, skew, by_steps = pick(rng, _SWARMS), pick(rng, [0.0, 0.8]), seed % 3 == 2
+        self._undisturbed = _undisturbed_loss(swarm, skew, by_steps)
         self._loops = Loops(seed, conditions_of(rng), signs=seed % 2 == 0)
         self.world, self.events = self._loops.world, self._loops.events
-        names = "abcd"[: rng.integers(2, 5)]
-        wait_for = pick(rng, [None, len(names), len(names)])
-        self._scripts = {
-            self._loops.host(name, pick(rng, [0.25, 0.5, 1.0])): Script(
-                name, pick(rng, [1, 4, 10, 10]), 4, wait_for, _OPTIONS, self._after_epoch
-            )
-            for name in names
-        }
-        self._relay = add_host(self._loops) if seed % 4 == 3 else None
+        options = {"wait_minutes": 0.4, "checkpoint_every_s": pick(rng, [2.0, 12.0])}
+        given = {"skew": skew, "waits": rng.random() < 0.8, "by_steps": by_steps}
+        self._meets = rng.random() < 0.4
+        self._scripts = _scripts(self._loops, swarm, options=options, **given)
+        for host, script in self._scripts.items():
+            script.after_epoch = self._after_epoch
+            script.before_step = partial(self._before_step, host)
+        self._relay = epochs.add_host(self._loops, SIZE) if seed % 4 == 3 else None
         self._has_broken = False
-        self._running = set()
-        self._ends = []
-        self._failures = []
-        self.mishaps = Mishaps(self.world, rng, self._start)
+        self._running, self._ended = {}, set()
+        self._ends, self._failures = [], []
+        self._means, self._tokens = {}, count()
+        self.mishaps = Troubles(self.world, rng, self._start)
+        self.mishaps.story.append(f"{swarm} {given} meets: {self._meets}")
+        self.mishaps.story.append(str(self.world.network.conditions))
 
     async def script(self):
-        async with asyncio.timeout(280), asyncio.TaskGroup() as self._programs:
+        async with asyncio.TaskGroup() as self._programs:
+            manager = self._programs.create_task(self.mishaps.manage_services())
             await self.mishaps.happen(FAULTS_S)
-        for node, seal in self._ends:
-            for _, other in self._ends:
-                is_same_run = node in other.sites and other.candidate.run == seal.candidate.run
-                are_complete = seal.is_complete and other.is_complete
-                if is_same_run and are_complete and other.model_id != seal.model_id:
-                    self._failures.append(f"{seal.sites[node]} has a second complete end")
-        return self._failures + [one for host in self._scripts for one in check_disk(host)]
+            await self._wait_for_ends(but=self.mishaps.crashing)
+            manager.cancel()
+            await self._wait_for_ends(but=set())
+            for host, program in self._running.items():
+                self._failures.append(f"the program of {host.name} does not end")
+                program.cancel()
+        self._check_seals()
+        self._check_meetings()
+        return self._failures
 
-    def _after_epoch(self, swarm, epoch):
-        habit = self._rng.random()
-        if habit < 0.1:
-            sleep(self._rng.uniform(0, 8))
-        elif habit < 0.4:
-            with swarm.mixed():
-                swarm.report(accuracy=habit)
-        elif habit < 0.43:
-            raise ZeroDivisionError
-        self._has_broken |= habit > 0.97
-        return habit > 0.97
+    async def _wait_for_ends(self, but):
+        if programs := [one for host, one in self._running.items() if host not in but]:
+            await asyncio.wait(programs, timeout=max(_ENDED_S - self.world.loop.time(), 0))
+
+    # --- the programs ----------------------------------------------------------------------------
 
     def _start(self, host):
         if host not in self._scripts:
             if host.process is None:
                 self._relay()
-        elif host not in self._running:
-            self._running.add(host)
-            self._programs.create_task(self._run(host))
+        elif host not in self._running and (host not in self._ended or self._rng.random() < 0.2):
+            self._running[host] = self._programs.create_task(self._run(host))
 
     async def _run(self, host):
-        with suppress(RunError, ZeroDivisionError):
+        try:
             if script := await self._loops.run(host.name, self._scripts[host]):
+                self._ended.add(host)
                 self._check_end(host, script)
-        self._running.discard(host)
+        except (RunError, ZeroDivisionError) as error:
+            self.mishaps.tell(f"{host.name} raises {error!r}")
+            if "from a backup" in str(error):
+                if host not in self.mishaps.restored:
+                    self._failures.append(f"{host.name} is told of a backup that it has not got")
+                self.world.forget_identity(host)  # as the error says
+                await self._run(host)
+                return
+        del self._running[host]
+
+    def _before_step(self, host):
+        if host in self.mishaps.crashing:
+            raise ZeroDivisionError
+
+    def _after_epoch(self, swarm, epoch):
+        habit = self._rng.random()
+        if habit < 0.05:
+            sleep(self._rng.uniform(0, 8))
+        if self._meets:
+            with swarm.together() as weights:
+                token = str(next(self._tokens))
+                self._means[token] = swarm.mean({token: zlib.crc32(weights), "habit": habit})
+        elif habit < 0.4:
+            with swarm.mixed():
+                swarm.report(accuracy=habit)
+        if 0.5 < habit < 0.503:
+            raise ZeroDivisionError
+        self._has_broken |= habit > 0.995
+        return habit > 0.995
+
+    # --- what must hold --------------------------------------------------------------------------
 
     def _check_end(self, host, script):
-        self.mishaps.story.append(f"{host.name}: {script.end['text']}")
+        self.mishaps.tell(f"{host.name} ends at {loss_of(script.result):.3f}: {script.end['text']}")
+        if host.disk.models or not script.end["is_partial"]:
+            self._failures += check_disk(host)
+        if script.end["is_partial"]:
+            return
         saved = host.disk.choose().saved
         sealed = saved.provenance.sealed
         if sealed is None or not sealed.is_final or saved.weights.tolist() != script.result:
-            if not script.end["is_partial"]:
-                self._failures.append(f"{host.name} does not hold a sealed result")
+            self._failures.append(f"{host.name} does not hold a sealed result")
             return
         self._ends.append((self.world.id_of(host), sealed.seal))
-        if sealed.seal.is_complete and not self._has_broken and script.epochs[-1] != 3:
+        names = list(sealed.seal.sites.values())
+        if len(names) > len(set(names)):
+            self._failures.append(f"{host.name} ends with the members {names}")
+        if self._has_broken:
+            return
+        if script.epochs[-1:] != [_EPOCHS - 1]:
             self._failures.append(f"{host.name} has had only the epochs {script.epochs}")
+        loss, most = loss_of(script.result), (1 - _NEAR) * self._undisturbed + _NEAR * np.log(10)
+        # without `wait_for`, those who never meet have runs of their own
+        if loss > most and (script.waits or len(names) == script.members):
+            self._failures.append(
+                f"{host.name} has a loss of {loss:.3f} for {self._undisturbed:.3f}"
+            )
+
+    def _check_seals(self):
+        for node, seal in self._ends:
+            for _, other in self._ends:
+                is_same_run = node in other.sites and other.candidate.run == seal.candidate.run
+                if is_same_run and other.model_id != seal.model_id:
+                    self._failures.append(f"{seal.sites[node]} has a second complete end")
+
+    def _check_meetings(self):
+        is_warned = any("has missed a meeting" in line for line in self.mishaps.story)
+        for (one, mean), (other, others_mean) in combinations(self._means.items(), 2):
+            if {one, other} <= mean.keys() & others_mean.keys():
+                if mean != others_mean:
+                    self._failures.append(f"one meeting has the means {mean} and {others_mean}")
+                elif mean[one] != mean[other] and not is_warned:
+                    self._failures.append(f"one meeting has two models: {mean}")

@@ -84,6 +84,14 @@ def test_invariants_of_table_sites_and_of_loops_hold(kind: str, seed: int) -> No
         assert OWN_WORLDS[kind](seed).event_hash == result.event_hash, "it is not deterministic"
 
 
+@pytest.mark.parametrize(
+    "seed", [*range(2, 8), *(pytest.param(n, marks=pytest.mark.extended) for n in range(8, 32))]
+)
+def test_runs_by_epochs_end_well_under_random_troubles(seed: int) -> None:
+    result = OWN_WORLDS["epochs"](seed)
+    assert not result.failures, report("epochs", seed, result)
+
+
 def test_the_fuzzer_generates_every_kind_of_fault() -> None:
     """A fuzzer that lost a fault finds nothing, and nobody notices."""
     scenarios = [scenario_of(seed) for seed in range(300)]
