@@ -171,7 +171,7 @@ class Answers:
             test_rows=int(evaluation.samples),
             loss=float(evaluation.loss) if may_choose_by else None,
             scores=tuple(scores[:ENTRIES_MAX]),
-            facts=(*self._facts(candidate), *facts),
+            facts=(*self._facts(candidate), *facts)[:ENTRIES_MAX],  # the last only inform
             figures=_bounded(found.figures),
             proof=b"",
         )

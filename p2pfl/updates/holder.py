@@ -28,6 +28,7 @@ from p2pfl.updates.rules.notes import Note
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster
 from p2pfl.updates.rules.snapshot import Download, Snapshot
+from p2pfl.updates.rules.source import flaw_of
 from p2pfl.updates.rules.update import Change
 
 log = logging.getLogger(__name__)
@@ -135,6 +136,9 @@ class Holder:
 
     def _take_download(self, download: Download) -> None:
         own, theirs = self.gossip.replica.weights, download.snapshot.weights
+        if flaw := flaw_of(download.snapshot, self.gossip.replica):
+            self._refuse(download.source, flaw)
+            return
         distance = math.sqrt(sum(squared(own[at] - theirs[at]) for at in chunks(own.size)))
         self._compared = None
         try:
@@ -144,6 +148,18 @@ class Holder:
             return
         log.info("took the common model of %s", self._node.peers.peer(download.source).name)
         self._on_replaced(distance)
+
+    def _refuse(self, source: str, flaw: str) -> None:
+        node = self._node
+        self.gossip.refuse_download(node.clock())
+        node.recorder.counters.count_peer_fault(source, f"its snapshot {flaw}")
+        text = (
+            f"the model of {node.peers.peer(source).name} {flaw}, so this node does not take it; "
+            "start that member again without its state directory"
+        )
+        if text not in node.progress.warnings:
+            node.progress.warnings.append(text)
+            log.warning("%s", text)
 
     def _on_added(self, change: Change) -> None:
         """Take note of an update that was added; a host has no further use for it."""

@@ -1,13 +1,13 @@
 """Carries the messages of `rules/gossip.py`: one conversation with each neighbour that takes calls.
 
 A node calls when it has news, and its request carries them. A neighbour that cannot call back, such
-as a host, is asked often, and its replies carry its news.
+as a host, is asked often, and its replies carry its news. Calls to a far neighbour overlap, or an
+update would wait for the previous reply as long as it then travels.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -29,13 +29,17 @@ from p2pfl.node.components import Components
 from p2pfl.node.work import Signal, Spawn
 from p2pfl.updates.admission import Admission
 from p2pfl.updates.rules.gossip import Gossip
-from p2pfl.updates.rules.link import IDLE_S, Message, unpack_message
+from p2pfl.updates.rules.link import IDLE_S, NO_ROW, Link, Message, unpack_message
 from p2pfl.updates.rules.records import pack
+from p2pfl.updates.rules.update import unpack_update
+from p2pfl.updates.rules.window import Window
 
 RETRY_S = 0.25
 _POLL_MIN_S = 0.02
 _RATE_SHARE = 0.8
 """Of the requests that a peer allows."""
+_OVERLAP = 4
+"""Calls in one round trip; they leave half of a peer's connections to other messages."""
 _FIRST_BYTES, _LEAST_BYTES = 1 << 18, 1 << 14
 _CALL_S = 0.25
 """Messages grow while they take less."""
@@ -53,7 +57,7 @@ class _Calls:
         patience_s: how long the next may take, besides the time for its bytes.
         backoff_s: takes its place after a timeout, until a call is answered. Were it kept for
             longer, it would grow without end on a line that loses messages.
-        least_s: that any has taken.
+        under_way: the number of overlapping ones.
     """
 
     due: Signal = field(default_factory=Signal)
@@ -61,7 +65,8 @@ class _Calls:
     most_bytes: int = _FIRST_BYTES
     patience_s: float = 4 * _TIMEOUT_MIN_S
     backoff_s: float = 0.0
-    least_s: float = math.inf
+    window: Window = field(default_factory=Window)
+    under_way: int = 0
 
 
 class Links:
@@ -93,7 +98,17 @@ class Links:
     @property
     def round_trip_s(self) -> float:
         """That of the farthest neighbour."""
-        return max((one.least_s for one in self._calls.values() if one.are_through), default=0.0)
+        through = (one for one in self._calls.values() if one.are_through)
+        return max((one.window.round_trip_s for one in through), default=0.0)
+
+    @property
+    def awaited_round_trip_s(self) -> float:
+        """That of the farthest neighbour without a window."""
+        links = self._gossip.links
+        near = (
+            one for peer, one in self._calls.items() if peer in links and not links[peer].window
+        )
+        return max((one.window.round_trip_s for one in near if one.are_through), default=0.0)
 
     def tick(self) -> None:
         """Follow the membership."""
@@ -111,6 +126,8 @@ class Links:
         for peer, calls in self._calls.items():
             if peer in self._gossip.links and self._gossip.has_news_for(peer, now):
                 calls.due.notify()
+                if (link := self._gossip.links[peer]).own_window:  # updates may have grown
+                    self._size_window(link, calls)
 
     # --- requests --------------------------------------------------------------------------------
 
@@ -127,14 +144,35 @@ class Links:
         calls = self._calls[peer]
         try:
             while self._may_call(peer):
-                if not self._rate.allows(peer, self._node.clock()):
+                can_overlap = self._can_overlap(peer, calls)
+                if calls.under_way and not can_overlap:
+                    await calls.due.wait(RETRY_S)
+                elif not self._rate.allows(peer, self._node.clock()):
                     await asyncio.sleep(_POLL_MIN_S)
+                elif can_overlap:
+                    calls.under_way += 1
+                    self._spawn(self._overlap(peer, calls), name=f"updates {peer[:8]}")
+                    await asyncio.sleep(calls.window.round_trip_s / _OVERLAP)
                 elif await self._call(peer, calls):
                     await self._pause(peer, calls)
                 else:
                     await asyncio.sleep(RETRY_S)
         finally:
             del self._calls[peer]
+
+    def _can_overlap(self, peer: str, calls: _Calls) -> bool:
+        """Only updates are known to be under way; snapshots and replies would come twice."""
+        gossip, link = self._gossip, self._gossip.links.get(peer)
+        if link is None or not (link.own_window and link.said.calls) or calls.under_way >= _OVERLAP:
+            return False
+        return link.said.wanted is None and not gossip.is_catching_up and bool(gossip.unsent(peer))
+
+    async def _overlap(self, peer: str, calls: _Calls) -> None:
+        try:
+            await self._call(peer, calls)
+        finally:
+            calls.under_way -= 1
+            calls.due.notify()
 
     async def _pause(self, peer: str, calls: _Calls) -> None:
         """Wait until there is something to say, or it is time to ask."""
@@ -159,27 +197,46 @@ class Links:
         request, link = ShareUpdates(most_bytes, _encoded(message)), gossip.links[peer]
         rows, nbytes = link.rows, request.payload.size + most_bytes * (not link.said.calls)
         transfer_s = nbytes / _TIMEOUT_BYTES_PER_S + node.throttle.transfer_s(nbytes)
+        entries = (unpack_update(one).entry for one in message.updates if link.own_window)
+        carried = {entry.stream: entry.number for entry in entries}
+        link.sent |= carried
         result = await node.rpc.call(
             peer, request, max(calls.patience_s, calls.backoff_s) + transfer_s
         )
         reply = result.body
         if result.failure is not None or not isinstance(reply, SharedUpdates):
             link.has_failed, link.told, calls.are_through = True, None, False
+            link.own_window, link.sent = None, {}
+            link.lost_calls += bool(message.updates) and result.failure is not None
             calls.most_bytes = max(calls.most_bytes // 4, _LEAST_BYTES)
             if result.failure is not None:
                 calls.backoff_s = min(max(calls.backoff_s, 2 * result.seconds), _TIMEOUT_MAX_S)
             self._after_message(link.said)
             return False
-        calls.are_through, calls.least_s = True, min(calls.least_s, result.seconds)
+        calls.are_through = True
+        if message.updates:
+            link.lost_calls = 0
+        calls.window.on_call(result.seconds, sum(map(len, message.updates)))
+        self._size_window(link, calls)
         calls.backoff_s = 0.0
         calls.patience_s = max(
             _TIMEOUT_CALLS * result.seconds, _FADING * calls.patience_s, _TIMEOUT_MIN_S
         )
         is_full = 2 * max(request.payload.size, reply.payload.size) > calls.most_bytes
-        if is_full and result.seconds < _CALL_S + calls.least_s:
+        if is_full and result.seconds < _CALL_S + calls.window.round_trip_s:
             calls.most_bytes = min(2 * calls.most_bytes, BLOB_PART_BYTES_MAX)
+        fault = self._take(peer, reply.payload)
+        is_kept = all(link.rows.get(one, NO_ROW).held >= count for one, count in carried.items())
+        if not is_kept or calls.under_way <= 1:  # it refuses a call that overtakes another
+            link.sent = {}
         # a peer that does not keep what it is given is not called again at once
-        return not self._take(peer, reply.payload) and not (message.updates and link.rows == rows)
+        return not fault and not (message.updates and link.rows == rows)
+
+    def _size_window(self, link: Link, calls: _Calls) -> None:
+        log = self._gossip.replica.log
+        link.own_window = 0
+        if calls.window.is_far:
+            link.own_window = min(calls.window.updates(log.update_bytes), log.room // 2)
 
     # --- replies ---------------------------------------------------------------------------------
 

@@ -29,6 +29,7 @@ from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster, Seat
 from p2pfl.updates.rules.snapshot import History
 from p2pfl.updates.rules.update import Change, Content, Entry, Update, pack_update
+from p2pfl.updates.rules.window import FAR_PERIOD
 
 _REQUEST_SHARE = 0.6
 """Of the requests that a peer allows; the rest is for other messages."""
@@ -69,6 +70,7 @@ class Member(Holder):
         present: the keys of the members that are here; the run sets them.
         has_stopped: its last update is published.
         received: how many updates of others it has added.
+        unconfirmed: see `Gossip.unconfirmed`; as of when the next update became possible.
         cpu_s: for how long the node's thread has computed.
         countings: by key, how each member's updates have counted.
         next_note: goes with its next update.
@@ -94,7 +96,7 @@ class Member(Holder):
         self.is_under_way = self.has_stopped = self._has_submitted = False
         self.present = frozenset([seat.key])
         self.is_alone = len(roster.members) == 1
-        self.received = 0
+        self.received = self.unconfirmed = 0
         self.cpu_s = node.cpu_clock()
         self.countings: dict[str, Counting] = {}
         self.next_note: Note | None = None
@@ -269,7 +271,12 @@ class Member(Holder):
             is_held_back = gossip.is_throttled or gossip.is_held_back(now)
             if delivery is Delivery.UNDER_WAY or (is_held_back and seconds < _HELD_BACK_MAX_S):
                 return
-            may_grow = delivery is Delivery.TO_ALL
-            self.pace.on_delivered(seconds, self.links.round_trip_s, may_grow=may_grow)
+            round_trip_s = self.links.awaited_round_trip_s
+            if delivery is Delivery.TO_FEW:
+                round_trip_s = self.links.round_trip_s
+                if seconds < FAR_PERIOD * round_trip_s:
+                    return
+            self.pace.on_delivered(seconds, round_trip_s, may_grow=delivery is not Delivery.TO_SOME)
         self._sent_at, self._has_submitted, self.is_under_way = math.inf, False, False
+        self.unconfirmed = gossip.unconfirmed()
         self.on_change()

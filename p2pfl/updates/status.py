@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from p2pfl.core.results.seal import BYTES_SENT, LIMITED_BY, STEPS, Fact
+from p2pfl.core.results.seal import BYTES_SENT, COUNTED, LIMITED_BY, STEPS, Fact
 from p2pfl.node.components import Components
 from p2pfl.results.rules.phases import TRAINS
 from p2pfl.results.rules.wording import limit_text
@@ -14,12 +14,14 @@ from p2pfl.results.sealer import Sealer
 from p2pfl.support.units import count_text, list_text, size_text
 from p2pfl.updates.company import Company
 from p2pfl.updates.member import Member
+from p2pfl.updates.rules.notes import Counting
 from p2pfl.updates.rules.progress import DONE, TimeLeft, Work
 from p2pfl.updates.rules.shortfall import shortfall
 
 _ASLEEP_S = 5.0
 """A node that looks at its run less often has slept."""
 _NAMED_MAX = 8
+_STALE = 10
 _EARLY = 0.05
 """A member's last step is worth a remark if it came so much of the run before the end."""
 
@@ -46,7 +48,13 @@ class RunStatus:
 
     @property
     def _limit(self) -> str:
-        return "line" if self._member.pace.is_cut_by_line else "processor"
+        pace = self._member.pace
+        return "line" if pace.is_cut_by_line else "distance" if pace.is_far else "processor"
+
+    def _counting(self, work: Work) -> dict[str, float | None]:
+        if (found := self._member.countings.get(work.seat.key)) is None:
+            return {"staleness": None, "weight": None}
+        return {"staleness": round(found.staleness, 1), "weight": round(found.weight, 4)}
 
     def _by_name(self) -> list[Work]:
         return sorted(self._member.progress.work.values(), key=lambda one: one.seat.name)
@@ -59,10 +67,12 @@ class RunStatus:
     def facts(self) -> tuple[Fact, ...]:
         """Return what this member's receipt says of its part."""
         own, traffic = self._member.progress.own, self._node.transport.traffic
+        counting = self._member.countings.get(own.seat.key, Counting())
         return (
             Fact(STEPS, f"{own.batches} {own.plan} {own.reached / DONE:.3f}"),
             Fact(BYTES_SENT, str(traffic.bytes_out)),
             Fact(LIMITED_BY, self._limit),
+            Fact(COUNTED, f"{counting.staleness:.1f} {counting.weight:.3g}"),
         )
 
     def summary(self) -> str:
@@ -92,6 +102,7 @@ class RunStatus:
                     "steps": one.batches,
                     "plan": one.plan,
                     "last_at": one.reached / DONE,
+                    **self._counting(one),
                 }
                 for one in self._by_name()
             ],
@@ -123,6 +134,14 @@ class RunStatus:
             outlook += f"; {size_text(self._node.transport.traffic.bytes_out)} sent"
         if self._member.pace.is_cut_by_line:
             outlook += ", and the line limits the updates"
+        elif self._member.pace.is_far:
+            outlook += ", and the distance to the others sets the pace"
+        stalest = max(self._by_name(), key=lambda one: self._counting(one)["staleness"] or 0)
+        if (found := self._member.countings.get(stalest.seat.key)) and found.staleness >= _STALE:
+            outlook += (
+                f"; the updates of {stalest.seat.name} are {found.staleness:.0f} steps stale, and "
+                f"have a weight of {found.weight:.2g}"
+            )
         return outlook
 
 

@@ -72,7 +72,9 @@ SHORT = "short"
 """The fact that says how members have fallen short of their plans in a run by epochs."""
 STEPS, BYTES_SENT, LIMITED_BY = "steps", "bytes_sent", "limited_by"
 """A site's facts in such a run: its steps, its plan and the progress at its last step, with spaces
-between them; what it has sent; and whether the "line" or the "processor" has limited it."""
+between them; what it has sent; and what has limited it: "line", "distance" or "processor"."""
+COUNTED = "counted"
+"""The mean staleness and weight of its updates, with a space between them."""
 RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SIGNED_AT, SINCE, EARLIER)
 """The facts that describe the run, and not a site's settings. With the nine settings of a private
 site in a study they reach `ENTRIES_MAX`, above which a receipt is refused."""

@@ -19,7 +19,10 @@ def model_of(seal: Seal) -> str:
 
 def limit_text(limited_by: str, bytes_sent: int) -> str:
     """Say of a member of a run by epochs what it has sent, and what has limited it."""
-    why = "the line limited its updates" if limited_by == "line" else "the processor set its pace"
+    why = {
+        "line": "the line limited its updates",
+        "distance": "its distance from the others set its pace",
+    }.get(limited_by, "the processor set its pace")
     return f"sent {size_text(bytes_sent)}, and {why}"
 
 

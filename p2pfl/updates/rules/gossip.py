@@ -15,9 +15,11 @@ may be lost, repeated or overtaken.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from functools import partial
+from statistics import median_high
 from typing import NamedTuple
 
 from p2pfl.core.parameters import Vector
@@ -42,9 +44,13 @@ _FAR_BEHIND = 16
 
 
 class Delivery(Enum):
-    """Which neighbours have an update; those that lack it are silent, or far behind."""
+    """Which neighbours have an update; those that lack it are silent, or far behind.
+
+    One that gets it within its window counts as having it. If most do, it has got only `TO_FEW`.
+    """
 
     UNDER_WAY = auto()
+    TO_FEW = auto()
     TO_ALL = auto()
     TO_SOME = auto()
 
@@ -185,6 +191,7 @@ class Gossip:
             is_backed_up=facts.is_backed_up,
             roster=facts.roster,
             wanted=facts.wanted,
+            window=link.own_window or 0,
             seats=() if facts.their_roster == facts.roster else tuple(self.roster.seats.values()),
         )
         return self._loaded(message, peer, most_bytes) if most_bytes else message
@@ -203,7 +210,7 @@ class Gossip:
     def _is_backed_up(self, stream: Stream, now: float) -> bool:
         held = self._log.counts.get(stream, 0)
         return any(
-            held - link.rows.get(stream, NO_ROW).held > _BACKLOG
+            held - link.rows.get(stream, NO_ROW).held > _BACKLOG + link.window
             for peer, link in self.links.items()
             if link.is_awaited(now) and self._gives(stream, peer, link)
         )
@@ -233,9 +240,15 @@ class Gossip:
             if log.can_extend(stream, count) and self._gives(stream, peer, link)
         }
 
+    def unsent(self, peer: str) -> dict[Stream, int]:
+        """As `_owed`, but as if the calls under way had arrived."""
+        link = self.links[peer]
+        held = ((one, max(n, link.sent.get(one, 0))) for one, n in self._owed(peer, link).items())
+        return {stream: count for stream, count in held if self._log.can_extend(stream, count)}
+
     def _loaded(self, message: Message, peer: str, most_bytes: int) -> Message:
         link = self.links[peer]
-        updates = self._log.after(self._owed(peer, link), most_bytes)
+        updates = self._log.after(self.unsent(peer), most_bytes)
         message = message._replace(updates=tuple(updates))
         wanted, offered = link.said.wanted, self.offered
         if wanted is None or offered is None or not self._is_in_run(link):
@@ -257,8 +270,12 @@ class Gossip:
         self.forget_if_restarted(peer, message)
         link = self.link_to(peer, now)
         if message[:2] > link.said[:2]:
+            if rows.get(self.stream, NO_ROW).held > link.rows.get(self.stream, NO_ROW).held:
+                link.lost_calls = 0
             link.said, link.rows = message._replace(updates=(), offer=None, pieces=b""), rows
         link.on_heard(now)
+        widest = max(max(one.window, one.said.window) for one in self.links.values())
+        self._log.under_way = max(self._log.under_way, widest)
         if self.needs_company:
             self._serve_those_with_company()
         try:
@@ -350,9 +367,18 @@ class Gossip:
         held = self._log.counts.get(self.stream, 0)
         links = [link for link in self.links.values() if self._has_same_history(link)]
         lacking = [link for link in links if link.rows.get(self.stream, NO_ROW).held < held]
-        if any(link.is_awaited(now) for link in lacking):
+        awaited = [link for link in lacking if link.is_awaited(now)]
+        if any(held - one.rows.get(self.stream, NO_ROW).held > one.window for one in awaited):
             return Delivery.UNDER_WAY
-        return Delivery.TO_SOME if lacking else Delivery.TO_ALL
+        if 2 * len(awaited) > len(links):
+            return Delivery.TO_FEW
+        return Delivery.TO_SOME if len(lacking) > len(awaited) else Delivery.TO_ALL
+
+    def unconfirmed(self) -> int:
+        """Return the batches of this node's updates that most neighbours are not known to hold."""
+        links = filter(self._has_same_history, self.links.values())
+        held = [link.rows.get(self.stream, NO_ROW).batches for link in links]
+        return max(self._log.batches.get(self.stream, 0) - median_high(held), 0) if held else 0
 
     def is_held_back(self, now: float) -> bool:
         """Whether a neighbour asks this node to wait with its next update."""
@@ -362,7 +388,8 @@ class Gossip:
 
     def is_far_behind(self, now: float) -> bool:
         """Whether so many updates are on their way here that steps would be of an old model."""
-        return any(self._lead_of(link) > _FAR_BEHIND for link in self._live_links(now))
+        most = _FAR_BEHIND + self._log.under_way
+        return any(self._lead_of(link) > most for link in self._live_links(now))
 
     def _lead_of(self, link: Link) -> int:
         """The most updates of one stream that a neighbour has, and this node lacks."""
@@ -433,6 +460,13 @@ class Gossip:
             link.is_parted = self._has_parted_from(link.rows)
             link.told_rank = None
             link.owed_since = now if self._owed(peer, link) else None
+
+    def refuse_download(self, now: float) -> None:
+        """Drop a corrupt snapshot, and ask its source for no other until that has restarted."""
+        if (link := self.links.get(self.source)) is not None:
+            link.ignored_until = math.inf
+        self.source = ""
+        self._collect_for(None, now)
 
     def finish_download(self, now: float) -> None:
         """Go on from the snapshot that has become whole.

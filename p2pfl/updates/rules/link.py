@@ -12,7 +12,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple, TypeAlias
 
-from p2pfl.core.wire.fields import flag, many, optional, packed, parsed, raw
+from p2pfl.core.wire.fields import count_to, flag, many, optional, packed, parsed, raw
 from p2pfl.core.wire.messages import Count
 from p2pfl.errors import WireError
 from p2pfl.updates.rules.log import UpdateLog
@@ -21,6 +21,7 @@ from p2pfl.updates.rules.replica import Rank
 from p2pfl.updates.rules.seats import Seats
 from p2pfl.updates.rules.snapshot import DIGEST_BYTES, Offer, Span
 from p2pfl.updates.rules.update import BYTES_MAX, Stream
+from p2pfl.updates.rules.window import WINDOW_BITS
 
 IDLE_S = 1.0
 """Neighbours speak at least so often."""
@@ -62,6 +63,7 @@ class Message(NamedTuple):
         roster: the digest of its seats, which it sends only while the receiver's is another.
         wanted: the snapshot that it asks the receiver for.
         given, pieces: of the snapshot that the receiver has asked for.
+        window: of the line, as the sender has measured it; see `window.py`.
     """
 
     incarnation: Count
@@ -80,6 +82,7 @@ class Message(NamedTuple):
     offer: Annotated[Offer | None, optional(parsed(Offer))] = None
     given: Annotated[Span | None, optional(parsed(Span))] = None
     pieces: Annotated[bytes, packed(BYTES_MAX)] = b""
+    window: Annotated[int, count_to(WINDOW_BITS)] = 0
 
 
 unpack_message = unpacker(Message)
@@ -123,6 +126,9 @@ class Link:
         has_failed: a call to it has failed since it was last heard.
         is_parted: its history has parted from this node's; see `parting.py`.
         ignored_until: so long this node does not wait for what the neighbour has.
+        lost_calls: those with updates that have failed, since it last got one of this node.
+        own_window: as this node's calls have measured it; None unless they get through.
+        sent: by stream, the newest update in the calls that are under way.
         is_served: see `Gossip.needs_company`.
     """
 
@@ -138,6 +144,14 @@ class Link:
     has_failed: bool = False
     is_parted: bool = False
     ignored_until: float = -math.inf
+    lost_calls: int = 0
+    own_window: int | None = None
+    sent: dict[Stream, int] = field(default_factory=dict)
+
+    @property
+    def window(self) -> int:
+        """How many updates of a stream it may lack without being waited for."""
+        return self.said.window if self.own_window is None else self.own_window
 
     @property
     def _patience_s(self) -> float:
@@ -159,8 +173,9 @@ class Link:
         """Whether it lacks updates, and is about to get them.
 
         The failure detector takes seconds to notice a sleeper, and nothing would be shared for all
-        that time. So a neighbour is not waited for once it takes far longer than it did before.
+        that time. So a neighbour is not waited for once it takes far longer than it did before,
+        nor if it speaks while updates do not reach it.
         """
-        if self.owed_since is None or self.has_failed:
+        if self.owed_since is None or self.has_failed or self.lost_calls > 1:
             return False
         return now - self.owed_since <= self._patience_s

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Collection, Iterator, Mapping
+from itertools import islice
 
 from p2pfl.updates.rules.records import LIST_MAX
 from p2pfl.updates.rules.update import Entry, Stream
@@ -26,6 +27,7 @@ class UpdateLog:
 
     Attributes:
         counts, floors: by stream, the number of its newest update, and of the newest that is gone.
+        under_way: it keeps so many more of each stream, for far neighbours.
         batches: by stream, those that its updates stand for.
     """
 
@@ -33,12 +35,24 @@ class UpdateLog:
         self.counts = {entry.stream: entry.number for entry in before}
         self.floors = dict(self.counts)
         self.batches = {entry.stream: entry.batches for entry in before}
-        self.nbytes = 0
+        self.nbytes = self.under_way = 0
         self._limit_bytes = limit_bytes
         self._updates = OrderedDict[tuple[Stream, int], bytes]()
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._updates.values())
+
+    @property
+    def update_bytes(self) -> int:
+        """The size of the largest among its latest updates."""
+        latest = islice(reversed(self._updates.values()), 4 * len(self.counts))
+        return max(map(len, latest), default=0)
+
+    @property
+    def room(self) -> int:
+        """How many such updates it could keep of each stream."""
+        nbytes = self.update_bytes * len(self.counts)
+        return int(max(self._limit_bytes, _KEPT_BYTES) / max(nbytes, 1))
 
     def is_next(self, entry: Entry) -> bool:
         """Whether this is the update that its stream lacks."""
@@ -52,8 +66,9 @@ class UpdateLog:
         self.floors.setdefault(entry.stream, 0)
         self._updates[entry.stream, entry.number] = data
         self.nbytes += len(data)
+        kept = (_KEPT_PER_STREAM + self.under_way) * len(self.counts)
         while self.nbytes > self._limit_bytes and (
-            self.nbytes > _KEPT_BYTES or len(self._updates) > _KEPT_PER_STREAM * len(self.counts)
+            self.nbytes > _KEPT_BYTES or len(self._updates) > kept
         ):
             (stream, number), oldest = self._updates.popitem(last=False)
             self.floors[stream] = number

@@ -1,6 +1,7 @@
 """How often a member sends an update, and how large that is.
 
-One update is under way at a time. The processor sets the period: sharing takes at most a fifth of
+One update is under way at a time, except to a far neighbour (`window.py`).
+The processor sets the period: sharing takes at most a fifth of
 it. The line sets the size: an update should reach the slowest neighbour within one period.
 Beyond the size that costs little more than a pass, it grows only while the processor has room too.
 """
@@ -53,7 +54,7 @@ class UpdatePace:
         self._most = self._cheap
         self._least = min(max(round(_SHARE_MIN * size), _LEAST_VALUES), self._cheap // 8)
         self._least_s = self._period_s = least_s
-        self._delivered = self._cut = 0
+        self._delivered = self._cut = self._far = 0
         self.count = self._cheap // 4
         self.due = self.line_s = 0.0
 
@@ -65,6 +66,11 @@ class UpdatePace:
     def is_cut_by_line(self) -> bool:
         """Whether most updates had under half of the bytes that cost the processor little."""
         return 2 * self._cut > self._delivered
+
+    @property
+    def is_far(self) -> bool:
+        """Whether round trips have kept most updates waiting for over two periods."""
+        return 2 * self._far > self._delivered
 
     def on_update(self, now: float, cost_s: float, step_s: float) -> None:
         """Record an update, the processor time of sharing since the last, and the latest step."""
@@ -89,5 +95,6 @@ class UpdatePace:
         factor = allowed_s / max(seconds - round_trip_s, allowed_s / (2 if may_grow else 1))
         self.count = min(max(round(self.count * max(factor, 0.5)), self._least), self._most)
         self._delivered += 1
+        self._far += min(seconds, round_trip_s) > 2 * self._period_s
         self._cut += 2 * self.count < self._cheap
         self.line_s = seconds

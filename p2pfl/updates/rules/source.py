@@ -10,11 +10,17 @@ Of two nodes only one fetches, since both compare the ranks that they have told 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 
+import numpy as np
+
+from p2pfl.core.exchange.byzantine import CORRUPT_FACTOR
+from p2pfl.core.parameters import chunks, is_finite, squared
+from p2pfl.support.pages import page_out
 from p2pfl.updates.rules.link import NO_ROW, Link
 from p2pfl.updates.rules.replica import Replica
-from p2pfl.updates.rules.snapshot import Download
+from p2pfl.updates.rules.snapshot import Download, Snapshot
 from p2pfl.updates.rules.update import BYTES_MAX, Stream
 
 _SOURCE_SILENT_S = 120.0
@@ -61,3 +67,23 @@ def can_finish(download: Download, link: Link | None, now: float) -> bool:
     has_that_model = link.said.rank is not None and link.said.origin == snapshot.history.origin
     most_bytes = _DOWNLOAD_LOG_MODELS * snapshot.weights.nbytes + BYTES_MAX
     return has_that_model and download.log.nbytes < most_bytes
+
+
+def flaw_of(snapshot: Snapshot, replica: Replica) -> str:
+    """Say why a whole snapshot is corrupt by the checks of gossip; empty if it is not."""
+    own = theirs = 0.0
+    with np.errstate(over="ignore", invalid="ignore"):
+        for at in chunks(snapshot.weights.size):
+            own += squared(replica.weights[at])
+            theirs += squared(snapshot.weights[at])
+            page_out(snapshot.weights)
+    if not (math.isfinite(theirs) and is_finite(snapshot.carry)):
+        return "is not finite"
+    done, ahead = (
+        sum(one.batches for one in h.entries) for h in (replica.history, snapshot.history)
+    )
+    # Weights may begin near 0, so only a model that has trained about as long is a measure.
+    is_measure = 0 < ahead <= 4 * done and snapshot.history.age <= 4 * replica.age
+    if is_measure and theirs > CORRUPT_FACTOR**2 * own > 0:
+        return f"is {math.sqrt(theirs / own):.3g} times as large as this node's"
+    return ""
