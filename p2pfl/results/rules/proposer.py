@@ -98,7 +98,7 @@ class Proposer:
         sealing, today = self._sealing, self._sealing.situation.today
         of_run = self._candidates.facts_for(candidate, sealing.seals.current, today)
         of_plan = planned.facts if (planned := sealing.situation.planned) else ()
-        return *of_run, *of_plan, *ancestry_facts(candidate, sealing.ledger.own.result)
+        return *of_run, *ancestry_facts(candidate, sealing.ledger.own.result), *of_plan
 
     def _own_open_proposal(self) -> Proposal | None:
         """This node's proposal, as long as it can still be sealed."""
