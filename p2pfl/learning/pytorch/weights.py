@@ -267,11 +267,19 @@ class ModuleWeights:
 
     def flat_views(self) -> list[Vector]:
         """What `read` gives, entry by entry; in the module's own memory where that can be."""
-        views = []
+        return list(self._flat_views())
+
+    def digest(self) -> bytes:
+        """The `model_digest` of what `read` gives, without a copy of the model."""
+        digest = blake3(self.layout.digest.encode())
+        for view in self._flat_views():
+            digest.update(view.view(np.uint8).data)
+        return digest.digest()
+
+    def _flat_views(self) -> Iterator[Vector]:
         for entry in self.layout.entries:
-            tensor = self[entry.name.removesuffix(SQRT)].float()
-            views.append(as_array(tensor.sqrt() if entry.name.endswith(SQRT) else tensor).ravel())
-        return views
+            tensor = self[entry.name.removesuffix(SQRT)].detach().cpu().float()
+            yield as_array(tensor.sqrt() if entry.name.endswith(SQRT) else tensor).ravel()
 
     def writing(self) -> AbstractContextManager[None]:
         """Give a block in which the shared `parameters` may be changed directly."""

@@ -12,12 +12,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import numpy as np
-
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import LATEST, SEALED, Provenance
 from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import ConfigError, RunError
+from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.loop.gossip.gossip import GossipLoop
@@ -244,13 +243,16 @@ class PlannedLoop:
             return self.run.agreed_model() or (b"", (await self.run.member.freeze()).weights)
 
         self._model, weights = self.news.ask(agreed)
-        if not (self._is_alone and np.array_equal(self._weights.read(), weights)):
+        layout = self._weights.layout.digest
+        if not (self._is_alone and self.digest() == model_digest(layout, weights)):
             self._weights.write(weights)
         self._written, self.has_late_steps = self.digest(), False
 
     def digest(self) -> bytes:
         """Return that of the program's model."""
-        return model_digest(self._weights.layout.digest, self._weights.read())
+        if isinstance(self._weights, ArrayWeights):
+            return model_digest(self._weights.layout.digest, self._weights.read())
+        return self._weights.digest()
 
     def close(self, cause: CloseCause, *, sync: bool) -> None:
         """See `Loop`. A `break` ends the run for all, while a failure is an absence."""
