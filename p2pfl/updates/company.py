@@ -230,7 +230,7 @@ class Company:
         here = list_text(sorted(self.members[one] for one in self.present))
         text = f"waiting for {count_text(short, 'more member')}; here: {here}"
         if outdated := self._node.incompatible.outdated.values():
-            text += f". {list_text(sorted(outdated))} cannot take part with p2pfl 0.9"
+            text += f". {list_text(sorted(outdated))} cannot take part with an older p2pfl"
         return text
 
     # --- warnings --------------------------------------------------------------------------------

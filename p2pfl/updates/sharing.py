@@ -341,7 +341,8 @@ class Sharing:
         # period, there would be room for ever more of them.
         peers = max(len(member.present) - 1, 1)
         rounds = (1 + max((member.received - received) / peers, 1)) / 2
-        member.pace.on_update(now, (cost_s + member.cpu_s - cpu_s) / rounds, self._step_s)
+        nbytes = sum(len(part) for part in draft.content if isinstance(part, bytes))
+        member.pace.on_update(now, (cost_s + member.cpu_s - cpu_s) / rounds, self._step_s, nbytes)
 
 
 def _add_rest(changes: list[Change], dense: Vector | None, z: Trained, statistics: Vector) -> None:

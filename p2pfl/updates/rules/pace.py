@@ -72,14 +72,15 @@ class UpdatePace:
         """Whether round trips have kept most updates waiting for over two periods."""
         return 2 * self._far > self._delivered
 
-    def on_update(self, now: float, cost_s: float, step_s: float) -> None:
+    def on_update(self, now: float, cost_s: float, step_s: float, nbytes: int) -> None:
         """Record an update, the processor time of sharing since the last, and the latest step."""
         is_costly = self.is_cut_by_line and has_factors(self._size, self._matrices, self.count)
         needed_s = cost_s / SHARE - cost_s
         pause_s = max(needed_s, self._least_s * (_FACTORS_PERIOD if is_costly else 1))
         self.due, self._period_s = now + pause_s, max(pause_s, step_s)
         room = min(_IDLE * self._period_s / needed_s, 2) if needed_s > 0 else 1
-        self._most = min(max(round(room * self.count), self._cheap), self._largest)
+        # an update that was far from full says nothing of what a full one would cost
+        self._most = max(min(round(room * self.count), 4 * nbytes, self._largest), self._cheap)
 
     def on_copy(self, now: float, cost_s: float) -> None:
         """Record a copy of the model of a member alone."""
