@@ -86,15 +86,24 @@ class Guard:
             return False
         if excess := usual.excess(sizes, steps, is_new=is_new):
             self._drop(sizes, *excess)
-        was_dropping = usual.is_dropping
+        was_dropping = usual.drops > 0
         usual.accept(sizes, steps, is_new=is_new)
         self._latest, self._judged_at = sizes, counted
         if was_dropping or is_asked:
             self._tell(self.health)
         return True
 
+    def check_update(self, size: float) -> None:
+        """Take the root mean square of the movement that is to be sent, over all weights.
+
+        It shows a few huge values that the meter's sample has missed. Raises as `clears`.
+        """
+        if excess := self._usual.excess(Sizes(weights=size), 0, is_new=False):
+            self._drop(self._latest._replace(weights=size), *excess)
+
     def _drop(self, sizes: Sizes, name: str, factor: float) -> NoReturn:
-        self._has_dropped = self._usual.is_dropping = True
+        self._has_dropped = True
+        self._usual.drop()
         if self._meter.watch is not None:
             self._meter.watch.reset()
         self._tell(Health(_for_wire(sizes), is_sound=False, has_dropped=True))

@@ -20,7 +20,7 @@ from typing import Protocol
 import numpy as np
 
 from p2pfl.core.exchange.shares import POWERS
-from p2pfl.core.parameters import Vector, is_finite
+from p2pfl.core.parameters import Vector, is_finite, squared
 from p2pfl.core.update.moments import SharedMoments
 from p2pfl.errors import LearnerError
 from p2pfl.node.components import Components
@@ -295,6 +295,7 @@ class Sharing:
         if is_last:
             self._warn_if_too_little(work[me].batches)
         content, move = self._author.take(z, common, count, weight)
+        self._guard.check_update((squared(move.values) / z.size) ** 0.5 / weight)
         self._weighing.record(me, move)
         # the statistics of an absent member would be those of an earlier model
         present = sum(shares[key] for key in shares if key == me or key in member.present)

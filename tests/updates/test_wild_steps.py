@@ -73,6 +73,8 @@ WILD = {
     "last steps": (unscaled(56, 99), {}),
     "a long stretch": (unscaled(20, 35), {}),
     "adam": (unscaled(20, 23), {"kind": ADAM}),
+    "adam's first steps": (unscaled(0, 3), {"kind": ADAM}),
+    "one value": (at(40, lambda script: script.model[3].bias[:1].fill_(1e4)), {"kind": ADAM}),
     "adagrad": (unscaled(20, 23), {"kind": partial(torch.optim.Adagrad, lr=0.05)}),
     "batch norm": (unscaled(54, 57), {"norm": nn.BatchNorm1d}),
     "a rate": (rates(lambda step: 3.0 if step == 40 else 0.01), {"kind": ADAM}),

@@ -16,8 +16,9 @@ from p2pfl.core.exchange.byzantine import CORRUPT_FACTOR
 from p2pfl.updates.rules.notes import Sizes
 
 _FACTORS = Sizes(gradients=10, steps=10, moments=10, statistics=10, weights=3)
-_FIRST_COMPARED = "gradients", "steps", "statistics"
-"""With the others' sizes. Moments are left out, since Adam learns alike at any scale of a loss."""
+_MOMENTS_TRIES = 10
+"""First moments that stay far above the others' are accepted after so many drops, since Adam learns
+alike at any scale of a loss."""
 _HARMLESS, _GROSS = 0.01, 0.25
 """The length of a step, as a share of the weights."""
 _WEIGHTS_MIN = 0.01
@@ -36,12 +37,13 @@ class UsualSizes:
 
     Attributes:
         is_compared: its own sizes have once been found to be like the others'.
-        is_dropping: set it when steps are dropped; `accept` clears it.
+        drops: how many updates in a row it has dropped.
         sound: the largest sizes that were sound.
     """
 
     def __init__(self) -> None:
-        self.is_compared = self.is_dropping = False
+        self.is_compared = False
+        self.drops = 0
         self.sound = Sizes()
         self._steps = 0
         self._reported: dict[str, Sizes] = {}
@@ -71,15 +73,15 @@ class UsualSizes:
         is_excused = {
             "gradients": share < _HARMLESS or (is_new and self.is_compared),
             "steps": share < _GROSS,
-            "moments": is_new,
+            "moments": is_new if self.is_compared else self.drops >= _MOMENTS_TRIES,
             "weights": sizes.weights < _FACTORS.weights * _WEIGHTS_MIN,
         }
         for at, (name, size) in enumerate(zip(Sizes._fields, sizes, strict=True)):
             if is_excused.get(name):
                 continue
-            if self.is_dropping and name == "gradients" and size > _RELAPSE * usual[at] > 0:
+            if self.drops and name == "gradients" and size > _RELAPSE * usual[at] > 0:
                 return name, size / usual[at]
-            is_first = not self.is_compared and name in _FIRST_COMPARED
+            is_first = not self.is_compared and name != "weights"
             if is_first and size > CORRUPT_FACTOR * others[at] > 0:
                 return name, size / others[at]
             if self._steps and size > _FACTORS[at] * growth * usual[at] > 0:
@@ -96,8 +98,14 @@ class UsualSizes:
         faded = self.sound._replace(statistics=self.sound.statistics * _FADING**steps)
         self.sound = faded.or_larger(sizes)
         self._steps += steps
-        self.is_dropping = False
+        self.drops = 0
         self.is_compared |= bool(self._reported)
+
+    def drop(self) -> None:
+        """Take note that the steps were dropped."""
+        self.drops += 1
+        if self._reported and not self.is_compared:  # its first steps have passed unchecked
+            self.sound, self._steps = Sizes(weights=self.sound.weights), 0
 
     def _growth(self, steps: int) -> float:
         """In a warm-up, weights that begin at 0 grow with the square of the steps."""
