@@ -14,6 +14,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.updates.rules.coding import FACTOR_VALUES_MAX
 from p2pfl.updates.rules.factors import BYTES_PER_VALUE
 from p2pfl.updates.rules.products import RANK_MAX, Matrix
+from p2pfl.updates.rules.update import VALUES_MAX
 
 _SINGLES = 0.2
 """The least share of the bytes for single values, since a bias counts for more than a weight."""
@@ -21,8 +22,7 @@ _AMPLE = 0.125
 """With so many bytes for each value of a model, single values do as well, and are less work."""
 _RANK_MIN = 4
 """A pass for one direction costs nearly as much as one for so many."""
-_TALL = 8
-_STILL = 1 / 16
+_TALL, _STILL = 8, 1 / 16
 _CHEAP_RANK, _CHEAP_SHARE = 16, 0.02
 """So many directions, or this share of the values, cost about as much as a pass over them."""
 
@@ -35,7 +35,7 @@ def cheap_bytes(size: int, matrices: Sequence[Matrix]) -> int:
 
 def has_factors(size: int, matrices: Sequence[Matrix], nbytes: int) -> bool:
     """Whether an update of so many bytes has any."""
-    return bool(matrices) and nbytes < _AMPLE * size
+    return bool(matrices) and min(nbytes, VALUES_MAX) < _AMPLE * size
 
 
 def may_be_embedding(matrix: Matrix) -> bool:

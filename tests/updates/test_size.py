@@ -1,0 +1,77 @@
+"""What a run by epochs does about a model that is large for its line, or a member that is old."""
+
+from dataclasses import replace
+from itertools import cycle
+
+import numpy as np
+import pytest
+
+from p2pfl.core import plan
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.errors import ConfigError, RunError
+from p2pfl.node.peers.rpc import Rpc
+from p2pfl.updates.rules import closing
+from tests.loop.programs import Loops, join
+
+
+def arrived(bytes_per_s):
+    """The share that is in the result, of a movement just before the end."""
+    loops, moved = Loops(), np.random.default_rng(0).standard_normal((512, 512), np.float32) / 100
+    for name in "ab":
+        loops.host(name, 0.2).up_bytes_per_s = bytes_per_s
+
+    def member():
+        weights, left = np.zeros_like(moved), [moved]
+        jitter = cycle([moved.T / 4, -moved.T / 4])
+        with join(weights) as swarm:
+            for epoch in swarm.epochs(1, range(200), wait_for=2):
+                for _ in epoch:
+                    is_due = left and swarm.progress > 0.985
+                    weights = swarm.mix(weights + (left.pop() if is_due else next(jitter)))
+        return swarm.result()
+
+    a, b = loops.together(a=member, b=member)
+    assert np.array_equal(a, b)
+    return np.vdot(a, moved) / np.vdot(moved, moved)
+
+
+@pytest.mark.slow
+def test_further_last_updates_send_what_two_would_drop(monkeypatch):
+    with_more = arrived(30_000)
+    monkeypatch.setattr(closing, "_TIME_SHARE", 0)
+    assert with_more > arrived(30_000) + 0.05
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("bytes_per_s", "is_told"), [(12_000, True), (None, False)])
+def test_a_run_says_if_much_stays_unsent(bytes_per_s, is_told, caplog):
+    assert (arrived(bytes_per_s) < 0.5) == is_told
+    assert ("still unsent" in caplog.text) == ("a faster line" in caplog.text) == is_told
+
+
+def refused(name, error, sentence):
+    weights = np.zeros(5, np.float32)
+    with pytest.raises(error, match=sentence), join(weights, name=name, wait_minutes=0.05) as swarm:
+        swarm.epochs(1, range(10), wait_for=2)
+
+
+def test_a_model_beyond_the_largest_is_refused(monkeypatch):
+    monkeypatch.setattr(plan, "MODEL_VALUES_MAX", 4)
+    Loops().together(a=lambda: refused("a", ConfigError, "5 shared values, but .* most 4; freeze"))
+
+
+def test_a_member_of_0_10_is_refused_with_a_sentence(monkeypatch, caplog):
+    packet, both = Rpc.packet, Capability.UPDATES | Capability.SPARSE_UPDATES
+
+    def as_of_0_10(self, *arguments, **options):
+        made = packet(self, *arguments, **options)
+        is_old = made.name == "b" and made.capabilities & Capability.UPDATES
+        return replace(made, capabilities=made.capabilities ^ both.value) if is_old else made
+
+    monkeypatch.setattr(Rpc, "packet", as_of_0_10)
+    Loops().together(
+        a=lambda: refused("a", RunError, "b cannot take part with an older p2pfl"),
+        b=lambda: refused("b", RunError, "has not begun"),
+    )
+    assert "runs p2pfl 0.10, and so cannot take part" in caplog.text
+    assert "needs a p2pfl after 0.10, so upgrade here" in caplog.text
