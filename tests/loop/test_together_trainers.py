@@ -152,9 +152,11 @@ def test_a_score_that_lacks_a_member_counts_only_once_it_is_given_up(
     assert "scores that lack small do not count" in caplog.text
     if wait_minutes == 30:
         assert (best_of(large), rate_of(large), len(large.scores)) == (best_of(small), 0.01, 9)
+        assert "best model is from before" in caplog.text
     else:
         assert rate_of(large) < 0.01
         assert len(large.scores) < 9
+        assert "may fit only the others' data" in caplog.text
 
 
 @pytest.mark.parametrize("library", BOTH)

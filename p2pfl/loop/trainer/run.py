@@ -114,6 +114,7 @@ class TrainerRun:
         if not counter.loop.run.is_resumed and counter.position < plan.position:
             counter.count(plan.position)
         counter.begin(self)
+        counter.note("meets", bool(stated.meets_every))
         return counter
 
     # --- where the run stands --------------------------------------------------------------------
@@ -187,7 +188,8 @@ class TrainerRun:
             return None
         steps = range(self.reached + 1, min(table.step_at(progress) + 1, table.steps))
         due = [table.point_of(step) for step in steps if decides_at(table, step)]
-        latest = self._loop.run.meetings.board.latest_point
+        board = self._loop.run.meetings.board
+        latest = max(board.latest_point, board.missed_point + 1)
         if self._is_behind and latest not in due:
             due = due[-1:]
         return next((point for point in due if point >= latest), None)

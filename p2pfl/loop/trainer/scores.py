@@ -27,6 +27,7 @@ class TrainerScores:
         self._loop = loop
         self._together = together
         self._lacking_since: dict[str, float] = {}
+        self._has_told = False
         self._members = 0  # of the run, when a score last counted
 
     def pool(self, scores: Mapping[str, float], rows: int) -> dict[str, float]:
@@ -48,7 +49,19 @@ class TrainerScores:
                 f"stopping or the rate, unless that lasts for {loop.wait_s / 60:g} min "
                 "(wait_minutes)"
             )
+        self._tell_of_doubts()
         return {name: pooled.scores.get(name, own) for name, own in scores.items()}
+
+    def _tell_of_doubts(self) -> None:
+        """Say once, even if quiet, that the best model may be poor for a member's absence."""
+        away = self._together.lacking
+        if away and (self.may_decide or self._loop.has_ended) and not self._has_told:
+            self._has_told = True
+            doubt = "may fit only the others' data" if self.may_decide else "is from before that"
+            self._loop.news.alert(
+                f"the scores have lost {list_text(away)}, so this trainer's best model {doubt}; "
+                "compare it with the last model, which `p2pfl export` gives"
+            )
 
     def on_decision(self, members: int) -> None:
         """Take note that the trainer decides by a score, in a run of so many members."""
