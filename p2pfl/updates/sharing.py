@@ -110,7 +110,7 @@ class Sharing:
         self._first_step_at = math.inf
         self._steps = self._updates = 0
         self._closing: Closing | None = None
-        self._unsent = Unsent(member.gossip.replica.weights[: node.layout.trained_size])
+        self._unsent = self._nothing_unsent()
         self._step_s = self._cost_s = 0.0
         self._measures_due = 0
         self._node_before = member.cpu_s, member.received
@@ -201,6 +201,8 @@ class Sharing:
         try:
             member.inbox.take()
             self._weights.load(member.gossip.replica.weights)
+            if not self._updates:  # the run begins from another member's weights
+                self._unsent = self._nothing_unsent()
             self._generation, self._is_torn = member.inbox.generation, False
         finally:
             member.inbox.lock.release()
@@ -220,6 +222,9 @@ class Sharing:
         member = self._member
         counting = member.countings.get(member.seat.key)
         member.next_note = (member.next_note or Note())._replace(health=health, counting=counting)
+
+    def _nothing_unsent(self) -> Unsent:
+        return Unsent(self._member.gossip.replica.weights[: self._node.layout.trained_size])
 
     def _draft(self, *, is_last: bool) -> Draft:
         progress = self._member.progress

@@ -56,14 +56,14 @@ def directions_of(sketch: Sketch) -> Directions | None:
     gram = matmul(image, image.T)
     if not np.isfinite(gram).all():
         return None
-    energies, axes = np.linalg.eigh(gram)
-    is_real = energies > max(_NOISE * energies[-1], 1e-20)
+    axes, energies, _ = np.linalg.svd(gram)  # `eigh` wakes OpenBLAS's threads at lower ranks
+    is_real = energies > max(_NOISE * energies[0], 1e-20)
     whitening = (axes[:, is_real] / np.sqrt(energies[is_real])).T
     right = matmul(whitening, back)
     gram = matmul(right, right.T)
     if not np.isfinite(gram).all():
         return None
-    rotation = np.linalg.eigh(gram)[1].T[::-1].copy()
+    rotation = np.linalg.svd(gram)[2]
     return Directions(matmul(matmul(rotation, whitening), image), matmul(rotation, right))
 
 
