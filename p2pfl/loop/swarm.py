@@ -342,7 +342,8 @@ class Swarm:
             The torch module, which goes on from there; or the mixed arrays, to evaluate or save,
             while training goes on from what `mix` returned.
         """
-        self._refuse_in_meeting("sync")
+        if self._together is not None and self._together.is_open:
+            return self._together.model
         with self._checked() as loop:
             return loop.sync()
 
@@ -376,6 +377,9 @@ class Swarm:
         With `epochs` that is the common model so far, and otherwise the `result`.
         """
         self._started_loop()
+        if self._together is not None and self._together.is_open and model is None:
+            yield self._together.model
+            return
         self._refuse_in_meeting("mixed")
         try:
             with memory_errors(), self._checked() as loop:

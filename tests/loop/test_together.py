@@ -217,3 +217,14 @@ def test_those_who_met_before_a_latecomer_are_told_at_the_end(loops, capsys):
     play(loops, a, b, c, starts={"c": 2})
     assert (a.means[0], a.means[7]) == (mean_of("ab"), mean_of("abc"))
     assert capsys.readouterr().err.count("warning: the first scores lacked c") == 2
+
+
+def test_mixed_inside_a_meeting_gives_the_meetings_model(loops):
+    seen = {}
+
+    def look(swarm, at):
+        with swarm.mixed() as weights:
+            seen[at] = weights.tolist()
+
+    play(loops, Meeter("a", 2, inside=look), b := Meeter("b", 2))
+    assert seen == b.models

@@ -31,8 +31,8 @@ from p2pfl.updates.rules.update import Stream
 log = logging.getLogger(__name__)
 
 _MISSED = (
-    "this member has missed a meeting of the others, so its best model and its patience may differ "
-    "from theirs; `p2pfl export` gives the model that all end with"
+    "this member has missed a meeting or was started again, so its best model and its patience "
+    "may differ from the others'; `p2pfl export` gives the model that all end with"
 )
 
 
@@ -40,10 +40,12 @@ class Together:
     """All methods run in the script's thread.
 
     Attributes:
+        model: what the open meeting has given the script.
         has_same_model: in its latest meeting, this member has held the bits that the others did.
     """
 
     def __init__(self, loop: PlannedLoop, thread: NodeThread) -> None:
+        self.model: Any = None
         self.has_same_model = True
         self._loop = loop
         self._thread = thread
@@ -89,9 +91,10 @@ class Together:
                 shown = None if loop.has_ended else self._show_same_model()
                 if len(arrival.parts) > 1:
                     loop.own.show_norm_batches(max(one.norm_batches for one in arrival.parts))
-            yield loop.held() if shown is None else shown
+            self.model = loop.held() if shown is None else shown
+            yield self.model
         finally:
-            self._members = None
+            self._members = self.model = None
             place.after_meeting(first)
             if self._thread.is_running:
                 self._thread.post(self._meetings.release)
