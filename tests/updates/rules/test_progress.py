@@ -117,6 +117,7 @@ def test_the_roster_is_bounded_and_keeps_the_newest_seat():
         (9, 1, (0, 0), 1, "n1 took only 9 of its 100 steps"),
         (9, 0.3, (0, 0), 0.3, ""),
         (50, 1, (0.2, 0.7), 1, ""),
+        (30, 1, (0.05, 0.7), 1, "n1 took no step from 5% to 70% of the run"),
         (30, 1, (0.2, 0.95), 1, "n1 took no step from 20% to 95% of the run"),
         (70, 0.7, (0, 0), 1, "n1 took no step from 70% to 100% of the run"),
         (80, 0.8, (0, 0), 1, ""),
