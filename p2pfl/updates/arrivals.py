@@ -1,4 +1,7 @@
-"""Warns a member whose updates do not arrive; its own model and progress show nothing of that."""
+"""Warns a member whose updates do not arrive; its own model and progress show nothing of that.
+
+It also stops waiting for such a neighbour, or those that it does reach would get nothing either.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +44,8 @@ class Arrivals:
         self._waits.observe(lacking.values(), now)
         most_s = _OVERDUE_S + _OVERDUE_ROUND_TRIPS * self._member.links.round_trip_s
         overdue = {peer for peer, mark in lacking.items() if self._waits.seconds(mark) > most_s}
+        for peer, link in gossip.links.items():
+            link.is_overdue = peer in overdue and len(overdue) < len(gossip.links)
         if overdue - self._told:
             self._told |= overdue
             log.warning(

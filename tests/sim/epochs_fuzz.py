@@ -82,7 +82,7 @@ class _Run:
         self._undisturbed = _undisturbed_loss(swarm, skew, by_steps)
         self._loops = Loops(seed, conditions_of(rng), signs=seed % 2 == 0)
         self.world, self.events = self._loops.world, self._loops.events
-        options = {"wait_minutes": 0.4, "checkpoint_every_s": pick(rng, [2.0, 12.0])}
+        options = {"wait_minutes": 0.4, "checkpoint_every_s": pick(rng, [2.0, 10.0, 15.0])}
         given = {"skew": skew, "waits": rng.random() < 0.8, "by_steps": by_steps}
         self._meets = rng.random() < 0.4
         self._scripts = _scripts(self._loops, swarm, options=options, **given)
@@ -119,9 +119,10 @@ class _Run:
     # --- the programs ----------------------------------------------------------------------------
 
     def _start(self, host):
+        if host.process is not None:  # also one that is still shutting down
+            return
         if host not in self._scripts:
-            if host.process is None:
-                self._relay()
+            self._relay()
         elif host not in self._running and (host not in self._ended or self._rng.random() < 0.2):
             self._running[host] = self._programs.create_task(self._run(host))
 

@@ -31,6 +31,7 @@ class Troubles(Mishaps):
         of_state = self.lose_state, self.restore_backup, self.cut_power, self.crash_at_every_start
         of_links = self.split, self.cut_one_way, self.hold, self.delay, self.thin_line
         super().__init__(world, rng, start, *of_state, *of_links, self.lose_large_messages)
+        self._kinds += [self.cut_power] * 2  # few of them find an old checkpoint
         self.crashing, self.restored = set(), set()
         self._backups = {}
         self._links = {host: [] for host in world.hosts}
@@ -50,7 +51,8 @@ class Troubles(Mishaps):
                 plan += [(one, self.kill, host) for one in crashes]
                 plan += [(one + 0.5, self.start, host) for one in crashes]
             if kind == self.cut_power:
-                plan += [(at + rng.uniform(3, 15), self.start, one) for one in hosts]
+                plan += [(at + rng.uniform(1, 4), self.start, h) for h in hosts if h is not host]
+                plan.append((at + rng.uniform(3, 20), self.start, host))
             elif kind == self.pause or rng.random() < 0.85:
                 plan.append((at + rng.uniform(0, pick(rng, [5, 20, 40])), self.repair, host))
         return sorted(plan, key=lambda step: step[0])

@@ -127,6 +127,7 @@ class Link:
         is_parted: its history has parted from this node's; see `parting.py`.
         ignored_until: so long this node does not wait for what the neighbour has.
         lost_calls: those with updates that have failed, since it last got one of this node.
+        is_overdue: it has long got none of them, for whatever reason; see `arrivals.py`.
         own_window: as this node's calls have measured it; None unless they get through.
         sent: by stream, the newest update in the calls that are under way.
         is_served: see `Gossip.needs_company`.
@@ -145,6 +146,7 @@ class Link:
     is_parted: bool = False
     ignored_until: float = -math.inf
     lost_calls: int = 0
+    is_overdue: bool = False
     own_window: int | None = None
     sent: dict[Stream, int] = field(default_factory=dict)
 
@@ -176,6 +178,6 @@ class Link:
         that time. So a neighbour is not waited for once it takes far longer than it did before,
         nor if it speaks while updates do not reach it.
         """
-        if self.owed_since is None or self.has_failed or self.lost_calls > 1:
+        if self.owed_since is None or self.has_failed or self.lost_calls > 1 or self.is_overdue:
             return False
         return now - self.owed_since <= self._patience_s
