@@ -11,6 +11,7 @@ from p2pfl.core.replication.reader import Reader
 from p2pfl.node.components import Components
 from p2pfl.results.rules.sealing import Sealing
 from p2pfl.results.rules.statement import STATEMENT
+from p2pfl.updates.rules import lag
 from p2pfl.updates.rules.gossip import Gossip
 
 STAYED_AWAY, TOOK_NO_STEP = " stayed away for ", " took no step for "
@@ -82,5 +83,5 @@ class Apart:
         gossip, now = self._gossip, self._node.clock()
         if self._ignored:
             unheard = {peer for peer, link in gossip.links.items() if not link.is_live(now)}
-            self._ignored &= unheard | gossip.neighbours_ahead()
+            self._ignored &= unheard | lag.neighbours_ahead(gossip)
         return self._ignored

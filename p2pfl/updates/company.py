@@ -21,6 +21,7 @@ from p2pfl.support.units import count_text, duration_text, list_text
 from p2pfl.updates.apart import STAYED_AWAY, TOOK_NO_STEP, Apart
 from p2pfl.updates.member import Member
 from p2pfl.updates.namesakes import VOUCHING_S, Namesakes
+from p2pfl.updates.rules import lag
 from p2pfl.updates.rules.progress import DONE, Work
 from p2pfl.updates.rules.seats import Seat
 from p2pfl.updates.rules.shortfall import in_sight
@@ -173,7 +174,7 @@ class Company:
         gossip, wait_s = self._member.gossip, self._sealing.terms.wait_s
         if waited_s < (stuck_s := min(_STUCK_SHARE * wait_s, _STUCK_MAX_S)):
             return
-        ahead = gossip.neighbours_ahead()
+        ahead = lag.neighbours_ahead(gossip)
         beside = {key_of(peer) for peer in (gossip.links.keys() & self.present) - ahead}
         if self.has_begun and self._member.progress.has_half(beside):
             self.apart.ignore(ahead, until=now + stuck_s / _STUCK_SHARE)
@@ -192,7 +193,7 @@ class Company:
             model = f"the model of {self._node.peers.peer(gossip.source).name}"
             mark = f"{share} of model {self._member.inbox.generation}"
             return _Wait(f"fetching {model}, {share:.0%} so far", (mark,))
-        if gossip.is_far_behind(self._node.clock()):
+        if lag.is_far_behind(gossip, self._node.clock()):
             others = list(progress.others.values())
             mark = f"{sum(gossip.replica.log.batches.values())} batches in all"
             return _Wait(f"catching up with the updates of {_names(others)}", (mark,))

@@ -13,6 +13,7 @@ from p2pfl.node.components import Components
 from p2pfl.node.work import Signal
 from p2pfl.support.units import list_text
 from p2pfl.updates.member import Member
+from p2pfl.updates.rules import lag
 from p2pfl.updates.rules.meetings import NEVER, Board, Gathering
 from p2pfl.updates.rules.notes import Call, Held, Part
 from p2pfl.updates.rules.update import Stream
@@ -88,7 +89,7 @@ class Meetings:
         """Whether a restarted member knows where the others are, or has looked long enough."""
         gossip, now = self._member.gossip, self._node.clock()
         is_heard = any(link.said.run for link in gossip.links.values())
-        is_found = not self._unfound and is_heard and gossip.is_level(now)
+        is_found = not self._unfound and is_heard and lag.is_level(gossip, now)
         return is_found or now >= self._started_at + _FINDING_S
 
     def _present(self) -> Collection[str]:

@@ -18,8 +18,9 @@ from p2pfl.node.work import Spawn
 from p2pfl.updates.holder import Holder
 from p2pfl.updates.inbox import Inbox, Lock
 from p2pfl.updates.links import RETRY_S
+from p2pfl.updates.rules import lag
 from p2pfl.updates.rules.common import Move
-from p2pfl.updates.rules.gossip import Delivery
+from p2pfl.updates.rules.lag import Delivery
 from p2pfl.updates.rules.link import Message
 from p2pfl.updates.rules.notes import Counting, Note
 from p2pfl.updates.rules.pace import UpdatePace
@@ -70,7 +71,7 @@ class Member(Holder):
         present: the keys of the members that are here; the run sets them.
         has_stopped: its last update is published.
         received: how many updates of others it has added.
-        unconfirmed: see `Gossip.unconfirmed`; as of when the next update became possible.
+        unconfirmed: see `lag.unconfirmed`; as of when the next update became possible.
         cpu_s: for how long the node's thread has computed.
         countings: by key, how each member's updates have counted.
         next_note: goes with its next update.
@@ -267,8 +268,8 @@ class Member(Holder):
         if not self._has_submitted or self._draft is not None:
             return
         if (seconds := now - self._sent_at) >= 0:
-            delivery = gossip.delivery(now)
-            is_held_back = gossip.is_throttled or gossip.is_held_back(now)
+            delivery = lag.delivery(gossip, now)
+            is_held_back = gossip.is_throttled or lag.is_held_back(gossip, now)
             if delivery is Delivery.UNDER_WAY or (is_held_back and seconds < _HELD_BACK_MAX_S):
                 return
             round_trip_s = self.links.awaited_round_trip_s
@@ -278,5 +279,5 @@ class Member(Holder):
                     return
             self.pace.on_delivered(seconds, round_trip_s, may_grow=delivery is not Delivery.TO_SOME)
         self._sent_at, self._has_submitted, self.is_under_way = math.inf, False, False
-        self.unconfirmed = gossip.unconfirmed()
+        self.unconfirmed = lag.unconfirmed(gossip)
         self.on_change()

@@ -46,6 +46,7 @@ from p2pfl.updates.inbox import Lock, NoLock
 from p2pfl.updates.last_model import LastModel
 from p2pfl.updates.meetings import Meetings
 from p2pfl.updates.member import Member
+from p2pfl.updates.rules import lag
 from p2pfl.updates.rules.progress import DONE
 from p2pfl.updates.rules.saved import Saved, as_text, from_text
 from p2pfl.updates.rules.seats import Roster
@@ -266,7 +267,7 @@ class PlannedRun(SealedRun):
 
     def _on_change(self) -> None:
         gossip = self.member.gossip
-        is_behind = gossip.is_catching_up or gossip.is_far_behind(self._node.clock())
+        is_behind = gossip.is_catching_up or lag.is_far_behind(gossip, self._node.clock())
         if (
             is_behind
             or self.progress.others.keys() - self._known
@@ -323,7 +324,7 @@ class PlannedRun(SealedRun):
         node, company, work = self._node, self.company, self.progress.work.values()
         training = {one.seat.node for one in work if not one.has_stopped}
         late = (training & company.present) - self._sealing.attendance.silent
-        is_complete = not late and self.member.gossip.is_level(node.clock())
+        is_complete = not late and lag.is_level(self.member.gossip, node.clock())
         await self._last.follow(is_complete=is_complete)
         if not (late or is_complete):
             late = {node.id}

@@ -10,16 +10,14 @@ added. Two nodes have the same history if they have one origin, and have not par
 Nothing is averaged here, unlike in the gossip of whole models (`core/exchange/`).
 
 One mechanism serves the start, late members, sleepers, splits, topologies and hosts. Any message
-may be lost, repeated or overtaken.
+may be lost, repeated or overtaken. `lag.py` reads from the result who lacks what.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from enum import Enum, auto
 from functools import partial
-from statistics import median_high
 from typing import NamedTuple
 
 from p2pfl.core.parameters import Vector
@@ -34,25 +32,11 @@ from p2pfl.updates.rules.progress import STARTS_PER_INCARNATION
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster, Seats
 from p2pfl.updates.rules.snapshot import Download, Snapshot, Span
-from p2pfl.updates.rules.source import best_source, can_finish, gives_way
+from p2pfl.updates.rules.source import best_source, can_finish, gives_way, is_still_wanted
 from p2pfl.updates.rules.update import BYTES_MAX, Change, Stream, unpack_update
 
 _BACKLOG = 2
 """A node that passes a stream on holds its author back once a neighbour lacks more updates."""
-_FAR_BEHIND = 16
-"""In updates of one stream."""
-
-
-class Delivery(Enum):
-    """Which neighbours have an update; those that lack it are silent, or far behind.
-
-    One that gets it within its window counts as having it. If most do, it has got only `TO_FEW`.
-    """
-
-    UNDER_WAY = auto()
-    TO_FEW = auto()
-    TO_ALL = auto()
-    TO_SOME = auto()
 
 
 class _Urgent(NamedTuple):
@@ -80,7 +64,8 @@ class Gossip:
         run: the number of the run; 0 while the node takes no part.
         start: of its own stream.
         links: by the id of the neighbour.
-        source: the neighbour whose snapshot it is fetching; else empty.
+        sources: those of them whose snapshots it needs.
+        source: the one whose snapshot it is fetching; else empty.
         offered: the snapshot that it gives; set it when `needs_snapshot`.
         is_throttled: its own limits ask all neighbours to hold their updates back.
     """
@@ -104,6 +89,7 @@ class Gossip:
         self.run = 0
         self.start = incarnation * STARTS_PER_INCARNATION + nonce % (STARTS_PER_INCARNATION // 2)
         self.links: dict[str, Link] = {}
+        self.sources: dict[str, Link] = {}
         self.source = ""
         self.download: Download | None = None
         self.offered: Snapshot | None = None
@@ -112,7 +98,6 @@ class Gossip:
         self._incarnation = incarnation
         self._room = room
         self._messages = 0
-        self._sources: dict[str, Link] = {}
         self._first_start = self.start
 
     @property
@@ -139,7 +124,8 @@ class Gossip:
         )
 
     @property
-    def _log(self) -> UpdateLog:
+    def log(self) -> UpdateLog:
+        """Where arriving updates go: during a download, they follow its snapshot."""
         return self.download.log if self.download else self.replica.log
 
     @property
@@ -149,9 +135,16 @@ class Gossip:
     def _is_in_run(self, link: Link) -> bool:
         return link.is_served and link.said.run == self.run > 0
 
-    def _has_same_history(self, link: Link) -> bool:
+    def has_same_history(self, link: Link) -> bool:
+        """Whether updates may pass between this node and a neighbour."""
         has_same_origin = link.said.origin == self._origin != b""
         return self._is_in_run(link) and has_same_origin and not link.is_parted
+
+    def live_links(self, now: float) -> Iterator[Link]:
+        """Yield the links to such neighbours, as far as they are heard."""
+        return (
+            one for one in self.links.values() if self.has_same_history(one) and one.is_live(now)
+        )
 
     # --- what to say -----------------------------------------------------------------------------
 
@@ -187,7 +180,7 @@ class Gossip:
             run=facts.run,
             origin=facts.origin,
             rank=link.told_rank,
-            rows=pack_rows(rows_of(self._log, self._direct(now))),
+            rows=pack_rows(rows_of(self.log, self._direct(now))),
             is_backed_up=facts.is_backed_up,
             roster=facts.roster,
             wanted=facts.wanted,
@@ -208,7 +201,7 @@ class Gossip:
         return _Urgent(self.run, self._origin, is_backed_up, wanted, *rosters)
 
     def _is_backed_up(self, stream: Stream, now: float) -> bool:
-        held = self._log.counts.get(stream, 0)
+        held = self.log.counts.get(stream, 0)
         return any(
             held - link.rows.get(stream, NO_ROW).held > _BACKLOG + link.window
             for peer, link in self.links.items()
@@ -220,23 +213,24 @@ class Gossip:
         found = {self.stream}
         for peer, link in self.links.items():
             stream = key_of(peer), link.said.start
-            is_in_log = link.rows.get(stream, NO_ROW).floor <= self._log.counts.get(stream, 0)
-            if is_in_log and self._has_same_history(link) and link.is_live(now):
+            is_in_log = link.rows.get(stream, NO_ROW).floor <= self.log.counts.get(stream, 0)
+            if is_in_log and self.has_same_history(link) and link.is_live(now):
                 found.add(stream)
         return found
 
     def _gives(self, stream: Stream, peer: str, link: Link) -> bool:
+        """Whether it falls to this node to pass a stream on to a neighbour."""
         if stream == (key_of(peer), link.said.start):
             return False
         return stream == self.stream or not link.rows.get(stream, NO_ROW).is_direct
 
     def _owed(self, peer: str, link: Link) -> dict[Stream, int]:
         """What a neighbour holds of the streams that this node can extend for it."""
-        log = self._log
+        log = self.log
         held = ((stream, link.rows.get(stream, NO_ROW).held) for stream in log.counts)
         return {
             stream: count
-            for stream, count in (held if self._has_same_history(link) else ())
+            for stream, count in (held if self.has_same_history(link) else ())
             if log.can_extend(stream, count) and self._gives(stream, peer, link)
         }
 
@@ -244,11 +238,12 @@ class Gossip:
         """As `_owed`, but as if the calls under way had arrived."""
         link = self.links[peer]
         held = ((one, max(n, link.sent.get(one, 0))) for one, n in self._owed(peer, link).items())
-        return {stream: count for stream, count in held if self._log.can_extend(stream, count)}
+        return {stream: count for stream, count in held if self.log.can_extend(stream, count)}
 
     def _loaded(self, message: Message, peer: str, most_bytes: int) -> Message:
+        """Add the updates that a neighbour lacks, and what it wants of the snapshot."""
         link = self.links[peer]
-        updates = self._log.after(self.unsent(peer), most_bytes)
+        updates = self.log.after(self.unsent(peer), most_bytes)
         message = message._replace(updates=tuple(updates))
         wanted, offered = link.said.wanted, self.offered
         if wanted is None or offered is None or not self._is_in_run(link):
@@ -275,7 +270,7 @@ class Gossip:
             link.said, link.rows = message._replace(updates=(), offer=None, pieces=b""), rows
         link.on_heard(now)
         widest = max(max(one.window, one.said.window) for one in self.links.values())
-        self._log.under_way = max(self._log.under_way, widest)
+        self.log.under_way = max(self.log.under_way, widest)
         if self.needs_company:
             self._serve_those_with_company()
         try:
@@ -293,7 +288,7 @@ class Gossip:
             self.choose_source(now)
 
     def _has_parted_from(self, rows: Rows) -> bool:
-        return have_parted(rows_of(self._log), rows, self.roster.seats)
+        return have_parted(rows_of(self.log), rows, self.roster.seats)
 
     def forget_if_restarted(self, peer: str, message: Message) -> None:
         """Drop the link to a neighbour whose message is from a later start."""
@@ -311,7 +306,7 @@ class Gossip:
         if self.authorship is None:
             self.roster.merge(seats)
         elif seats:
-            credited = {author for author, _ in self._log.counts}
+            credited = {author for author, _ in self.log.counts}
             self.authorship.take_seats(self.run, self.roster, seats, credited)
 
     def _take_snapshot(self, peer: str, message: Message, now: float) -> None:
@@ -340,7 +335,7 @@ class Gossip:
     def _may_take(self, data: bytes) -> bool:
         if self.authorship is None:
             return True
-        is_new = self._log.is_next((update := unpack_update(data)).entry)
+        is_new = self.log.is_next((update := unpack_update(data)).entry)
         return is_new and self.authorship.can_take(self.run, self._origin, self.roster, update)
 
     # --- its own updates -------------------------------------------------------------------------
@@ -356,79 +351,21 @@ class Gossip:
         for peer, link in self.links.items():
             if (
                 link.owed_since is None
-                and self._has_same_history(link)
+                and self.has_same_history(link)
                 and self._gives(stream, peer, link)
             ):
-                can_extend = self._log.can_extend(stream, link.rows.get(stream, NO_ROW).held)
+                can_extend = self.log.can_extend(stream, link.rows.get(stream, NO_ROW).held)
                 link.owed_since = now if can_extend else None
-
-    def delivery(self, now: float) -> Delivery:
-        """Say how far this node's latest update has got."""
-        held = self._log.counts.get(self.stream, 0)
-        links = [link for link in self.links.values() if self._has_same_history(link)]
-        lacking = [link for link in links if link.rows.get(self.stream, NO_ROW).held < held]
-        awaited = [link for link in lacking if link.is_awaited(now)]
-        if any(held - one.rows.get(self.stream, NO_ROW).held > one.window for one in awaited):
-            return Delivery.UNDER_WAY
-        if 2 * len(awaited) > len(links):
-            return Delivery.TO_FEW
-        return Delivery.TO_SOME if len(lacking) > len(awaited) else Delivery.TO_ALL
-
-    def unconfirmed(self) -> int:
-        """Return the batches of this node's updates that most neighbours are not known to hold."""
-        links = filter(self._has_same_history, self.links.values())
-        held = [link.rows.get(self.stream, NO_ROW).batches for link in links]
-        return max(self._log.batches.get(self.stream, 0) - median_high(held), 0) if held else 0
-
-    def is_held_back(self, now: float) -> bool:
-        """Whether a neighbour asks this node to wait with its next update."""
-        return any(link.said.is_backed_up for link in self._live_links(now))
-
-    # --- what it lacks ---------------------------------------------------------------------------
-
-    def is_far_behind(self, now: float) -> bool:
-        """Whether so many updates are on their way here that steps would be of an old model."""
-        most = _FAR_BEHIND + self._log.under_way
-        return any(self._lead_of(link) > most for link in self._live_links(now))
-
-    def _lead_of(self, link: Link) -> int:
-        """The most updates of one stream that a neighbour has, and this node lacks."""
-        counts = self._log.counts
-        return max((row.held - counts.get(one, 0) for one, row in link.rows.items()), default=0)
-
-    def neighbours_ahead(self) -> set[str]:
-        """Return the ids of those whose snapshot or updates this node lacks."""
-        return {
-            peer
-            for peer, link in self.links.items()
-            if peer in self._sources or (self._has_same_history(link) and self._lead_of(link) > 0)
-        }
-
-    def is_level(self, now: float) -> bool:
-        """Whether the weights have all updates that any neighbour has spoken of."""
-        if self.source or self.replica.waiting:
-            return False
-        return all(self._lead_of(link) <= 0 for link in self._live_links(now))
-
-    def _live_links(self, now: float) -> Iterator[Link]:
-        """Those with the same history."""
-        return (
-            one for one in self.links.values() if self._has_same_history(one) and one.is_live(now)
-        )
 
     # --- snapshots -------------------------------------------------------------------------------
 
     def needs_snapshot(self) -> bool:
         """Whether a new snapshot is to be frozen; one that nobody wants any more is dropped."""
-        offered, log = self.offered, self.replica.log
+        offered = self.offered
         wanted = [one.said.wanted for one in self.links.values() if self._is_in_run(one)]
         names = {one.name for one in wanted if one is not None}
-        if offered is not None and offered.name not in names:
-            # a taker that begins now needs all updates since
-            counts = offered.history.counts
-            is_recent = all(floor <= counts.get(stream, 0) for stream, floor in log.floors.items())
-            if not (names and is_recent and offered.history.origin == self.replica.origin):
-                self.offered = None
+        if offered is not None and not is_still_wanted(offered, names, self.replica):
+            self.offered = None
         return bool(names and self.replica.origin) and not (self.offered or self.source)
 
     def choose_source(self, now: float) -> None:
@@ -439,17 +376,17 @@ class Gossip:
                 return
             self._collect_for(None, now)
         is_coming = partial(self._is_coming, now=now)
-        self._sources = {
+        self.sources = {
             peer: link
             for peer, link in links.items()
             if link.is_live(now)
             if gives_way(self.replica, link, is_coming, loses_ties=self._me < peer)
         }
-        self.source = best_source(self._sources, self.source)
+        self.source = best_source(self.sources, self.source)
 
     def _is_coming(self, stream: Stream, now: float) -> bool:
-        held = self._log.counts.get(stream, 0)
-        rows = (link.rows.get(stream, NO_ROW) for link in self._live_links(now))
+        held = self.log.counts.get(stream, 0)
+        rows = (link.rows.get(stream, NO_ROW) for link in self.live_links(now))
         is_of_peer = stream != self.stream and stream in self._direct(now)
         return is_of_peer or any(row.floor <= held < row.held for row in rows)
 

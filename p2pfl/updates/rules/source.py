@@ -11,7 +11,7 @@ Of two nodes only one fetches, since both compare the ranks that they have told 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import numpy as np
 
@@ -87,3 +87,12 @@ def flaw_of(snapshot: Snapshot, replica: Replica) -> str:
     if is_measure and theirs > CORRUPT_FACTOR**2 * own > 0:
         return f"is {math.sqrt(theirs / own):.3g} times as large as this node's"
     return ""
+
+
+def is_still_wanted(offered: Snapshot, wanted: Collection[bytes], replica: Replica) -> bool:
+    """Whether a source keeps its snapshot, given the names of those that it is asked for."""
+    if offered.name in wanted:
+        return True
+    counts = offered.history.counts  # a taker that begins now needs all updates since
+    is_recent = all(floor <= counts.get(one, 0) for one, floor in replica.log.floors.items())
+    return bool(wanted) and is_recent and offered.history.origin == replica.origin

@@ -1,0 +1,81 @@
+"""How far a node's neighbours lag behind it, and it behind them.
+
+The first decides when a member sends its next update, and the second whether it may train or seal.
+All of it is read from the neighbours' latest messages, and changes nothing.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from statistics import median_high
+
+from p2pfl.updates.rules.gossip import Gossip
+from p2pfl.updates.rules.link import NO_ROW, Link
+
+_FAR_BEHIND = 16
+"""In updates of one stream."""
+
+
+class Delivery(Enum):
+    """Which neighbours have an update; those that lack it are silent, or far behind.
+
+    One that gets it within its window counts as having it. If most do, it has got only `TO_FEW`.
+    """
+
+    UNDER_WAY = auto()
+    TO_FEW = auto()
+    TO_ALL = auto()
+    TO_SOME = auto()
+
+
+def delivery(gossip: Gossip, now: float) -> Delivery:
+    """Say how far this node's latest update has got."""
+    held = gossip.log.counts.get(gossip.stream, 0)
+    links = [link for link in gossip.links.values() if gossip.has_same_history(link)]
+    lacking = [link for link in links if link.rows.get(gossip.stream, NO_ROW).held < held]
+    awaited = [link for link in lacking if link.is_awaited(now)]
+    if any(held - one.rows.get(gossip.stream, NO_ROW).held > one.window for one in awaited):
+        return Delivery.UNDER_WAY
+    if 2 * len(awaited) > len(links):
+        return Delivery.TO_FEW
+    return Delivery.TO_SOME if len(lacking) > len(awaited) else Delivery.TO_ALL
+
+
+def unconfirmed(gossip: Gossip) -> int:
+    """Return the batches of this node's updates that most neighbours are not known to hold."""
+    links = filter(gossip.has_same_history, gossip.links.values())
+    held = [link.rows.get(gossip.stream, NO_ROW).batches for link in links]
+    return max(gossip.log.batches.get(gossip.stream, 0) - median_high(held), 0) if held else 0
+
+
+def is_held_back(gossip: Gossip, now: float) -> bool:
+    """Whether a neighbour asks this node to wait with its next update."""
+    return any(link.said.is_backed_up for link in gossip.live_links(now))
+
+
+def is_far_behind(gossip: Gossip, now: float) -> bool:
+    """Whether so many updates are on their way here that steps would be of an old model."""
+    most = _FAR_BEHIND + gossip.log.under_way
+    return any(_lead_of(gossip, link) > most for link in gossip.live_links(now))
+
+
+def _lead_of(gossip: Gossip, link: Link) -> int:
+    """The most updates of one stream that a neighbour has, and this node lacks."""
+    counts = gossip.log.counts
+    return max((row.held - counts.get(one, 0) for one, row in link.rows.items()), default=0)
+
+
+def neighbours_ahead(gossip: Gossip) -> set[str]:
+    """Return the ids of those whose snapshot or updates this node lacks."""
+    return {
+        peer
+        for peer, link in gossip.links.items()
+        if peer in gossip.sources or (gossip.has_same_history(link) and _lead_of(gossip, link) > 0)
+    }
+
+
+def is_level(gossip: Gossip, now: float) -> bool:
+    """Whether the weights have all updates that any neighbour has spoken of."""
+    if gossip.source or gossip.replica.waiting:
+        return False
+    return all(_lead_of(gossip, link) <= 0 for link in gossip.live_links(now))
