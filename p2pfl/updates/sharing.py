@@ -19,7 +19,7 @@ from typing import Protocol
 
 import numpy as np
 
-from p2pfl.core.exchange.shares import POWERS
+from p2pfl.core.exchange.shares import POWERS, Rule
 from p2pfl.core.parameters import Vector, is_finite, squared
 from p2pfl.core.update.moments import SharedMoments
 from p2pfl.errors import LearnerError
@@ -43,6 +43,8 @@ from p2pfl.updates.weighing import Weighing
 
 log = logging.getLogger(__name__)
 
+_POWERS = POWERS | {Rule.SQRT: 0.5}
+"""Of a member's rows, in its share. "linear" has 1, and with "equal" all plans are the same."""
 _MEASURES_EVERY = 50
 """Adam's second moments and running statistics travel every so many batches, and sooner at first:
 whenever the member's batches have grown by a quarter."""
@@ -240,7 +242,7 @@ class Sharing:
         """Add the others' updates to z, and return this member's next one if `is_updating`."""
         member, inbox, draft = self._member, self._member.inbox, None
         work = member.progress.work
-        shares = shares_of(work, POWERS.get(self._node.masses.rule, 1.0))
+        shares = shares_of(work, _POWERS.get(self._node.masses.rule, 1.0))
         batches = work[member.seat.key].batches
         is_measuring = is_updating and (is_last or batches >= self._measures_due)
         inbox.lock.acquire()
