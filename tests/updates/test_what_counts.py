@@ -34,7 +34,9 @@ def one_result(**programs):
     return first
 
 
-@pytest.mark.parametrize(("weighting", "share"), [("auto", 0.75), ("rows", 0.9), ("equal", 0.5)])
+@pytest.mark.parametrize(
+    ("weighting", "share"), [("auto", 0.75), ("sqrt", 0.75), ("rows", 0.9), ("equal", 0.5)]
+)
 def test_members_count_by_their_rows(weighting, share):
     member = partial(walk, weights=np.zeros(2, np.float32), train={"weighting": weighting})
     result = one_result(
@@ -141,6 +143,35 @@ def test_adam_moves_as_far_as_under_ddp(gradients):
 
 def test_with_adam_a_small_gradient_does_not_cancel_a_large_one():
     assert share_of_ddps_way(100 + NOISE[0], -10 + NOISE[1]) > 0.4
+
+
+def weight_of_signs(name, steps, fails_at=None):
+    """Step by random signs, as an adaptive optimizer does; return the weight in the status."""
+    weights, rng = np.zeros(256, np.float32), np.random.default_rng([ord(name), fails_at or 0])
+    with join(weights, name=name) as swarm:
+        for step in swarm.steps(steps, wait_for=2):
+            if fails_at and step >= fails_at:
+                raise OSError
+            weights = swarm.mix(weights + rng.choice(np.float32([-1, 1]), weights.size))
+    return next(one["weight"] for one in swarm.status()["progress"]["steps"] if one["name"] == name)
+
+
+@pytest.mark.parametrize(("latency_s", "weight"), [(0, 0.5**0.5), (0.2, 0.5)])
+def test_very_stale_updates_get_no_gain(latency_s, weight):
+    loops = Loops()
+    loops.host("a", 0.002).latency_s = loops.host("b", 0.002).latency_s = latency_s
+    found = loops.together(**{name: partial(weight_of_signs, name, 600) for name in "ab"})
+    assert found == pytest.approx([weight] * 2, abs=0.08)
+
+
+def test_arrays_keep_their_gain_after_a_restart():
+    def twice():
+        with pytest.raises(OSError):
+            weight_of_signs("b", 150, fails_at=10)
+        return weight_of_signs("b", 150)
+
+    _, weight = Loops().together(a=partial(weight_of_signs, "a", 150), b=twice)
+    assert weight > 0.62  # the plain mean has 0.5
 
 
 def test_running_statistics_end_as_the_mean_of_the_members():

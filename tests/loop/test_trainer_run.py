@@ -1,0 +1,83 @@
+"""What both trainers' callbacks stand on, with a trainer that takes no seconds to import."""
+
+from dataclasses import dataclass, field
+
+import pytest
+import torch
+
+from p2pfl.loop.trainer.plan import Timetable, TrainerPlan
+from p2pfl.loop.trainer.run import TrainerRun
+
+EPOCHS = 4
+
+
+@dataclass
+class Trainer:
+    """Each step adds 1 to the value at its rank, which is also its score after each epoch."""
+
+    rank: int
+    rows: int
+    options: dict = field(default_factory=dict)
+    on_evaluated: object = lambda self: None
+
+    def __call__(self):
+        self.model, self.evaluations = torch.nn.ParameterList([torch.zeros(3)]), []
+        optimizer, steps = torch.optim.SGD(self.model.parameters(), 1.0), EPOCHS * self.rows
+        plan = TrainerPlan(
+            steps=steps,
+            epoch_steps=self.rows,
+            is_by_epochs=True,
+            position=0,
+            own_steps=0,
+            timetable=Timetable(steps, self.rows, self.rows),
+            decides_at=Timetable.ends_interval,
+        )
+        options = {"name": "ab"[self.rank], "quiet": True} | self.options
+        run = TrainerRun("loop", self.model, optimizer, options, plan=plan, wait_for=2)
+        with run.swarm:
+            while not run.is_over:
+                self.model[0].grad = -torch.eye(3)[self.rank]
+                optimizer.step()
+                run.step(None)
+                if run.is_in_meeting:
+                    self._evaluate(run)
+        return self
+
+    def _evaluate(self, run):
+        found = run.scores.pool({"score": self.rank}, self.rows)
+        found |= {"step": run.reached, "counts": run.scores.may_decide}
+        self.evaluations.append(found | {"weights": self.model[0].tolist()})
+        self.on_evaluated(self)
+        run.put_back()
+
+    def all_of(self, key):
+        return [one[key] for one in self.evaluations]
+
+
+def test_all_evaluate_one_model_when_the_largest_would_and_pool_by_rows(loops):
+    loops.host("a", 0.05), loops.host("b", 0.2)
+    a, b = loops.together(a=Trainer(0, 9), b=Trainer(1, 3))
+    assert a.evaluations == b.evaluations
+    assert a.all_of("step") == [9, 18, 27, 36]
+    assert a.all_of("score") == [3 / 12] * EPOCHS
+    assert all(a.all_of("counts"))
+    assert a.all_of("weights")[-1] == a.model[0].tolist() == b.model[0].tolist()
+
+
+@pytest.mark.parametrize(("wait_minutes", "counts_again"), [(30, False), (0.1, True)])
+def test_a_score_that_lacks_a_member_counts_only_after_the_wait(loops, wait_minutes, counts_again):
+    loops.host("a", 0.5), loops.host("b", 0.5)
+    a = Trainer(0, 9, {"wait_minutes": wait_minutes})
+    loops.world.loop.call_at(7, loops.world.kill, loops.host("b"))
+    loops.together(a=a, b=Trainer(1, 3))
+    assert a.all_of("counts") == [True, False, False, counts_again]
+
+
+def test_what_a_hook_writes_during_an_evaluation_stays(loops):
+    @torch.no_grad()
+    def write(trainer):
+        if len(trainer.evaluations) == 1:
+            trainer.model[0][2] = 2.0
+
+    a, _ = loops.together(a=Trainer(0, 9, {}, write), b=Trainer(1, 9, {}, write))
+    assert a.model[0].tolist() == pytest.approx([18, 18, 2], rel=0.15)
