@@ -145,14 +145,14 @@ def test_with_adam_a_small_gradient_does_not_cancel_a_large_one():
     assert share_of_ddps_way(100 + NOISE[0], -10 + NOISE[1]) > 0.4
 
 
-def weight_of_signs(name, steps, fails_at=None):
+def weight_of_signs(name, steps, fails_at=None, sizes=1):
     """Step by random signs, as an adaptive optimizer does; return the weight in the status."""
     weights, rng = np.zeros(256, np.float32), np.random.default_rng([ord(name), fails_at or 0])
     with join(weights, name=name) as swarm:
         for step in swarm.steps(steps, wait_for=2):
             if fails_at and step >= fails_at:
                 raise OSError
-            weights = swarm.mix(weights + rng.choice(np.float32([-1, 1]), weights.size))
+            weights = swarm.mix(weights + sizes * rng.choice(np.float32([-1, 1]), weights.size))
     return next(one["weight"] for one in swarm.status()["progress"]["steps"] if one["name"] == name)
 
 
@@ -168,7 +168,8 @@ def test_arrays_keep_their_gain_after_a_restart():
     def twice():
         with pytest.raises(OSError):
             weight_of_signs("b", 150, fails_at=10)
-        return weight_of_signs("b", 150)
+        sizes = np.random.default_rng(0).exponential(size=256).astype(np.float32)
+        return weight_of_signs("b", 150, sizes=sizes)  # later steps do not show the optimizer
 
     _, weight = Loops().together(a=partial(weight_of_signs, "a", 150), b=twice)
     assert weight > 0.62  # the plain mean has 0.5
