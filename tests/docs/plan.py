@@ -42,7 +42,7 @@ PARSED: Mapping[str, str] = {
 """Only parsed, and their scenario loaded."""
 
 SHORT: Mapping[str, tuple[str, ...]] = {
-    r"p2pfl run (?!churn\.toml|three\.toml|rehearsal\.toml|update\.py)": (
+    r"p2pfl run (?!three\.toml|rehearsal\.toml|update\.py)": (
         "--set",
         "duration={seconds=1.5}",
         "--set",
