@@ -46,8 +46,8 @@ log = logging.getLogger(__name__)
 class Swarm:
     """A training loop's handle to its node; `join` makes it, and a `with` block closes it.
 
-    When the node has stopped (`minutes=`, `close`), the loop goes on by itself. If it has run out
-    of memory, the next call raises `OutOfMemoryError` first, since no result of the swarm follows.
+    When the node has stopped (`close`, or `minutes=` in gossip), the loop goes on by itself. If it
+    has run out of memory, the next call raises `OutOfMemoryError` first, since no result follows.
     """
 
     def __init__(
@@ -242,7 +242,7 @@ class Swarm:
     def step(self, loss: Any = None) -> None:
         """Call after `optimizer.step()`: shares what was learnt, and takes in what others learnt.
 
-        It never waits for the network, except at the end of a lockstep's round.
+        It never waits for the network, except at the end of a run or of a lockstep's round.
 
         Args:
             loss: a number or a scalar tensor, which the page then shows.
