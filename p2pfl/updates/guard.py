@@ -103,7 +103,7 @@ class Guard:
 
     def _drop(self, sizes: Sizes, name: str, factor: float) -> NoReturn:
         self._has_dropped = True
-        self._usual.drop()
+        self._usual.drop(sizes)
         if self._meter.watch is not None:
             self._meter.watch.reset()
         self._tell(Health(_for_wire(sizes), is_sound=False, has_dropped=True))
@@ -127,7 +127,8 @@ class Guard:
         """Return whether a member has nothing to compare with; it may have missed earlier notes."""
         is_asked = False
         while self._heard:
-            author, (sizes, is_sound, has_dropped) = self._heard.popleft()
+            author, health = self._heard.popleft()
+            sizes, is_sound, has_dropped = health
             is_asked |= not (is_sound or has_dropped)
             seat = self._member.gossip.roster.seats.get(author)
             if seat and is_sound and sizes.moments > CORRUPT_FACTOR * self._usual.sound.moments > 0:
@@ -135,7 +136,7 @@ class Guard:
                     f"the gradients of {seat.name} are over {CORRUPT_FACTOR:g} times as large as "
                     "this member's; check that both scale their data and their loss alike"
                 )
-            self._usual.on_report(author, sizes, is_sound=is_sound)
+            self._usual.on_report(author, health)
         return is_asked
 
 

@@ -76,7 +76,7 @@ WILD = {
     "adam's first steps": (unscaled(0, 3), {"kind": ADAM}),
     "one value": (at(40, lambda script: script.model[3].bias[:1].fill_(1e4)), {"kind": ADAM}),
     "adagrad": (unscaled(20, 23), {"kind": partial(torch.optim.Adagrad, lr=0.05)}),
-    "batch norm": (unscaled(54, 57), {"norm": nn.BatchNorm1d}),
+    "batch norm": (unscaled(54, 57, 16), {"norm": nn.BatchNorm1d}),
     "a rate": (rates(lambda step: 3.0 if step == 40 else 0.01), {"kind": ADAM}),
     "an edit": (at(40, lambda script: script.model[0].weight.normal_(0, 5)), {"kind": ADAM}),
 }
@@ -123,6 +123,36 @@ def test_huge_moments_of_one_member_do_not_freeze_another():
     assert "the gradients of b are over 30 times" in a.warnings
 
 
+@slow
+def test_members_that_are_wild_at_the_same_step_do_not_excuse_each_other():
+    a, b = (Script(name, unscaled(40, 43)) for name in "ab")
+    Loops().together(a=a, b=b)
+    assert a.accuracy > 0.8
+
+
+@slow
+@pytest.mark.parametrize("kind", [ADAM, partial(torch.optim.SGD, lr=0.1)], ids=["adam", "sgd"])
+def test_a_rare_class_with_huge_gradients_is_learnt(kind):
+    def program(name):
+        torch.manual_seed(0)
+        model = nn.Linear(64, 1)
+        nn.init.constant_(model.bias, -6)
+        optimizer, draws = kind(model.parameters()), torch.Generator().manual_seed(ord(name))
+        loss = nn.BCEWithLogitsLoss(pos_weight=torch.tensor(100.0))
+        with join(model, optimizer, name=name, samples=100) as swarm:
+            for epoch in swarm.epochs(1, range(200), wait_for=2):
+                for _ in epoch:
+                    rows = torch.multinomial(torch.where(Y == 0, 0.03, 1), 32, generator=draws)
+                    optimizer.zero_grad()
+                    loss(model(X[rows])[:, 0], (Y[rows] == 0).float()).backward()
+                    optimizer.step()
+                    swarm.step()
+        return float((model(TEST_X[TEST_Y == 0]) > 0).float().mean())
+
+    recall, _ = Loops().together(a=partial(program, "a"), b=partial(program, "b"))
+    assert recall > 0.7
+
+
 def reloads(script):
     if script.step == 5:
         script.best = copy.deepcopy(script.model.state_dict())
@@ -160,7 +190,7 @@ def test_what_scripts_do_on_purpose_is_not_wild(habit, caplog):
 def test_a_change_that_all_members_make_is_accepted():
     a, b = (Script(name, unscaled(20, 999), kind=ADAM) for name in "ab")
     Loops().together(a=a, b=b)
-    assert a.step + b.step < 130
+    assert a.step + b.step < 120 + 30  # each drops ten updates first
     assert not a.is_partial
 
 

@@ -150,7 +150,9 @@ class _Probe:
             state = optimizer.state.get(parameter, {})
             if memory := kinds.gradient_memory(state, optimizer.param_groups[at]):
                 moment, power, factor = memory
-                squares.append(factor * float(_view(moment).float().pow(power).mean()))
+                # all of it, since a sample of an embedding jumps when a row is first used
+                total = moment.sum() if power == 1 else moment.norm().square()
+                squares.append(factor * float(total) / moment.numel())
         return math.sqrt(abs(sum(squares)))
 
     def has_unshared_moments(self, optimizer: Any) -> bool:

@@ -1,25 +1,25 @@
 """Tells a member whether its own latest steps were wild, as after a batch that was not scaled.
 
 The author decides, since receivers that judged for themselves would hold different bits. A size is
-wild if it is ten times the *usual* one, which is the largest that any member has found sound, or
-what most of the others report now. So a change that all scripts make is soon accepted.
+wild if it is ten times the *usual* one, which is the largest that any member has found sound.
 
-Gradients and moments do not depend on the learning rate, on what a script writes into its weights,
-or on how many steps an update has. Steps and weights do, so they count only if they are gross.
+A rare class or a new one also gives gradients far above the usual, and must be learnt. So a step
+must be gross as well, beside the weights. And what lasts or comes back becomes usual if most
+members have dropped it, or if it is a moment: Adam's steps stay short, however large those are.
 """
 
 from __future__ import annotations
 
-from statistics import median_low
+from statistics import median_high, median_low
 
 from p2pfl.core.exchange.byzantine import CORRUPT_FACTOR
-from p2pfl.updates.rules.notes import Sizes
+from p2pfl.updates.rules.notes import Health, Sizes
 
-_FACTORS = Sizes(gradients=10, steps=10, moments=10, statistics=10, weights=3)
-_MOMENTS_TRIES = 10
-"""First moments that stay far above the others' are accepted after so many drops, since Adam learns
-alike at any scale of a loss."""
-_HARMLESS, _GROSS = 0.01, 0.25
+_FACTORS = Sizes(gradients=10, steps=10, moments=10, statistics=3, weights=3)
+"""One batch of ten times the size triples the running statistics."""
+_LASTING = 10
+"""In updates that were dropped in a row."""
+_GROSS = 0.25
 """The length of a step, as a share of the weights."""
 _WEIGHTS_MIN = 0.01
 """Weights that begin at 0 are no measure of anything."""
@@ -47,10 +47,17 @@ class UsualSizes:
         self.sound = Sizes()
         self._steps = 0
         self._reported: dict[str, Sizes] = {}
+        self._dropped_by: dict[str, Sizes] = {}
+        self._dropped = self._dropped_earlier = Sizes()
 
-    def on_report(self, author: str, sizes: Sizes, *, is_sound: bool) -> None:
+    def on_report(self, author: str, health: Health) -> None:
         """Take another member's latest sizes."""
-        self._reported[author] = sizes
+        sizes, is_sound, has_dropped = health
+        dropped = self._dropped_by.setdefault(author, Sizes())
+        if has_dropped and not is_sound:
+            self._dropped_by[author] = dropped.or_larger(sizes)
+        else:
+            self._reported[author] = sizes
         if is_sound:
             self.allow(sizes)
 
@@ -60,7 +67,7 @@ class UsualSizes:
 
     def needs_others(self, sizes: Sizes) -> bool:
         """Whether these are first steps, and so long that only a comparison can clear them."""
-        return not (self._steps or self._reported) and self._share(sizes) > _GROSS
+        return not (self._steps or self._dropped_by) and self._share(sizes) > _GROSS
 
     def excess(self, sizes: Sizes, steps: int, *, is_new: bool) -> tuple[str, float] | None:
         """Return which size of so many steps is wild, and how many times the usual one it is.
@@ -68,12 +75,12 @@ class UsualSizes:
         Args:
             is_new: see `Steps`; the gradients so far then say nothing.
         """
-        others, share = self._of_others(), self._share(sizes)
+        others, share = self._of_others().or_larger(self._recurring()), self._share(sizes)
         usual, growth = self.sound.or_larger(others), self._growth(steps)
         is_excused = {
-            "gradients": share < _HARMLESS or (is_new and self.is_compared),
+            "gradients": share < _GROSS or (is_new and self.is_compared),
             "steps": share < _GROSS,
-            "moments": is_new if self.is_compared else self.drops >= _MOMENTS_TRIES,
+            "moments": is_new and self.is_compared,
             "weights": sizes.weights < _FACTORS.weights * _WEIGHTS_MIN,
         }
         for at, (name, size) in enumerate(zip(Sizes._fields, sizes, strict=True)):
@@ -90,7 +97,7 @@ class UsualSizes:
 
     def accept(self, sizes: Sizes, steps: int, *, is_new: bool) -> None:
         """Take the own sizes of so many steps, in which `excess` has found nothing."""
-        usual = self.sound.or_larger(self._of_others())
+        usual = self.sound.or_larger(self._of_others()).or_larger(self._recurring())
         if self._steps and not is_new:
             most = self._growth(steps) * _CREEP ** min(steps, 100)
             pairs = zip(sizes, usual, strict=True)
@@ -98,12 +105,13 @@ class UsualSizes:
         faded = self.sound._replace(statistics=self.sound.statistics * _FADING**steps)
         self.sound = faded.or_larger(sizes)
         self._steps += steps
-        self.drops = 0
+        self.drops, self._dropped_earlier = 0, self._dropped
         self.is_compared |= bool(self._reported)
 
-    def drop(self) -> None:
+    def drop(self, sizes: Sizes) -> None:
         """Take note that the steps were dropped."""
         self.drops += 1
+        self._dropped = self._dropped.or_larger(sizes)
         if self._reported and not self.is_compared:  # its first steps have passed unchecked
             self.sound, self._steps = Sizes(weights=self.sound.weights), 0
 
@@ -113,6 +121,15 @@ class UsualSizes:
 
     def _share(self, sizes: Sizes) -> float:
         return sizes.steps / max(self.sound.weights, _WEIGHTS_MIN)
+
+    def _recurring(self) -> Sizes:
+        """The sizes that were dropped at first, and are not dropped again."""
+        own = self._dropped if self.drops >= _LASTING else self._dropped_earlier
+        if not any(own):
+            return own
+        of_most = Sizes(*map(median_high, zip(*self._dropped_by.values(), strict=True)))
+        statistics = self._dropped_earlier.statistics  # of outliers; lasting ones spoil the model
+        return of_most.or_larger(Sizes(moments=own.moments, statistics=statistics))
 
     def _of_others(self) -> Sizes:
         return Sizes(*map(median_low, zip(*self._reported.values(), strict=True)))
