@@ -21,8 +21,8 @@ UNIT = 2.0**-22
 REACH_MAX = 2.0
 SIDE_MIN = 32
 """A direction of a thinner matrix costs too large a part of the matrix itself."""
-_VALUES_MIN = 1 << 13
-"""Smaller matrices, as of a small convnet, gain nothing from factors that would pay their time."""
+_VALUES_MIN = 1 << 14
+"""In all matrices together. With fewer, as in `thin-line`, factors gain nothing for their time."""
 RANK_MAX = 128
 MATRICES_MAX = 1 << 13
 STEPS = np.array([((8 + n % 8) << n // 8 >> 3) * UNIT for n in range(192)], np.float32)
@@ -92,7 +92,9 @@ class Product(NamedTuple):
 
     def folded(self) -> Vector:
         """Return sums of its values with fixed random signs, which keep lengths and angles."""
-        return ((_folded(self.left) * self.steps[:, None]).T @ _folded(self.right)).reshape(-1)
+        left = _folded(self.left)
+        left *= self.steps[:, None]
+        return matmul(left.T, _folded(self.right)).reshape(-1)
 
 
 def _folded(factor: Factor) -> Floats:
@@ -114,10 +116,11 @@ def matrices_of(layout: Layout) -> tuple[Matrix, ...]:
         shape = entry.shape
         folds = [(math.prod(shape[:axis]), math.prod(shape[axis:])) for axis in range(len(shape))]
         sides = max(folds, key=min, default=(1, 1))
-        if min(sides) >= SIDE_MIN and entry.size >= _VALUES_MIN and start < layout.trained_size:
+        if min(sides) >= SIDE_MIN and start < layout.trained_size:
             found.append(Matrix(start, *sides))
         start += entry.size
-    return tuple(found[:MATRICES_MAX])
+    is_small = sum(one.rows * one.columns for one in found) < _VALUES_MIN
+    return () if is_small else tuple(found[:MATRICES_MAX])
 
 
 def merged(products: Iterable[Product]) -> Iterator[Product]:

@@ -68,10 +68,11 @@ def test_a_tall_matrix_of_which_few_rows_move_keeps_single_values(rows_moved, pr
     assert len(take(z, 3000, [Matrix(0, 2000, 32)])[1].products) == products
 
 
-def test_kernels_are_folded_in_either_order_and_thin_or_small_arrays_left_out():
-    shapes = (64, 32, 3, 3), (3, 3, 32, 64), (8, 4096), (40, 40), (9000,), ()
+def test_kernels_are_folded_in_either_order_and_thin_arrays_or_small_models_left_out():
+    shapes = (64, 32, 3, 3), (3, 3, 32, 64), (8, 4096), (9000,), ()
     layout = Layout(tuple(Array(str(shape), shape) for shape in shapes))
     assert matrices_of(layout) == (Matrix(0, 64, 288), Matrix(18_432, 288, 64))
+    assert not matrices_of(Layout((Array("small", (100, 100)),)))
 
 
 def test_a_still_matrix_costs_nothing_and_one_that_leaps_goes_as_single_values():
