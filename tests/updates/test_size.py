@@ -1,5 +1,6 @@
 """What a run by epochs does about a model that is large for its line, or a member that is old."""
 
+import asyncio
 from dataclasses import replace
 from itertools import cycle
 
@@ -11,7 +12,9 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.updates.rules import closing
+from tests.loop.epochs import have_one_result, play
 from tests.loop.programs import Loops, join
+from tests.updates.test_sharing import Walker
 
 
 def arrived(bytes_per_s):
@@ -75,3 +78,20 @@ def test_a_member_of_0_10_is_refused_with_a_sentence(monkeypatch, caplog):
     )
     assert "runs p2pfl 0.10, and so cannot take part" in caplog.text
     assert "needs a p2pfl after 0.10, so upgrade here" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_restart_from_an_old_checkpoint_fetches_updates_and_not_the_model(caplog):
+    loops, a, b = Loops(), Walker("a", 15), Walker("b", 15)
+    for name in "ab":
+        loops.host(name, 0.3).up_bytes_per_s = 60_000
+
+    async def crash():
+        await asyncio.sleep(3)
+        loops.world.kill(loops.host("b"))
+        await loops.run("b", b)
+
+    with caplog.at_level("INFO"):
+        play(loops, a, b, meanwhile=crash)
+    assert "took the common model" not in caplog.text
+    assert have_one_result(a, b)

@@ -56,7 +56,20 @@ def is_held_back(gossip: Gossip, now: float) -> bool:
 def is_far_behind(gossip: Gossip, now: float) -> bool:
     """Whether so many updates are on their way here that steps would be of an old model."""
     most = _FAR_BEHIND + gossip.log.under_way
-    return any(_lead_of(gossip, link) > most for link in gossip.live_links(now))
+    if any(_lead_of(gossip, link) > most for link in gossip.live_links(now)):
+        return True
+    # not only live links: calls time out behind the very updates that are awaited
+    heeded = (link for link in gossip.links.values() if now >= link.ignored_until)
+    return any(gossip.has_same_history(link) and _has_own_training(gossip, link) for link in heeded)
+
+
+def _has_own_training(gossip: Gossip, link: Link) -> bool:
+    """Whether a neighbour has batches of this member that it has lost in a restart.
+
+    A step before they are back would part the two histories, and so cost a whole model on the line.
+    """
+    me, batches = gossip.stream[0], gossip.log.batches
+    return any(one[0] == me and row.batches > batches.get(one, 0) for one, row in link.rows.items())
 
 
 def _lead_of(gossip: Gossip, link: Link) -> int:
