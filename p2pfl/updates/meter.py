@@ -87,7 +87,8 @@ class Meter:
             seen = Steps(length, length if self.is_adaptive is None else 0.0)
         self._moved[:] = 0
         statistics = _size(self._sample(self._first_norm)) if self._first_norm else 0.0
-        return Sizes(seen.gradient, seen.length, seen.moments, statistics, weights), seen.is_new
+        sizes = Sizes(seen.gradient, seen.length, seen.moments, statistics, weights, seen.inputs)
+        return sizes, seen.is_new
 
 
 def _size(values: NDArray[np.floating]) -> float:

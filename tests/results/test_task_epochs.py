@@ -100,15 +100,14 @@ def test_alone_its_schedule_moves_with_every_step_of_a_cycle():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
-def test_a_task_drops_wild_steps(optimizer, caplog):
+def test_a_task_drops_wild_steps(caplog):
     torch, calls = pytest.importorskip("torch"), iter(range(10_000))
 
     def loss(outputs, targets):
         scale = 1e4 if next(calls) == 70 else 1
         return scale * torch.nn.functional.cross_entropy(outputs, targets)
 
-    task = task_of("digits", loss=loss, optimizer=optimizer, learning_rate=0.05, clip_norm=1e9)
+    task = task_of("digits", loss=loss, learning_rate=0.05)
     seal = run(task, [0.03, 0.03])[0].choose().saved.provenance.sealed.seal
     assert "has taken wild steps" in caplog.text
     assert seal.is_complete

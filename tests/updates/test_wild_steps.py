@@ -132,7 +132,7 @@ def test_members_that_are_wild_at_the_same_step_do_not_excuse_each_other():
 
 @slow
 @pytest.mark.parametrize("kind", [ADAM, partial(torch.optim.SGD, lr=0.1)], ids=["adam", "sgd"])
-def test_a_rare_class_with_huge_gradients_is_learnt(kind):
+def test_a_rare_class_with_huge_gradients_is_learnt(kind, caplog):
     def program(name):
         torch.manual_seed(0)
         model = nn.Linear(64, 1)
@@ -151,6 +151,7 @@ def test_a_rare_class_with_huge_gradients_is_learnt(kind):
 
     recall, _ = Loops().together(a=partial(program, "a"), b=partial(program, "b"))
     assert recall > 0.7
+    assert kind is not ADAM or "dropped" not in caplog.text
 
 
 def reloads(script):

@@ -26,12 +26,14 @@ class Steps(NamedTuple):
         length: of a step.
         gradient: that length over the rate, unless the optimizer is adaptive.
         moments: the size of the gradients as an adaptive optimizer remembers it.
+        inputs: of the last layer, since its matrix's gradient is that of its bias times them.
         is_new: another optimizer has taken them, or they have trained other layers than before.
     """
 
     length: float = 0.0
     gradient: float = 0.0
     moments: float = 0.0
+    inputs: float = 0.0
     is_new: bool = False
 
 

@@ -122,6 +122,9 @@ class _Probe:
         self.decaying = [at for at in places if kinds.has_decoupled_decay(optimizer, groups[at])]
         self.pending: list[tuple[Tensor, float]] = []
         self._chosen = [trained[at] for at in sampled([one.shape for one, _ in trained])]
+        self._head = self._chosen[-1:]  # the last matrix, and its bias if it has one
+        for matrix, _ in self._chosen[-1:]:
+            self._head += [pair for pair in trained if pair[0].shape == matrix.shape[:1]][-1:]
         self._views = [_view(one) for one, _ in self._chosen]
         self._before: Tensor | None = None
 
@@ -138,22 +141,23 @@ class _Probe:
         self.pending = []
         root = math.sqrt(sum(map(len, self._views)))
         lengths = [norm / root for norm in torch.stack(norms).cpu().tolist()]
+        matrix, bias, *_ = *self._remembered(optimizer), 0.0, 0.0
+        inputs = matrix / bias if 0 < bias < math.inf else 0.0
         if self.is_adaptive:
-            return Steps(max(lengths), moments=self._moments(optimizer))
+            return Steps(max(lengths), moments=matrix, inputs=inputs)
         gradients = (one / rate for one, rate in zip(lengths, rates, strict=True) if rate)
-        return Steps(max(lengths), max(gradients, default=0.0))
+        return Steps(max(lengths), max(gradients, default=0.0), inputs=inputs)
 
-    def _moments(self, optimizer: Any) -> float:
-        """Read it off the first and the last matrix, which bad inputs and bad targets reach."""
+    def _remembered(self, optimizer: Any) -> list[float]:
+        """The sizes of the head's gradients, as the optimizer's state has them."""
         squares = []
-        for parameter, at in self._chosen[0], self._chosen[-1]:
-            state = optimizer.state.get(parameter, {})
+        for parameter, at in self._head:
+            state = getattr(optimizer, "state", {}).get(parameter, {})
             if memory := kinds.gradient_memory(state, optimizer.param_groups[at]):
                 moment, power, factor = memory
-                # all of it, since a sample of an embedding jumps when a row is first used
                 total = moment.sum() if power == 1 else moment.norm().square()
                 squares.append(factor * float(total) / moment.numel())
-        return math.sqrt(abs(sum(squares)))
+        return [math.sqrt(abs(one)) for one in squares]
 
     def has_unshared_moments(self, optimizer: Any) -> bool:
         states = (optimizer.state.get(one) for one, _ in self._chosen)

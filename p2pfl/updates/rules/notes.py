@@ -126,7 +126,7 @@ class Sizes(NamedTuple):
     """Root mean squares over a sample, by which `wild.py` judges; 0 where there is none.
 
     Attributes:
-        gradients, steps, moments: see `optimizer_watch.Steps`.
+        gradients, steps, moments, inputs: see `optimizer_watch.Steps`.
         statistics: the running deviations of the first norm layer.
     """
 
@@ -135,6 +135,7 @@ class Sizes(NamedTuple):
     moments: Real = 0.0
     statistics: Real = 0.0
     weights: Real = 0.0
+    inputs: Real = 0.0
 
     def or_larger(self, other: Sizes) -> Sizes:
         """Return the larger of each."""

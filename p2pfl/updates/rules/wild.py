@@ -4,8 +4,9 @@ The author decides, since receivers that judged for themselves would hold differ
 wild if it is ten times the *usual* one, which is the largest that any member has found sound.
 
 A rare class or a new one also gives gradients far above the usual, and must be learnt. So a step
-must be gross as well, beside the weights. And what lasts or comes back becomes usual if most
-members have dropped it, or if it is a moment: Adam's steps stay short, however large those are.
+must also be gross beside the weights, or come from inputs far above the usual. And what lasts or
+comes back becomes usual if most members have dropped it, or if it is a moment: Adam's steps stay
+short, however large those are.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from statistics import median_high, median_low
 from p2pfl.core.exchange.byzantine import CORRUPT_FACTOR
 from p2pfl.updates.rules.notes import Health, Sizes
 
-_FACTORS = Sizes(gradients=10, steps=10, moments=10, statistics=3, weights=3)
+_FACTORS = Sizes(gradients=10, steps=10, moments=10, statistics=3, weights=3, inputs=5)
 """One batch of ten times the size triples the running statistics."""
 _LASTING = 10
 """In updates that were dropped in a row."""
-_GROSS = 0.25
+_HARMLESS, _GROSS = 0.01, 0.25
 """The length of a step, as a share of the weights."""
 _WEIGHTS_MIN = 0.01
 """Weights that begin at 0 are no measure of anything."""
@@ -77,10 +78,14 @@ class UsualSizes:
         """
         others, share = self._of_others().or_larger(self._recurring()), self._share(sizes)
         usual, growth = self.sound.or_larger(others), self._growth(steps)
+        usual_inputs = usual.inputs if self.is_compared else others.inputs
+        is_unscaled = sizes.inputs > _FACTORS.inputs * usual_inputs > 0
+        is_harmless = share < (_HARMLESS if is_unscaled else _GROSS)
         is_excused = {
-            "gradients": share < _GROSS or (is_new and self.is_compared),
+            "gradients": is_harmless or (is_new and self.is_compared),
             "steps": share < _GROSS,
-            "moments": is_new and self.is_compared,
+            "moments": not is_unscaled or (is_new and self.is_compared),
+            "inputs": True,
             "weights": sizes.weights < _FACTORS.weights * _WEIGHTS_MIN,
         }
         for at, (name, size) in enumerate(zip(Sizes._fields, sizes, strict=True)):
