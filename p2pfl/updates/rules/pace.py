@@ -48,8 +48,8 @@ class UpdatePace:
 
     def __init__(self, size: int, least_s: float, matrices: Sequence[Matrix] = ()) -> None:
         self._size, self._matrices = size, matrices
-        # half of the values hold nearly all of a movement
-        self._largest = min(max(size // 2, _ROOMY_VALUES), BYTES_MAX // 2)
+        # in `transformer`, half of the values cost more time than a third, and gained nothing
+        self._largest = min(max(size // 3, _ROOMY_VALUES), BYTES_MAX // 2)
         self._cheap = min(max(cheap_bytes(size, matrices), _ROOMY_VALUES), self._largest)
         self._most = self._cheap
         self._least = min(max(round(_SHARE_MIN * size), _LEAST_VALUES), self._cheap // 8)
