@@ -89,9 +89,11 @@ def test_steps_and_mixed_move_little_and_meetings_have_the_bits_of_a_cpu(loops, 
         a=lambda: member(device, NAME, dtype), b=lambda: member(device, "cpu", dtype)
     )
     assert seen == on_cpu
-    assert any(one.bytes_down > 1000 for one in used[3:])
+    # the mean, since one step may add two of the other's updates, and the next none
+    sharing = [one.bytes_up + one.bytes_down for one in used[3:] if one.bytes_down > 1000]
+    assert np.mean(sharing) < 500_000, "the model has a million values"
     for one in (*used[3:], shown):  # at first, the mirror and a checkpoint cross
-        assert one.bytes_up + one.bytes_down < 500_000, "the model has a million values"
+        assert max(one.bytes_up, one.bytes_down) < 350_000
         assert one.waits < 22, "that would be one for each parameter"
 
 
