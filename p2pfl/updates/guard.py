@@ -65,6 +65,11 @@ class Guard:
         self._read_at = self._judged_at = self._member.progress.trained.batches
         self._held = Sizes()
 
+    def on_edit(self, size: float) -> None:
+        """Take the root mean square of weights that the script is known to have written itself."""
+        if math.isfinite(size):
+            self._usual.allow(self._meter.size_of_weights().or_larger(Sizes(weights=size)))
+
     def clears(self, *, can_wait: bool) -> bool:
         """Whether the steps so far may be sent; False while that depends on the others' first ones.
 

@@ -1,7 +1,7 @@
 """A member's side of a run by epochs, in the node's thread.
 
 Like every `Holder`, it adds all updates to the common model. It also numbers and publishes the
-member's own updates, one at a time, and passes the others' on to the thread that trains.
+member's own updates, and passes the others' on to the thread that trains.
 """
 
 from __future__ import annotations

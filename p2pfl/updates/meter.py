@@ -74,6 +74,10 @@ class Meter:
             self.watch.take()
         self._moved[:] = 0
         self.after_writing()
+        return self.size_of_weights()
+
+    def size_of_weights(self) -> Sizes:
+        """Return it, as the sample shows it."""
         return Sizes(weights=_size(self._sample(self._names)))
 
     def read(self, steps: int, sound: Sizes) -> tuple[Sizes, bool]:

@@ -196,6 +196,11 @@ class Sharing:
         held = (one for one in changes if one.entry.number <= counts.get(one.entry.stream, 0))
         return [self._author.last_move, *(one.move for one in held)]
 
+    def on_edit(self) -> None:
+        """Take note that the script has changed z on purpose, and by no step."""
+        z = self._weights.read()[: self._node.layout.trained_size]
+        self._guard.on_edit(math.sqrt(squared(z) / z.size))
+
     def reload(self) -> None:
         """Set z to the common model; the steps that no update has are lost."""
         member = self._member

@@ -126,6 +126,10 @@ class OwnSteps:
         share = partial(self._sharing.share, is_closing=True, is_last=is_last)
         self._guarded(share, at_end=not self.has_more)
 
+    def on_edit(self) -> None:
+        """See `Sharing`."""
+        self._sharing.on_edit()
+
     def follow_replacement(self) -> None:
         """Load the common model if it is another by now; a program's arrays get it with `mix`."""
         if self._sharing.is_outdated and not isinstance(self._weights, ArrayWeights):
@@ -306,6 +310,7 @@ class OwnSteps:
             self._at_meeting = own if self._at_meeting is None else self._at_meeting
             if self._differs_from(shown.weights):
                 self._set_aside = None
+                self.on_edit()
             self.put_back()
 
     @contextmanager

@@ -232,6 +232,7 @@ class TrainerRun:
             self._loop.put_back()
             if edited is not None and not np.array_equal(edited, self._weights.read()):
                 self._weights.redo(edits)
+                self._loop.own.on_edit()
         self._meeting.close()
 
     @contextmanager

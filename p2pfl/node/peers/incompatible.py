@@ -157,7 +157,8 @@ class Incompatible:
 
     def refuse_outdated(self, packet: Packet) -> Refused | None:
         """Refuse a member of an older run by epochs, which would end ours with its model."""
-        if not (release := self._outdated_release(packet.capabilities)):
+        may_refuse = self.is_in_run_by_epochs or self.may_host
+        if not (may_refuse and (release := self._outdated_release(packet.capabilities))):
             self.outdated.pop(packet.sender, None)
             return None
         if packet.sender not in self.outdated:
@@ -174,8 +175,7 @@ class Incompatible:
 
     def _outdated_release(self, capabilities: int) -> str:
         if capabilities & Capability.SPARSE_UPDATES.value:
-            is_member = not capabilities & Capability.NO_DATA.value
-            return "0.10" if is_member and (self.is_in_run_by_epochs or self.may_host) else ""
+            return "" if capabilities & Capability.NO_DATA.value else "0.10"
         return "0.9" if self.is_in_run_by_epochs and capabilities & Capability.PLANS.value else ""
 
     def unmark(self, addresses: Iterable[str]) -> None:
