@@ -137,7 +137,8 @@ class Mirrored:
 
     def sketches(self, common: Vector, probes: Mapping[Matrix, Factor]) -> list[Sketch]:
         """See `Trained`."""
-        mirror, parts = self._mirror_of(common), []
+        mirror = self._mirror_of(common)
+        parts: list[Tensor] = []
         for matrix, right in zip(probes, upload([*probes.values()], self._device), strict=True):
             index = self._index_of(matrix)
             moved = (self._read(index) - mirror[index]).view(matrix.rows, matrix.columns)
