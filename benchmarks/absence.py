@@ -28,7 +28,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from _report import finish, progress, table
+from _shared.report import finish, progress, table
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
 

@@ -34,11 +34,11 @@ from statistics import fmean
 from typing import Any
 from unittest.mock import patch
 
-from _board_cases import CASES, RARE, USUAL, CannotRunError
-from _board_rules import RULES, Switch
-from _commit import ROOT, Checkout, checked_out
-from _report import finish, progress, table
-from _results import Figures, Results, difference, digest, resumable
+from _board.cases import CASES, RARE, USUAL, CannotRunError
+from _board.rules import RULES, Switch
+from _shared.commit import ROOT, Checkout, checked_out
+from _shared.report import finish, progress, table
+from _shared.results import Figures, Results, difference, digest, resumable
 
 import p2pfl
 from p2pfl.config.configuring import parse_override
@@ -68,7 +68,7 @@ class Tree:
 
     def __init__(self, checkout: Checkout, results: Results) -> None:
         self._checkout, self._results, folder = checkout, results, checkout.folder
-        cases = [*ROOT.glob("benchmarks/_*.py"), ROOT / "benchmarks/race.toml"]
+        cases = [*ROOT.glob("benchmarks/_*/*.py"), ROOT / "benchmarks/race.toml"]
         self._code = digest([*folder.rglob("*.py"), *folder.rglob("*.toml"), *cases])
 
     def run(self, case: str, seed: int, switch: Switch) -> Figures:
@@ -97,7 +97,7 @@ def rows_of(case: str, ours: list[Figures], theirs: list[Figures]) -> Iterator[d
 
 
 def at_rate(factor: float) -> Switch:
-    return Switch() if factor == 1 else Switch(names={"_board_cases.RATE_FACTOR": factor})
+    return Switch() if factor == 1 else Switch(names={"_board.cases.RATE_FACTOR": factor})
 
 
 def best_rate(tree: Tree, case: str, switch: Switch, factors: Sequence[float]) -> float:

@@ -17,8 +17,8 @@ import logging
 from typing import Any, NamedTuple
 
 import numpy as np
-from _race_course import DEBIAN_DATA, FLEETS, JITTER, Course
-from _report import progress, table
+from _race.course import DEBIAN_DATA, FLEETS, JITTER, Course
+from _shared.report import progress, table
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.events import Event

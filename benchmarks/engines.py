@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
-from _report import progress, run_parts
+from _shared.report import progress, run_parts
 
 from p2pfl.scenario import Scenario
 from p2pfl.scenario.checks import figures

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from _report import finish, progress, table
+from _shared.report import finish, progress, table
 
 from p2pfl.config import LimitsConfig, NodeConfig, TrainConfig
 from p2pfl.core.links.repeats import Repeats

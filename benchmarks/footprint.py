@@ -18,8 +18,8 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
-from _nodes import nodes
-from _report import finish, progress, table
+from _shared.nodes import nodes
+from _shared.report import finish, progress, table
 
 _IDLE = ("--set", "train.cycle_min_s=1e9", "--set", "train.evaluate_every_s=1e9")
 _NEIGHBOURS = 10

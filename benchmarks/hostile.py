@@ -36,8 +36,8 @@ from threading import Event
 from typing import Any
 
 import numpy as np
-from _nodes import Running, nodes
-from _report import finish, table
+from _shared.nodes import Running, nodes
+from _shared.report import finish, table
 
 from p2pfl.config import LimitsConfig
 from p2pfl.core.codecs import Encoded

@@ -36,7 +36,7 @@ from statistics import fmean
 from typing import Any
 
 import numpy as np
-from _report import finish, progress, table
+from _shared.report import finish, progress, table
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import roc_auc_score
 

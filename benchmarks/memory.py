@@ -23,8 +23,8 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
-from _nodes import Nodes, Running, free_port, nodes
-from _report import finish, progress, table
+from _shared.nodes import Nodes, Running, free_port, nodes
+from _shared.report import finish, progress, table
 
 _TASK = str(Path(__file__).with_name("memory_task.py"))
 _KINDS = ["task", "loop", "epochs"]

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from _report import run_parts
+from _shared.report import run_parts
 from torch import nn
 
 import p2pfl

@@ -45,7 +45,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from _report import finish, progress, table
+from _shared.report import finish, progress, table
 from transformers import (
     AutoModelForSequenceClassification,
     AutoTokenizer,

@@ -13,7 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from _report import progress, run_parts
+from _shared.report import progress, run_parts
 
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.load import load

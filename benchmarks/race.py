@@ -26,13 +26,13 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
-import _race_loops
-import _race_references
-import _race_swarm
+import _race.loops
+import _race.references
+import _race.swarm
 import numpy as np
-from _race_course import DEBIAN_DATA, FLEETS, SAMPLES, Course, Figures, Sample, figures
-from _race_work import FORTUNES, TOPICS
-from _report import progress, table
+from _race.course import DEBIAN_DATA, FLEETS, SAMPLES, Course, Figures, Sample, figures
+from _race.work import FORTUNES, TOPICS
+from _shared.report import progress, table
 
 from p2pfl.config import NodeConfig
 from p2pfl.learning.simulated.threads import one_thread
@@ -41,8 +41,8 @@ SEEDS = range(201, 211)
 QUICK_LOOP_FLEETS = "five", "five-churn"
 QUICK_FLEETS, QUICK_SEEDS = ("lan", "spread", "wifi", "churn", *QUICK_LOOP_FLEETS), SEEDS[:2]
 OURS = "p2pfl"
-LOOPS = _race_loops.NAME
-RUNNERS = [OURS, LOOPS, *_race_references.METHODS]
+LOOPS = _race.loops.NAME
+RUNNERS = [OURS, LOOPS, *_race.references.METHODS]
 SETTINGS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
 
 Settings = dict[str, float]
@@ -58,10 +58,10 @@ def run(
     course = Course(FLEETS[fleet], seed, others.pop("learning_rate"), data)
     with one_thread():
         if runner == OURS:
-            return _race_swarm.run(course, NodeConfig())
+            return _race.swarm.run(course, NodeConfig())
         if runner == LOOPS:
-            return _race_loops.run(course)
-        return _race_references.run(course, runner, **others)
+            return _race.loops.run(course)
+        return _race.references.run(course, runner, **others)
 
 
 def kept_run(

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from _race_course import FLEETS
+from _race.course import FLEETS
 from race import OURS, SETTINGS, Settings, figures, kept_run, parse_arguments
 
 SEED = 0

@@ -47,17 +47,17 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-import _recipes_decisions
-import _recipes_picture
-import _recipes_processes
-import _recipes_references
-import _recipes_swarm
+import _recipes.decisions
+import _recipes.picture
+import _recipes.processes
+import _recipes.references
+import _recipes.swarm
 import torch
-from _commit import Checkout, checked_out
-from _recipes_cases import CASES, USUAL, Case
-from _recipes_work import RECIPES
-from _report import finish, progress, table
-from _results import Figures, Results, difference, digest, join_options, resumable
+from _recipes.cases import CASES, USUAL, Case
+from _recipes.work import RECIPES
+from _shared.commit import Checkout, checked_out
+from _shared.report import finish, progress, table
+from _shared.results import Figures, Results, difference, digest, join_options, resumable
 
 import p2pfl
 from p2pfl.build.options import config_from_options
@@ -68,13 +68,13 @@ HERE = Path(__file__).resolve().parent
 FRESH_SEEDS, TUNING_SEEDS = range(301, 306), range(10, 12)
 QUICK_CASES = "unequal-rows", "resnet", "transformer"
 GOSSIPING = "epochs", "awake", "near", "joined"
-RUNNERS = *GOSSIPING, "lockstep", *_recipes_references.RUNNERS, "ddp-free", "powersgd"
-RUNNERS += _recipes_decisions.RUNNERS
+RUNNERS = *GOSSIPING, "lockstep", *_recipes.references.RUNNERS, "ddp-free", "powersgd"
+RUNNERS += _recipes.decisions.RUNNERS
 TRAINER_RUNNERS = "epochs", "joined", "lockstep", "alone"
 SWEEP_FACTORS = 1, 0.5, 2
 
-_SCRIPT = [HERE / f"_recipes_{part}.py" for part in ("work", "script", "references")]
-_DRIVERS = [HERE / f"_recipes_{part}.py" for part in ("swarm", "processes", "trainer", "decisions")]
+_SCRIPT = [HERE / f"_recipes/{part}.py" for part in ("work", "script", "references")]
+_DRIVERS = [HERE / f"_recipes/{part}.py" for part in ("swarm", "processes", "trainer", "decisions")]
 _REFERENCE_CODE = digest(_SCRIPT)
 _ALL_CODE = digest([*_SCRIPT, *_DRIVERS, *Path(p2pfl.__file__).parent.rglob("*.py")])
 
@@ -91,20 +91,20 @@ def run(case: Case, runner: str, seed: int, keys: list[str], results: Results) -
         case, runner = case._replace(distances=(), split=()), "epochs"
     if runner == "ddp-free":
         case, runner = case._replace(line_steps=0, mbit=0), "ddp"
-    is_computed = runner in _recipes_references.RUNNERS and not case.is_real
+    is_computed = runner in _recipes.references.RUNNERS and not case.is_real
     code = [_REFERENCE_CODE if is_computed else _ALL_CODE, torch.__version__]
     entry = {"runner": runner, "seed": seed, **case._asdict(), "options": options, "code": code}
     if (found := results.find(entry)) is None:
         progress(f"{runner}, seed {seed}")
         began = _cpu_s()
         if is_computed:
-            found = _recipes_references.RUNNERS[runner](case, seed)
+            found = _recipes.references.RUNNERS[runner](case, seed)
         elif case.decides:
-            found = _recipes_decisions.measure(case, runner, seed)
+            found = _recipes.decisions.measure(case, runner, seed)
         elif case.is_real:
-            found = _recipes_processes.measure(case, runner, seed, options)
+            found = _recipes.processes.measure(case, runner, seed, options)
         else:
-            found = _recipes_swarm.simulate(case, runner, seed, options)
+            found = _recipes.swarm.simulate(case, runner, seed, options)
         found["cpu_s"] = _cpu_s() - began
         results.add(entry, found)
     return found
@@ -197,7 +197,7 @@ def measure(
         rates = [factor * case.rate for factor in SWEEP_FACTORS]
         plan = {f"alone at {rate:g}": (alone._replace(rate=rate), "alone") for rate in rates}
     else:
-        usual = _recipes_decisions.RUNNERS if case.decides else (reference, "epochs")
+        usual = _recipes.decisions.RUNNERS if case.decides else (reference, "epochs")
         plan = {runner: (case, runner) for runner in options.runners or usual}
     if other:
         plan = {f"epochs of {options.against}": (case, other), **plan}
@@ -265,7 +265,7 @@ def check_cases(options: argparse.Namespace) -> None:
             raise ConfigError(
                 f"--plot needs real processes with a plain loop, which {name} has not"
             )
-        if any((one in _recipes_decisions.RUNNERS) != case.decides for one in options.runners):
+        if any((one in _recipes.decisions.RUNNERS) != case.decides for one in options.runners):
             raise ConfigError(
                 "pooled, mixed and together are the runners of best-file, and of no other"
             )
@@ -294,11 +294,11 @@ def main() -> None:
     with one_thread():
         torch.set_num_threads(1)
         if any(case.is_real for case in cases) and not options.sweep:
-            _recipes_processes.prepare(cases)
+            _recipes.processes.prepare(cases)
         with checked_out(options.against) if options.against else nullcontext() as other:
             measured = {name: measure(name, options, results, other) for name in options.cases}
     if options.plot:
-        _recipes_picture.draw(measured, options.plot)
+        _recipes.picture.draw(measured, options.plot)
     figures = {
         name: rows_of(runs, RECIPES[case.recipe].score) for name, (case, runs) in measured.items()
     }

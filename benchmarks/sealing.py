@@ -29,7 +29,7 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
-from _report import finish, progress, table
+from _shared.report import finish, progress, table
 from sklearn.metrics import r2_score, roc_auc_score
 
 from p2pfl.config import NodeConfig, TableConfig

@@ -18,7 +18,7 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import torch
-from _report import finish, progress, table
+from _shared.report import finish, progress, table
 from torch import nn
 
 from p2pfl.learning.task import BUILT_IN

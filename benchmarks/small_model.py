@@ -12,7 +12,7 @@ MNIST or the 4,000 of MNIST-5k, are split by Dirichlet 0.5. The accuracy is the 
 models that users get.
 
 `cpu` is the CPU time of all, with the nodes' start but without imports, in plain steps of
-a loop that runs on the same core at the same time (`_own_core.py`). `MB` is what all have sent, or
+a loop that runs on the same core at the same time (`_shared/own_core.py`). `MB` is what all have sent, or
 would have as float32. Figures are means over seeds, with which the runs take turns.
 
 `a step` is `cpu` divided by all steps taken. Look at it too when you compare two versions: the
@@ -42,8 +42,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from _own_core import ParentsClock, one_core
-from _report import finish, progress, table
+from _shared.own_core import ParentsClock, one_core
+from _shared.report import finish, progress, table
 from numpy.typing import NDArray
 from torch import Tensor, nn
 

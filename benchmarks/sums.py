@@ -6,7 +6,7 @@
     fits     regressions of heart, adult and housing beside statsmodels on the pooled rows
     models   `train` on those tables, without noise and at epsilon 1
 
-_table_cases.py describes DIR.
+_shared/table_cases.py describes DIR.
 
 All sites run in this process, through the real masks and noise. Models train on all rows of the
 sites, and are scored on rows that were set aside from all of them. A trusted place has all rows,
@@ -21,10 +21,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import _table_cases as cases
 import numpy as np
 import pandas as pd
-from _report import finish, progress, table
+from _shared import table_cases as cases
+from _shared.report import finish, progress, table
 
 from p2pfl.config import TableConfig
 from p2pfl.learning import datasets

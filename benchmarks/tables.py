@@ -22,10 +22,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import _table_cases as cases
 import numpy as np
 import pandas as pd
-from _report import finish, progress, table
+from _shared import table_cases as cases
+from _shared.report import finish, progress, table
 from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from sklearn.metrics import r2_score, roc_auc_score
 from sklearn.model_selection import KFold, StratifiedKFold

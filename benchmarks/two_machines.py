@@ -53,17 +53,15 @@ from statistics import fmean
 from typing import Any
 from unittest.mock import patch
 
-import _machines_references as references
-import _machines_swarm as swarm
-import _machines_work as work
 import torch
 import torch.distributed as dist
-from _board_rules import RULES
-from _line import enter_own_network
-from _machines_score import Figures, figures
-from _machines_work import FAST, SLOW, Course, Machine, Run, Settings
-from _report import finish, progress, spread, table
-from _results import difference, join_options
+from _board.rules import RULES
+from _machines import references, swarm, work
+from _machines.score import Figures, figures
+from _machines.work import FAST, SLOW, Course, Machine, Run, Settings
+from _shared.line import enter_own_network
+from _shared.report import finish, progress, spread, table
+from _shared.results import difference, join_options
 
 from p2pfl import P2pflError
 from p2pfl.build import config_from_options

@@ -8,7 +8,7 @@ lopsided      One site has 20,000 images of Fashion-MNIST, and four have 100: of
               the last class removed at the large site. The accuracy is that of the worst site.
 wrong_labels  Two sites have 700 digits, and four have 8, half of them with random labels.
 tables        Sites of unequal size, by 100 x AUC or R2 of their sealed result. It needs pandas,
-              scikit-learn, and the DIR that `_table_cases.py` describes.
+              scikit-learn, and the DIR that `_shared/table_cases.py` describes.
 
 All nodes are simulated, on seeds that were not used for tuning. Accuracies are in percent.
 """
@@ -24,10 +24,10 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-import _race_work as work
 import numpy as np
-from _race_course import DEBIAN_DATA
-from _report import finish, progress, spread, table
+from _race import work
+from _race.course import DEBIAN_DATA
+from _shared.report import finish, progress, spread, table
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import Entry, Layout, Vector
@@ -171,7 +171,7 @@ def wrong_labels(seeds: Sequence[int]) -> Rows:
 
 
 def tables(data: Path, seeds: Sequence[int]) -> Rows:
-    import _table_cases as cases
+    from _shared import table_cases as cases
     from tables import score, train
 
     rows = []

@@ -43,7 +43,7 @@ def command(load, monkeypatch, capsys, caplog, tmp_path):
 @pytest.fixture
 def blobs(load, monkeypatch):
     """The perceptron learns made-up rows, so that no data set need be installed."""
-    work, generator = load("_recipes_work"), torch.Generator().manual_seed(0)
+    work, generator = load("_recipes.work"), torch.Generator().manual_seed(0)
     y = torch.arange(2000) % 10
     x = torch.randn(10, 196, generator=generator)[y] + torch.randn(2000, 196, generator=generator)
     data = work.Data((x[200:], y[200:]), (x[:200], y[:200]), y[200:])
@@ -53,14 +53,14 @@ def blobs(load, monkeypatch):
 
 
 def test_every_rule_of_the_board_exists(load):
-    for rule, switch in load("_board_rules").RULES.items():
-        config = NodeConfig.model_validate(load("_results").join_options(switch.keys))
+    for rule, switch in load("_board.rules").RULES.items():
+        config = NodeConfig.model_validate(load("_shared.results").join_options(switch.keys))
         is_replaced = [resolve_name(name) != value for name, value in switch.names.items()]
         assert config.model_fields_set or any(is_replaced), rule
 
 
 def test_a_difference_is_paired_by_seed(load):
-    difference = load("_results").difference
+    difference = load("_shared.results").difference
     assert difference([11, 53], [10, 50]) == pytest.approx((2, 1))
     assert difference([11], [10]) == (1, None)
     assert math.isnan(difference([1, math.inf], [1, 2])[0])
@@ -74,10 +74,10 @@ def test_the_board_shows_what_a_rule_gains(command):
 
 @pytest.mark.slow
 def test_ddp_equals_fedavg_after_every_step_of_plain_sgd(load, blobs, monkeypatch):
-    references = load("_recipes_references")
+    references = load("_recipes.references")
     monkeypatch.setattr(references, "FEDAVG_STEPS", 1)
     blobs["perceptron"] = replace(blobs["perceptron"], optimizer=torch.optim.SGD, score="loss")
-    case = load("_recipes_cases").Case("perceptron", 0.2, 8, 5, slowness=(1, 3), skew=1)
+    case = load("_recipes.cases").Case("perceptron", 0.2, 8, 5, slowness=(1, 3), skew=1)
     ddp = references.ddp(case, 10)
     assert ddp == pytest.approx(references.fedavg(case, 10), rel=1e-4)
     assert ddp["seconds"] == pytest.approx(15 * 3 * case.step_s)
@@ -111,21 +111,21 @@ def test_a_mean_curve_ends_at_the_mean_time_and_score_of_its_seeds(load):
         {"seconds": 10, "curve": [(5, 60), (10, 80)]},
         {"seconds": 20, "curve": [(5, 40), (10, 70), (20, 90)]},
     ]
-    seconds, scores = load("_recipes_picture").mean_curve(runs)
+    seconds, scores = load("_recipes.picture").mean_curve(runs)
     assert (seconds[0], scores[0], seconds[-1], scores[-1]) == (7.5, 65, 15, 85)
 
 
 BOTH_WAYS = """
-import socket, time, _line
-_line.enter_own_network()
-_line.limit(16)
+import socket, time, _shared.line
+_shared.line.enter_own_network()
+_shared.line.limit(16)
 with socket.create_server(("127.0.0.1", 0)) as server:
     ends = socket.create_connection(server.getsockname()), server.accept()[0]
 began = time.monotonic()
 for sender, receiver in [ends, ends[::-1]] * 25:
     sender.sendall(bytes(20_000))
     receiver.recv(20_000, socket.MSG_WAITALL)
-print(time.monotonic() - began, _line.carried_bytes())
+print(time.monotonic() - began, _shared.line.carried_bytes())
 """
 
 

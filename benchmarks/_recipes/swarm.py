@@ -9,9 +9,9 @@ from functools import partial
 from statistics import fmean
 from typing import Any
 
-from _recipes_cases import Case
-from _recipes_script import Script
-from _results import Figures
+from _recipes.cases import Case
+from _recipes.script import Script
+from _shared.results import Figures
 
 import p2pfl
 from p2pfl import testing

@@ -14,14 +14,14 @@ from contextlib import nullcontext
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import _line
+import _shared.line
 import numpy as np
 import torch
-from _recipes_cases import Case
-from _recipes_processes import free_ports, node_options
-from _recipes_script import shards
-from _recipes_work import RECIPES
-from _results import Figures
+from _recipes.cases import Case
+from _recipes.processes import free_ports, node_options
+from _recipes.script import shards
+from _recipes.work import RECIPES
+from _shared.results import Figures
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
@@ -92,10 +92,10 @@ def _accuracy(case: Case, file: bytes) -> float:
 
 
 def measure(case: Case, runner: str, seed: int) -> Figures:
-    """Call `_recipes_processes.prepare` first."""
+    """Call `_recipes.processes.prepare` first."""
     ports = free_ports(1 if runner == "pooled" else case.devices)
-    _line.limit(case.mbit)
-    before, forks = _line.carried_bytes(), torch.multiprocessing.get_context("fork")
+    _shared.line.limit(case.mbit)
+    before, forks = _shared.line.carried_bytes(), torch.multiprocessing.get_context("fork")
     with TemporaryDirectory() as folder, forks.Pool(len(ports)) as pool:
         jobs = [
             (case, runner, seed, at, node_options(at, ports, folder)) for at in range(len(ports))
@@ -105,5 +105,5 @@ def measure(case: Case, runner: str, seed: int) -> Figures:
         "accuracy": min(_accuracy(case, file) for file in set(files)),
         "models": len(set(files)),
         "seconds": max(seconds),
-        "MB": (_line.carried_bytes() - before) / 1e6,
+        "MB": (_shared.line.carried_bytes() - before) / 1e6,
     }

@@ -6,7 +6,7 @@ import copy
 from collections.abc import Iterable
 
 import torch
-from _machines_work import DATA, Machine
+from _machines.work import DATA, Machine
 from torch import Tensor, nn
 
 _machine = Machine.current

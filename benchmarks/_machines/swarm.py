@@ -12,15 +12,15 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-from _machines_score import SNAPSHOT_EVERY_S, Snapshot
-from _machines_work import Machine, Run
+from _machines.score import SNAPSHOT_EVERY_S, Snapshot
+from _machines.work import Machine, Run
 
 from p2pfl import Node, join, start_node
 from p2pfl.core.parameters import Vector
 
 RUNNERS = "p2pfl", "plain", "task", "task-plain"
 _PORTS = 7001, 7002
-_TASK_FILE = Path(__file__).with_name("_machines_task.py")
+_TASK_FILE = Path(__file__).with_name("task.py")
 
 
 def snapshots(machine: Machine, run: Run, folder: Path) -> list[Snapshot]:

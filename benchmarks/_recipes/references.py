@@ -10,9 +10,9 @@ from __future__ import annotations
 from statistics import fmean
 
 import torch
-from _recipes_cases import Case
-from _recipes_script import Script
-from _results import Figures
+from _recipes.cases import Case
+from _recipes.script import Script
+from _shared.results import Figures
 
 FEDAVG_STEPS = 5
 """The steps of a round, unless the line needs longer than that for an average."""

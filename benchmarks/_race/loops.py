@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
-from _race_course import JITTER, Course, Sample
-from _race_work import Rows
+from _race.course import JITTER, Course, Sample
+from _race.work import Rows
 
 from p2pfl import Swarm, join, testing
 from p2pfl.learning.data.batches import Batches

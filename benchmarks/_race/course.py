@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-import _race_work
+import _race.work
 import numpy as np
 
 from p2pfl.core.parameters import Vector
@@ -104,7 +104,7 @@ class Device:
     """One device; `sleeps` has the beginning and the end of each absence."""
 
     learner: Learner
-    rows: _race_work.Rows
+    rows: _race.work.Rows
     seed: int
     step_s: float
     bytes_per_s: float
@@ -119,14 +119,14 @@ class Course:
         self.moments = np.linspace(0, fleet.seconds, SAMPLES + 1)[1:]
         train, (test_x, test_y) = _shards(fleet, seed, data)
         quarters = np.split(np.arange(_TEST_ROWS), _TEST_PARTS)
-        task = partial(_race_work.task, fleet.model, fleet.optimizer, learning_rate)
+        task = partial(_race.work.task, fleet.model, fleet.optimizer, learning_rate)
         parts = [prepare(task((test_x[rows], test_y[rows])), f"race {seed}") for rows in quarters]
         self._judges = [part.learner(part.train, 0) for part in parts]
         self.task = parts[0].task
         count = fleet.devices
         learner = parts[0].learner
         if fleet.has_cosine:
-            learner = partial(_race_work.Annealed, parts[0], seconds=fleet.seconds)
+            learner = partial(_race.work.Annealed, parts[0], seconds=fleet.seconds)
         rng = np.random.default_rng([seed, 1])
         steps_s = FASTEST_STEP_S * rng.permutation(np.geomspace(1, fleet.slowest, count))
         lines = rng.permutation(np.geomspace(*fleet.lines, count))
@@ -170,10 +170,10 @@ def _sleeps(fleet: Fleet, rng: np.random.Generator) -> list[tuple[float, float]]
     return sleeps
 
 
-def _shards(fleet: Fleet, seed: int, data: Path) -> tuple[list[_race_work.Rows], _race_work.Rows]:
+def _shards(fleet: Fleet, seed: int, data: Path) -> tuple[list[_race.work.Rows], _race.work.Rows]:
     """Return each device's data, and the test data."""
     if fleet.model == "text":
-        return _race_work.texts()
-    x, y = _race_work.images(data, "train")
+        return _race.work.texts()
+    x, y = _race.work.images(data, "train")
     split = shards(y, fleet.devices, replace(parse_partition(fleet.partition), minimum=10), seed)
-    return [(x[rows], y[rows]) for rows in split], _race_work.images(data, "t10k")
+    return [(x[rows], y[rows]) for rows in split], _race.work.images(data, "t10k")

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 import numpy as np
-from _race_course import JITTER, Course, Sample
+from _race.course import JITTER, Course, Sample
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError

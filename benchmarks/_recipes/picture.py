@@ -8,8 +8,8 @@ from statistics import fmean
 from typing import Any
 
 import numpy as np
-from _recipes_cases import Case
-from _recipes_work import RECIPES
+from _recipes.cases import Case
+from _recipes.work import RECIPES
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 import torch
-from _recipes_cases import Case
-from _recipes_work import RECIPES
-from _results import Figures
+from _recipes.cases import Case
+from _recipes.work import RECIPES
+from _shared.results import Figures
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 

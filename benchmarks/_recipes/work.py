@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from _race_course import DEBIAN_DATA
-from _race_work import FORTUNES, images
+from _race.course import DEBIAN_DATA
+from _race.work import FORTUNES, images
 from torch import Tensor, nn
 from torch.optim import SGD, AdamW, Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LinearLR, LRScheduler

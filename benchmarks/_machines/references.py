@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import torch
 import torch.distributed as dist
-from _machines_score import SNAPSHOT_EVERY_S, Snapshot
-from _machines_work import FAST, SLOWDOWNS, Machine, Run
+from _machines.score import SNAPSHOT_EVERY_S, Snapshot
+from _machines.work import FAST, SLOWDOWNS, Machine, Run
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager

@@ -17,14 +17,14 @@ from contextlib import ExitStack
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-import _line
-import _recipes_swarm
+import _recipes.swarm
+import _shared.line
 import torch
 import torch.distributed as dist
-from _recipes_cases import Case
-from _recipes_references import FEDAVG_STEPS
-from _recipes_script import Script
-from _results import Figures
+from _recipes.cases import Case
+from _recipes.references import FEDAVG_STEPS
+from _recipes.script import Script
+from _shared.results import Figures
 from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -152,17 +152,17 @@ def _process(rank: int, run: _Run, outcomes: Any) -> None:
     dist.init_process_group("gloo", group, rank=rank, world_size=len(run.ports))
     device = _Device(run, rank)
     if run.case.has_trainer:
-        from _recipes_trainer import train
+        from _recipes.trainer import train
 
         train(device, run.runner, device.node_options(), device.start_clock, device.delay)
     elif run.runner in _REFERENCES:
         _REFERENCES[run.runner](device)
     else:
-        _recipes_swarm.RUNNERS[run.runner](device, device.join)
+        _recipes.swarm.RUNNERS[run.runner](device, device.join)
     seconds = time.perf_counter() - device.began
     peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss  # before the scoring
     dist.barrier()
-    held, score = _recipes_swarm.fingerprint(device), device.score()
+    held, score = _recipes.swarm.fingerprint(device), device.score()
     outcomes.put((held, score, seconds, peak_bytes, device.curve()))
     dist.destroy_process_group()
 
@@ -192,7 +192,7 @@ def prepare(cases: Iterable[Case]) -> None:
     os.environ["HF_HUB_OFFLINE"] = "1"
     if hub := sys.modules.get("huggingface_hub.constants"):  # it has read the environment already
         hub.HF_HUB_OFFLINE = True
-    _line.enter_own_network()
+    _shared.line.enter_own_network()
 
 
 def measure(case: Case, runner: str, seed: int, options: Mapping[str, Any]) -> Figures:
@@ -202,14 +202,14 @@ def measure(case: Case, runner: str, seed: int, options: Mapping[str, Any]) -> F
         raise ConfigError(f"real processes need {count} cores, and this one may use {cores}")
     device = Script(case, seed, 0)  # loads the data and torch's modules once, for all processes
     outcomes = torch.multiprocessing.get_context("fork").SimpleQueue()
-    _line.limit(case.mbit)
-    before = _line.carried_bytes()
+    _shared.line.limit(case.mbit)
+    before = _shared.line.carried_bytes()
     with TemporaryDirectory() as folder:
         run = _Run(case, runner, seed, options, folder, free_ports(count))
         torch.multiprocessing.start_processes(_process, (run, outcomes), count, start_method="fork")
     held, scores, seconds, peaks, curves = zip(*(outcomes.get() for _ in range(count)), strict=True)
-    score = _recipes_swarm.mean_score(list(held), dict(zip(held, scores, strict=True)))
-    carried = _line.carried_bytes() - before
+    score = _recipes.swarm.mean_score(list(held), dict(zip(held, scores, strict=True)))
+    carried = _shared.line.carried_bytes() - before
     figures = score | {"seconds": max(seconds), "MB": carried / 1e6}
     if case.has_curve:  # no peak, since the copies would count
         end = max(seconds), score[device.recipe.score]

@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from p2pfl.errors import ConfigError
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 _PACKAGE = "p2pfl", "scenarios", "topologies"
 
 

@@ -11,11 +11,10 @@ from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import _race_swarm
-import _recipes_cases
+import _race.swarm
 import numpy as np
-from _race_course import DEBIAN_DATA, FLEETS, Course, Sample, figures
-from _results import Figures, join_options
+from _race.course import DEBIAN_DATA, FLEETS, Course, Sample, figures
+from _shared.results import Figures, join_options
 
 from p2pfl import NodeConfig, Swarm
 from p2pfl.config.configuring import from_mapping
@@ -30,7 +29,7 @@ Case = Callable[[int, Sequence[str]], Figures]
 RATE_FACTOR = 1.0
 """Multiplies the learning rate of every case but the table; `--rates` replaces it."""
 
-_RACE_SETTINGS = tomllib.loads(Path(__file__).with_name("race.toml").read_text())
+_RACE_SETTINGS = tomllib.loads((Path(__file__).parents[1] / "race.toml").read_text())
 _DIGITS_SCENARIO = """
 nodes = 5
 task = {{ name = "{task}", partition = "classes:2" }}
@@ -39,7 +38,7 @@ node = {{ checkpoint_every_s = 1, train.evaluate_every_s = 100 }}
 measure.samples = 25
 """
 _DIGITS_TASK = """
-from _board_adamw import AdamW
+from _board.adamw import AdamW
 from p2pfl.learning import datasets
 from p2pfl.learning.numpy_learner import MLP
 
@@ -104,8 +103,8 @@ def _of_curve(course: Course, curve: list[Sample]) -> Figures:
 
 
 def _tasks_on(course: Course, keys: Sequence[str]) -> Figures:
-    world = _race_swarm.world_of(course, from_mapping(join_options(keys), NodeConfig))
-    curves = _race_swarm.play(course, world, {"result": _race_swarm.VIEWS["p2pfl"]})
+    world = _race.swarm.world_of(course, from_mapping(join_options(keys), NodeConfig))
+    curves = _race.swarm.play(course, world, {"result": _race.swarm.VIEWS["p2pfl"]})
     return _of_curve(course, curves["result"])
 
 
@@ -139,13 +138,13 @@ def _script(name: str, runner: str, **changes: Any) -> Case:
             raise CannotRunError("its simulator runs no programs")
         if runner == "epochs" and not hasattr(Swarm, "epochs"):
             raise CannotRunError("it has no swarm.epochs")
-        import _recipes_swarm
+        import _recipes.swarm
         import torch
 
         torch.set_num_threads(1)
-        case = _recipes_cases.CASES[name][0]._replace(**changes)
+        case = _recipes.cases.CASES[name][0]._replace(**changes)
         case = case._replace(rate=RATE_FACTOR * case.rate)
-        found = _recipes_swarm.simulate(case, runner, seed, join_options(keys))
+        found = _recipes.swarm.simulate(case, runner, seed, join_options(keys))
         del found["models"]
         return found
 

@@ -24,7 +24,7 @@ class Case(NamedTuple):
         mbit: the rate in Mbit/s of the one line that real processes share; 0 for no limit.
         has_trainer: real processes train with Hugging Face's `Trainer`.
         has_curve: the first real process keeps copies of its model, and scores them afterwards.
-        decides: the script is that of `_recipes_decisions.py`, with only the recipe's data.
+        decides: the script is that of `_recipes/decisions.py`, with only the recipe's data.
     """
 
     recipe: str

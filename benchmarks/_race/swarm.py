@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 
 import numpy as np
-from _race_course import JITTER, Course, Sample
+from _race.course import JITTER, Course, Sample
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.events import Event

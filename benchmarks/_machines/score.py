@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 import torch.distributed as dist
-from _machines_work import DATA, MODELS, Run
+from _machines.work import DATA, MODELS, Run
 from numpy.typing import NDArray
 from torch import Tensor
 
