@@ -12,7 +12,7 @@ it stays.
 words    each member's texts have words of their own
 classes  each member has five of the ten digits
 same     both have all digits
-minilm   as in `pretrained.py`
+minilm   as in `_shared/minilm.py`
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def digits(is_own: Callable[[Tensor], Tensor]) -> Rows:
 
 
 def sentences(member: int) -> Rows:
-    from pretrained import labelled_sentences
+    from _shared.minilm import labelled_sentences
 
     rows = [row for one in labelled_sentences()[2 * member : 2 * member + 2] for row in one]
     tokens = torch.tensor([row["input_ids"] for row in rows])
@@ -76,7 +76,7 @@ def sentences(member: int) -> Rows:
 
 class MiniLm(nn.Module):
     def __init__(self) -> None:
-        from pretrained import minilm
+        from _shared.minilm import minilm
 
         super().__init__()
         self.model = minilm()

@@ -1,6 +1,6 @@
 """What a plain node costs, in counts that do not depend on the machine's speed.
 
-`benchmarks/small_model.py` and `benchmarks/simulator.py` have the times.
+`benchmarks/simulator.py` has the times.
 """
 
 import asyncio

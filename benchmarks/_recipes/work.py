@@ -57,7 +57,7 @@ def fortunes() -> Data:
 @cache
 def docstrings() -> Data:
     """Sentences from four packages of Python, as in pretrained.py."""
-    from pretrained import TEST_EVERY, labelled_sentences
+    from _shared.minilm import TEST_EVERY, labelled_sentences
 
     classes = labelled_sentences()
     is_test = torch.cat([torch.arange(len(rows)) % TEST_EVERY == 0 for rows in classes])
@@ -141,7 +141,7 @@ class MiniLM(nn.Module):
     """All of all-MiniLM-L6-v2 with a new head; the first use downloads it."""
 
     def __init__(self) -> None:
-        from pretrained import minilm
+        from _shared.minilm import minilm
         from transformers.utils import logging
 
         super().__init__()

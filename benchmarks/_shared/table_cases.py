@@ -1,8 +1,7 @@
 """The tables of the benchmarks, each divided among sites; the label is always the column `y`.
 
 The data directory has heart-{cleveland,hungarian,switzerland,va}.csv.gz and adult.csv.gz of the UCI
-repository, with header rows, and housing.csv.gz, the California housing data. `tables.py` describes
-its folder `hard`.
+repository, with header rows, and housing.csv.gz, the California housing data.
 """
 
 from __future__ import annotations
@@ -47,48 +46,7 @@ def housing(data: Path, rng: np.random.Generator) -> Case:
     return _split([part for _, part in table.groupby(band)], rng, is_regression=True)
 
 
-def flights(data: Path, rng: np.random.Generator) -> Case:
-    """Late arrivals, which depend on the single day."""
-    return _skewed(pd.read_csv(data / "hard" / "flights.csv.gz", parse_dates=["when"]), rng)
-
-
-def insteval(data: Path, rng: np.random.Generator) -> Case:
-    """Ratings of 1,128 lecturers by 2,972 students."""
-    return _skewed(pd.read_csv(data / "hard" / "insteval.csv.gz"), rng)
-
-
-def check_times(data: Path, rng: np.random.Generator) -> Case:
-    """The time to check an R package: skewed, and soon overfitted."""
-    return _skewed(pd.read_csv(data / "hard" / "check_times.csv.gz"), rng, is_regression=True)
-
-
-def randhie(data: Path, rng: np.random.Generator) -> Case:
-    """A year's medical costs, with a deviation of four times their mean."""
-    return _skewed(pd.read_csv(data / "hard" / "randhie.csv.gz"), rng, is_regression=True)
-
-
 PUBLIC: tuple[Callable[[Path, np.random.Generator], Case], ...] = (heart, adult, housing)
-HARD: tuple[Callable[[Path, np.random.Generator], Case], ...] = (
-    flights,
-    insteval,
-    check_times,
-    randhie,
-)
-
-
-def _dealt(table: pd.DataFrame, sites: int, rng: np.random.Generator) -> list[pd.DataFrame]:
-    return [table.iloc[rows] for rows in np.array_split(rng.permutation(len(table)), sites)]
-
-
-def _skewed(table: pd.DataFrame, rng: np.random.Generator, *, is_regression: bool = False) -> Case:
-    """Five sites of 200 rows or more, by Dirichlet 0.5 on the classes or the label's quintiles."""
-    groups = pd.qcut(table.y.rank(method="first"), 5, labels=False) if is_regression else table.y
-    site = np.zeros(len(table), int)
-    while np.bincount(site, minlength=5).min() < 200:
-        for group in np.unique(groups):
-            rows = np.flatnonzero(groups == group)
-            site[rows] = rng.choice(5, len(rows), p=rng.dirichlet([0.5] * 5))
-    return _split([part for _, part in table.groupby(site)], rng, is_regression=is_regression)
 
 
 def _split(

@@ -38,7 +38,7 @@ from p2pfl.tables.task.second_look import SecondLook
 log = logging.getLogger(__name__)
 
 _USELESS_BELOW = 50
-"""A private site's images or texts of a class, times its epsilon; see `benchmarks/media.py`."""
+"""A private site's images or texts of a class, times epsilon (0.10's `benchmarks/media.py`)."""
 _DOUBTFUL_BELOW = 3000
 """The same of all classes together."""
 
