@@ -14,14 +14,6 @@ from p2pfl.results.rules.statement import STATEMENT
 from p2pfl.updates.rules import lag
 from p2pfl.updates.rules.gossip import Gossip
 
-STAYED_AWAY, TOOK_NO_STEP = " stayed away for ", " took no step for "
-"""Members read these in each other's reasons for an end."""
-
-
-def is_given_up(ending: str) -> bool:
-    """Whether a run ends for this reason since a wait has reached its limit."""
-    return STAYED_AWAY in ending or TOOK_NO_STEP in ending
-
 
 class Apart:
     """Call `observe` regularly; all sets are of ids.
@@ -57,14 +49,14 @@ class Apart:
     def _across_a_given_up_wait(self, missed: set[str], restarted: Set[str]) -> set[str]:
         """A side that has given up must not end the other's run, if they meet again."""
         own = self._sealing.ledger.own
-        if is_given_up(own.ending):
+        if own.has_given_up:
             return missed
         # the ledger lags by a tick, and would then follow their request at once
         statements = self._statements.read(self._node.documents.store)
         ending = {
             node
             for node, one in statements.items()
-            if is_given_up(one.ending) and one.epoch == own.epoch and node != self._node.id
+            if one.has_given_up and one.epoch == own.epoch and node != self._node.id
         }
         if self.awaited:  # it joins the end of those who have waited beside it
             ending &= missed

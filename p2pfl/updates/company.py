@@ -18,7 +18,7 @@ from p2pfl.results.rules.statement import STATEMENT
 from p2pfl.results.rules.trainers import key_of
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, duration_text, list_text
-from p2pfl.updates.apart import STAYED_AWAY, TOOK_NO_STEP, Apart
+from p2pfl.updates.apart import Apart
 from p2pfl.updates.member import Member
 from p2pfl.updates.namesakes import VOUCHING_S, Namesakes
 from p2pfl.updates.rules import lag
@@ -166,8 +166,8 @@ class Company:
             return
         self.apart.awaited = {one.seat.node for one in members}
         if members and waited_s >= wait_s:
-            how = TOOK_NO_STEP if self.apart.awaited & self.present else STAYED_AWAY
-            self.given_up = _names(members, 2) + how + duration_text(wait_s)
+            how = "took no step" if self.apart.awaited & self.present else "stayed away"
+            self.given_up = f"{_names(members, 2)} {how} for {duration_text(wait_s)}"
 
     def _limit_catching_up(self, waited_s: float, now: float) -> None:
         """Nobody can tell whose line is at fault, so the side with half of the weight goes on."""

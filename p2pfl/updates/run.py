@@ -38,7 +38,6 @@ from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.sealing import Planned
 from p2pfl.results.sealed_run import SealedRun
 from p2pfl.updates.advice import Advice
-from p2pfl.updates.apart import is_given_up
 from p2pfl.updates.arrivals import Arrivals
 from p2pfl.updates.company import Company
 from p2pfl.updates.guests import Guests
@@ -328,7 +327,7 @@ class PlannedRun(SealedRun):
         await self._last.follow(is_complete=is_complete)
         if not (late or is_complete):
             late = {node.id}
-        given_up = self._ending if is_given_up(self._ending) else ""
+        given_up = self._ending if self._sealing.ledger.own.has_given_up else ""
         self.sealer.planned = Planned(
             sites=company.members,
             unfinished={one: company.members[one] for one in sorted(late)},
@@ -343,6 +342,7 @@ class PlannedRun(SealedRun):
     def _follow_members(self) -> None:
         company = self.company
         if company.given_up:
+            self._sealing.finish(company.given_up, has_given_up=True)
             self._end(company.given_up)
         self.waiting = "" if self._ending else company.waiting
         self.guests.observe(set() if self._ending else company.unplanned())

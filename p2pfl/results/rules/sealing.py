@@ -186,15 +186,17 @@ class Sealing:
             self.phase, self._phase_since = phase, situation.now
         self._give_up_on_silent()
 
-    def finish(self, reason: str) -> None:
+    def finish(self, reason: str, *, has_given_up: bool = False) -> None:
         """Ask for the run to end now, with one last seal if nobody is away."""
         own = self.ledger.own
         if self.final is None and not (own.is_urgent and own.is_asking):
             wants = self.ledger.next_number()
             if self.situation.planned:  # all its sites ask, and for the same seal
-                asking = (one for one in self._of_run().values() if one.is_asking and one.is_urgent)
+                asking = [one for one in self._of_run().values() if one.is_asking and one.is_urgent]
                 wants = max((one.wants for one in asking), default=wants)
-            self.state(ending=printable(reason)[:200], is_urgent=True, wants=wants)
+                has_given_up |= any(one.has_given_up and one.ending == reason for one in asking)
+            ending = printable(reason)[:200]
+            self.state(ending=ending, is_urgent=True, wants=wants, has_given_up=has_given_up)
 
     def ask_for_seal(self) -> bool:
         """Ask for a seal of the model as it is now; False if none can be made."""
@@ -228,14 +230,13 @@ class Sealing:
         runs += ledger.runs_of_others()
         epoch = max(runs), max(generation_of(situation.age), stored[1])
         if epoch != own.epoch:
-            self.state(
-                run=epoch[0], generation=epoch[1], met=(), ending="", is_urgent=False, wants=0
-            )
+            self.state(run=epoch[0], generation=epoch[1], met=())
+            self.state(ending="", is_urgent=False, wants=0, has_given_up=False)
             self.attendance.silent.clear()
             self.plateau = Plateau(situation.steps)
             self.pace.together_since = situation.steps
             if own.is_urgent and own.is_asking and own.has_data:
-                self.finish(own.ending)
+                self.finish(own.ending, has_given_up=own.has_given_up)
         facts = situation.rows, situation.is_paused, bool(situation.finished)
         if (own.rows, own.is_paused, own.is_finished) != facts:
             self.state(rows=facts[0], is_paused=facts[1], is_finished=facts[2])
@@ -269,7 +270,8 @@ class Sealing:
             return
         if attendance.waiting_left_s <= 0:
             names = list_text(sorted(roster.missing.values()))
-            self.finish(f"{names} stayed away for {duration_text(self.terms.wait_s)}")
+            reason = f"{names} stayed away for {duration_text(self.terms.wait_s)}"
+            self.finish(reason, has_given_up=True)
         if ledger.own.is_asking or not attendance.is_complete or len(roster.sites) < self.members:
             return
         training = (ledger.statements[node] for node in roster.ids if node not in roster.paused)

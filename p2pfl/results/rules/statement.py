@@ -72,6 +72,7 @@ class Statement:
         wants: it asks for a seal with at least this number.
         result: the highest seal whose model it has stored.
         met: the sites that were here when the run first had `members` of them; without rows.
+        has_given_up: it asks for the end because a wait for other members has reached its limit.
     """
 
     name: Name
@@ -90,6 +91,7 @@ class Statement:
     answer: Annotated[Answer | None, optional(parsed(Answer))] = None
     result: Annotated[Seal | None, optional(parsed(Seal))] = None
     met: Annotated[tuple[Site, ...], many(parsed(Site), SITES_MAX), ADDED] = ()
+    has_given_up: Annotated[bool, flag, ADDED] = False
 
     @property
     def is_asking(self) -> bool:
