@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from p2pfl.core.results.seal import SHORT
+from p2pfl.core.results.seal import MISSED, SHORT
 from p2pfl.report import calibration, method, study
 from p2pfl.report.content import Embedded, Report, Subject
 from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
@@ -77,6 +77,12 @@ def alerts(report: Report) -> Iterator[Alert]:
         then = "It may lack what they know" if is_short else "Other sites may hold another model"
         yield Alert(
             "Partial result", f"This is not the result of the whole run, since {shortfall}. {then}."
+        )
+    elif missed := next((site.facts[MISSED] for site in report.sites if MISSED in site.facts), ""):
+        yield Alert(
+            "Not all sites trained throughout",
+            f"Sites were late, away or cut off: {missed}. If their records differ from the "
+            "others', the model may be much worse for it.",
         )
     for heading, text in study.departures(report.run.study, report.sites):
         yield Alert(heading, text)

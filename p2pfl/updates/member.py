@@ -28,6 +28,7 @@ from p2pfl.updates.rules.products import matrices_of
 from p2pfl.updates.rules.progress import SwarmProgress, Work, work_of
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster, Seat
+from p2pfl.updates.rules.shortfall import missed_after
 from p2pfl.updates.rules.snapshot import History
 from p2pfl.updates.rules.update import Change, Content, Entry, Update, pack_update
 from p2pfl.updates.rules.window import FAR_PERIOD
@@ -183,6 +184,7 @@ class Member(Holder):
             work.idle_from,
             work.idle_until,
             self.has_stopped,
+            missed_after(last, work),
         )
         return self._entry
 

@@ -258,7 +258,8 @@ class PlannedRun(SealedRun):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_TICK_S):
                         await self._woken.wait()
-            self.last_words = ". ".join(filter(None, [reason, self.status.summary()]))
+            sentences = reason, self.status.summary(), self.status.caveat()
+            self.last_words = ". ".join(filter(None, sentences))
             for task in tasks:
                 task.cancel()
         if not self._node.learner.is_loop:

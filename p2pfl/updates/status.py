@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from p2pfl.core.results.seal import BYTES_SENT, COUNTED, LIMITED_BY, STEPS, Fact
+from p2pfl.core.results.seal import BYTES_SENT, COUNTED, LIMITED_BY, MISSED, STEPS, Fact
 from p2pfl.node.components import Components
 from p2pfl.results.rules.phases import TRAINS
 from p2pfl.results.rules.wording import limit_text
@@ -16,7 +16,7 @@ from p2pfl.updates.company import Company
 from p2pfl.updates.member import Member
 from p2pfl.updates.rules.notes import Counting
 from p2pfl.updates.rules.progress import DONE, TimeLeft, Work
-from p2pfl.updates.rules.shortfall import shortfall
+from p2pfl.updates.rules.shortfall import missed_share, shortfall
 
 _ASLEEP_S = 5.0
 """A node that looks at its run less often has slept."""
@@ -64,11 +64,32 @@ class RunStatus:
         value = self._member.progress.value()
         return list_text([text for one in self._by_name() if (text := shortfall(one, value))], 3)
 
+    def missed(self) -> str:
+        """Say who has missed much of the run, once the last updates are here; else nothing."""
+        members = self._by_name()
+        if len(members) == 1 or not self._member.has_stopped:
+            return ""
+        value = self._member.progress.value()
+        shares = sorted((-missed_share(one, value), one.seat.name) for one in members)
+        texts = [f"{name} for {-share:.0%} of the run" for share, name in shares if share]
+        return list_text(texts, 2)
+
+    def caveat(self) -> str:
+        """Return the warning for a complete end that may be poor all the same; else nothing."""
+        final = self._sealer.final
+        if final is None or final.is_partial or not (missed := self.missed()):
+            return ""
+        return (
+            f"Members were late, away or cut off: {missed}. If their data differ from the others', "
+            "the model may be much worse for it; score it on each member's data, or train again"
+        )
+
     def facts(self) -> tuple[Fact, ...]:
         """Return what this member's receipt says of its part."""
         own, traffic = self._member.progress.own, self._node.transport.traffic
         counting = self._member.countings.get(own.seat.key, Counting())
         return (
+            *([Fact(MISSED, missed)] if (missed := self.missed()) else []),
             Fact(STEPS, f"{own.batches} {own.plan} {own.reached / DONE:.3f}"),
             Fact(BYTES_SENT, str(traffic.bytes_out)),
             Fact(LIMITED_BY, self._limit),
@@ -107,6 +128,7 @@ class RunStatus:
                 for one in self._by_name()
             ],
             "work": self.summary(),
+            "caveat": self.caveat(),
             "bytes_sent": self._node.transport.traffic.bytes_out,
             "limited_by": self._limit,
         }

@@ -75,6 +75,8 @@ STEPS, BYTES_SENT, LIMITED_BY = "steps", "bytes_sent", "limited_by"
 between them; what it has sent; and what has limited it: "line", "distance" or "processor"."""
 COUNTED = "counted"
 """The mean staleness and weight of its updates, with a space between them."""
+MISSED = "missed"
+"""The fact that names the members without whom much of such a run went on."""
 RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SIGNED_AT, SINCE, EARLIER)
 """The facts that describe the run, and not a site's settings. With the nine settings of a private
 site in a study they reach `ENTRIES_MAX`, above which a receipt is refused."""

@@ -293,7 +293,7 @@ class PlannedLoop:
                 f"this member has come too late, so {wording.model_of(final)} has none of its "
                 "training; start all members again, with swarm.epochs(wait_for=...)"
             )
-        if not run.sealer.departure.is_partial:
+        if not (run.sealer.departure.is_partial or run.status.caveat()):
             self.news.say(last_words)
             return
         text = last_words

@@ -38,6 +38,7 @@ class Work(NamedTuple):
     Attributes:
         has_joined: since its latest start, it has published an update of this model.
         has_stopped: that was its last.
+        attended: how much of the run its updates have had a part in.
     """
 
     seat: Seat
@@ -47,6 +48,7 @@ class Work(NamedTuple):
     idle_until: int = 0
     has_stopped: bool = False
     has_joined: bool = False
+    attended: int = 0
 
     @property
     def plan(self) -> int:
@@ -76,7 +78,11 @@ def work_of(seats: Mapping[str, Seat], entries: Iterable[Entry]) -> dict[str, Wo
         reached, idle_from, idle_until = max(points, work[key][2:5])
         is_now = entry.author == key and entry.start // STARTS_PER_INCARNATION >= seat.incarnation
         has_stopped = is_now and entry.is_last
-        work[key] = Work(seat, batches, reached, idle_from, idle_until, has_stopped, is_now)
+        span = entry.reached - entry.missed if entry.batches else 0
+        attended = work[key].attended + span * (entry.epochs or seat.epochs) // seat.epochs
+        work[key] = Work(
+            seat, batches, reached, idle_from, idle_until, has_stopped, is_now, attended
+        )
     return work
 
 
@@ -144,7 +150,8 @@ class SwarmProgress:
         (own, _, published), trained = self._held, self.trained  # as `unsent`, but of one moment
         if (unsent := trained.batches - max(published, self._dropped)) <= 0:
             return own
-        return Work(own.seat, own.batches + unsent, *trained[1:], False, own.has_joined)
+        batches = own.batches + unsent
+        return Work(own.seat, batches, *trained[1:], False, own.has_joined, own.attended)
 
     @property
     def unsent(self) -> int:

@@ -4,6 +4,9 @@ A member falls short if it has done under a tenth of its plan, or if it has take
 quarter of the run, up to a point in the last quarter. What it taught the model earlier has faded by
 then. Nor does the rest of a run make up for a pause of over half of it. In a run that was stopped
 early, these are shares of the part that has passed.
+
+Shorter absences, a late start and a split leave the end complete, since they cost nothing if the
+members' data are alike. No member can know that, so they are added up, and users are told.
 """
 
 from __future__ import annotations
@@ -16,6 +19,29 @@ from p2pfl.updates.rules.update import Entry
 _LITTLE = 10
 _IN_SIGHT = DONE // 5
 """Of the run; so long must a member have been absent, or too slow, before users are warned."""
+_MISSED = 10
+"""Users are told of more than one in so many parts of the run. With separate classes, a pause of a
+sixth near the end has cost 16 points."""
+
+
+def missed_after(last: Entry, work: Work) -> int:
+    """Return `Entry.missed` of the update that follows `last`, and adds `work.batches`."""
+    earned = work.batches * DONE // work.plan
+    if not last.batches:
+        return max(work.reached - earned, 0)
+    # a slow member leaves a small gap before each update, and takes part all the same
+    gap = work.reached - last.reached - earned
+    return min(last.missed + gap, work.reached) if _is_much(gap, work, DONE) else last.missed
+
+
+def missed_share(work: Work, progress: int) -> float:
+    """Return how much of an ended run went on without a member; 0 if not worth a warning."""
+    missed = progress - work.attended
+    return missed / progress if progress and _is_much(missed, work, progress) else 0.0
+
+
+def _is_much(missed: int, work: Work, progress: int) -> bool:
+    return _MISSED * missed > progress and missed * work.plan > 2 * DONE
 
 
 def absence(work: Work, progress: int) -> tuple[int, int] | None:

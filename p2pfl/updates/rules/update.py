@@ -12,7 +12,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 import numpy as np
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.wire.fields import count_to, flag, matches, optional, packed, parsed
+from p2pfl.core.wire.fields import ADDED, count_to, flag, matches, optional, packed, parsed
 from p2pfl.core.wire.messages import UPDATES_BYTES_MAX, Count, Real
 from p2pfl.errors import WireError
 from p2pfl.updates.rules.coding import (
@@ -48,6 +48,7 @@ class Entry(NamedTuple):
         reached: the progress at which the author last trained.
         idle_from, idle_until: its latest long absence; see `shortfall.py`.
         is_last: the author has stopped training.
+        missed: how much of the run up to `reached` this stream had no part in.
     """
 
     author: Annotated[str, matches("[0-9a-f]{8}")]
@@ -60,6 +61,7 @@ class Entry(NamedTuple):
     idle_from: _Point = 0
     idle_until: _Point = 0
     is_last: Annotated[bool, flag] = False
+    missed: Annotated[_Point, ADDED] = 0
 
     @property
     def stream(self) -> Stream:
