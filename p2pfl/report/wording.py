@@ -81,8 +81,8 @@ def alerts(report: Report) -> Iterator[Alert]:
     elif missed := next((site.facts[MISSED] for site in report.sites if MISSED in site.facts), ""):
         yield Alert(
             "Not all sites trained throughout",
-            f"Sites were late, away or cut off: {missed}. If their records differ from the "
-            "others', the model may be much worse for it.",
+            f"Sites have missed part of the run: {missed}. If the sites' records differ, "
+            "the model may be much worse for it.",
         )
     for heading, text in study.departures(report.run.study, report.sites):
         yield Alert(heading, text)

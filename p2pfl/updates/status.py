@@ -71,7 +71,7 @@ class RunStatus:
             return ""
         value = self._member.progress.value()
         shares = sorted((-missed_share(one, value), one.seat.name) for one in members)
-        texts = [f"{name} for {-share:.0%} of the run" for share, name in shares if share]
+        texts = [f"{name} {-share:.0%}" for share, name in shares if share]
         return list_text(texts, 2)
 
     def caveat(self) -> str:
@@ -80,8 +80,8 @@ class RunStatus:
         if final is None or final.is_partial or not (missed := self.missed()):
             return ""
         return (
-            f"Members were late, away or cut off: {missed}. If their data differ from the others', "
-            "the model may be much worse for it; score it on each member's data, or train again"
+            f"Members have missed part of the run: {missed}. If the members' data differ, the "
+            "model may be much worse for it; score it on each member's data, or train again"
         )
 
     def facts(self) -> tuple[Fact, ...]:

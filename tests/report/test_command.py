@@ -288,7 +288,9 @@ def test_a_run_by_epochs_gives_each_site_its_steps_and_chooses_no_model(tmp_path
     facts = {STEPS: "1200 1000 0.5", BYTES_SENT: "2000000", LIMITED_BY: "line"}
     stated = {name: one | {"facts": facts} for name, one in clinics.stated.items()}
     stated["north"]["facts"] = facts | {LIMITED_BY: "distance", "counted": "38.2 0.471"}
+    stated["north"]["facts"]["missed"] = "south 40%"
     text = page_of(model_of(tmp_path, clinics, stated)).text
+    assert "Sites have missed part of the run: south 40%" in text
     assert all(cell in text for cell in ("its distance", "38 steps", "0.47"))
     for cell in "Whose training is in it?", "1,200", "at 50% of the run", "2 MB", "the line":
         assert cell in text

@@ -36,7 +36,8 @@ def missed_after(last: Entry, work: Work) -> int:
 
 def missed_share(work: Work, progress: int) -> float:
     """Return how much of an ended run went on without a member; 0 if not worth a warning."""
-    missed = progress - work.attended
+    last_gap = progress - work.reached  # the others train on until they hear of an early stop
+    missed = work.reached - work.attended + (last_gap if _is_much(last_gap, work, DONE) else 0)
     return missed / progress if progress and _is_much(missed, work, progress) else 0.0
 
 

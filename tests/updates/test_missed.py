@@ -1,0 +1,69 @@
+"""A complete end says so if members have missed much of the run, and only then."""
+
+import asyncio
+import re
+
+import pytest
+
+from p2pfl.core.results.seal import MISSED
+from tests.loop.epochs import Script, have_one_result, play
+from tests.loop.programs import Loops
+
+
+def missed_by(script):
+    return {name: int(share) for name, share in re.findall(r"(\w) (\d+)%", script.end["caveat"])}
+
+
+def pair(step_s=0.1, slowness=1, wait_for=2):
+    loops = Loops()
+    loops.host("a", step_s), loops.host("b", slowness * step_s)
+    options = {"checkpoint_every_s": 0.5}
+    return loops, *(Script(name, wait_for=wait_for, options=options) for name in "ab")
+
+
+def test_a_late_start_is_told_to_all_and_sealed(capsys):
+    loops, a, b = pair(wait_for=None)
+    play(loops, a, b, starts={"b": 6})
+    assert have_one_result(a, b)
+    assert missed_by(a) == missed_by(b) == {"b": pytest.approx(60, abs=4)}
+    assert len(re.findall("warning: .* missed part of the run: b", capsys.readouterr().err)) == 2
+    for receipt in loops.host("a").disk.choose().saved.provenance.sealed.seal.receipts:
+        assert {one.name: one.value for one in receipt.facts}[MISSED] == f"b {missed_by(a)['b']}%"
+
+
+@pytest.mark.parametrize(("crashes", "missed"), [(1, {}), (4, {"b": pytest.approx(22, abs=5)})])
+def test_short_absences_add_up(crashes, missed):
+    loops, a, b = pair()
+
+    async def crash():
+        for _ in range(crashes):
+            loops.world.loop.call_later(1.5, loops.world.kill, loops.host("b"))
+            await loops.run("b", b)
+            await asyncio.sleep(1)
+        await loops.run("b", b)
+
+    play(loops, a, meanwhile=crash)
+    assert have_one_result(a, b)
+    assert missed_by(a) == missed
+
+
+def test_both_sides_of_a_split_have_missed_the_other():
+    loops, a, b = pair(0.3)
+    links = loops.world.network.links
+    loops.world.loop.call_at(2, links.partition, *([one.address] for one in loops.world.hosts))
+    loops.world.loop.call_at(11, lambda: links.repair(*links))
+    play(loops, a, b)
+    assert have_one_result(a, b)
+    assert missed_by(a).keys() == {"a", "b"}
+
+
+@pytest.mark.parametrize(
+    ("step_s", "slowness", "last_epoch"),
+    [(0.02, 1, 0), (0.02, 10, 0), (0.02, 10, 4), (0.002, 3, 4)],
+)
+def test_neither_a_slow_member_nor_an_early_stop_is_an_absence(step_s, slowness, last_epoch):
+    loops, a, b = pair(step_s, slowness)
+    a.after_epoch = lambda swarm, epoch: epoch == last_epoch
+    play(loops, a, b)
+    assert have_one_result(a, b)
+    assert a.end["caveat"] == b.end["caveat"] == ""
