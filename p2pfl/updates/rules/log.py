@@ -38,6 +38,7 @@ class UpdateLog:
         self.nbytes = self.under_way = 0
         self._limit_bytes = limit_bytes
         self._updates = OrderedDict[tuple[Stream, int], bytes]()
+        self._without_batches: set[tuple[Stream, int]] = set()
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._updates.values())
@@ -61,6 +62,8 @@ class UpdateLog:
 
     def add(self, entry: Entry, data: bytes) -> None:
         """Keep an update that `is_next`."""
+        if entry.batches == self.batches.get(entry.stream):  # notes must not push training out
+            self._without_batches.add((entry.stream, entry.number))
         self.counts[entry.stream] = entry.number
         self.batches[entry.stream] = entry.batches
         self.floors.setdefault(entry.stream, 0)
@@ -68,9 +71,10 @@ class UpdateLog:
         self.nbytes += len(data)
         kept = (_KEPT_PER_STREAM + self.under_way) * len(self.counts)
         while self.nbytes > self._limit_bytes and (
-            self.nbytes > _KEPT_BYTES or len(self._updates) > kept
+            self.nbytes > _KEPT_BYTES or len(self._updates) - len(self._without_batches) > kept
         ):
             (stream, number), oldest = self._updates.popitem(last=False)
+            self._without_batches.discard((stream, number))
             self.floors[stream] = number
             self.nbytes -= len(oldest)
 
