@@ -77,6 +77,7 @@ class Company:
         self._sealing = sealing
         self._completes = completes
         self._is_resumed = member.progress.own.batches > 0
+        self._is_searching = self._is_resumed and bool(member.progress.others)
         self._began_at = node.clock()
         self._waits = Waits(node.clock())
         self._namesakes = Namesakes(member.seat, node.peers, is_resumed=self._is_resumed)
@@ -92,7 +93,10 @@ class Company:
         here = [seat for seat in seats if self._is_present(seat)]
         self.present = frozenset(seat.node for seat in here)
         member.present = frozenset(seat.key for seat in here)
-        if replaced := self._namesakes.replaced(seats, self.present, self._node.clock()):
+        now = self._node.clock()
+        is_heard = any(link.said.run for link in member.gossip.links.values())
+        self._is_searching &= not is_heard and now - self._began_at < VOUCHING_S
+        if replaced := self._namesakes.replaced(progress.work.values(), self.present, now):
             member.gossip.roster.merge(replaced)
             member.wake()
         if not self.has_begun:
@@ -104,7 +108,7 @@ class Company:
 
     def begin_anew(self) -> None:
         """Take note that the node has gone on to another run."""
-        self.has_begun = self._completes = self._is_resumed = False
+        self.has_begun = self._completes = self._is_resumed = self._is_searching = False
         self._began_at, self._known_since, self._told = self._node.clock(), {}, set()
         self._waits = Waits(self._began_at)
         self._namesakes = Namesakes(self._member.seat, self._node.peers, is_resumed=False)
@@ -212,6 +216,9 @@ class Company:
         why = f"{at_most}, since most of the data are there"
         if not progress.has_half(self._member.present):
             return self._wait_for(away, f"paused until {_names(away)} is back, {why}")
+        if self._is_searching:
+            # a step from an older checkpoint would part the histories, and cost a whole model
+            return _Wait(f"looking for {_names(progress.others.values())}")
         if stalled := [progress.others[key] for key in sorted(progress.stalled())]:
             return self._wait_for(stalled, f"paused until {_names(stalled)} trains again, {why}")
         slowest = progress.held_back_by

@@ -1,6 +1,6 @@
 """Gives a member that has lost its state directory its old place: it comes back under its name.
 
-Names need not be unique, so a seat is replaced only by one that was never seen here beside it.
+Names need not be unique, so a seat is replaced only if it has not trained beside its namesake.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.updates.rules.progress import Work
 from p2pfl.updates.rules.seats import Seat
 
 VOUCHING_S = 10.0
@@ -27,26 +28,37 @@ class Namesakes:
         self._is_resumed = is_resumed
         self._known_since: dict[str, float] = {}
         self._seen: set[str] = set()
+        self._heirs: dict[tuple[str, int], Seat] = {}
 
-    def replaced(self, seats: list[Seat], present: Collection[str], now: float) -> list[Seat]:
+    def replaced(self, work: Collection[Work], present: Collection[str], now: float) -> list[Seat]:
         """Return the absent members' seats that have a successor now, given the ids of the rest."""
+        seats = [one.seat for one in work]
         newcomers = {seat.name: seat for seat in seats if seat.node not in self._known_since}
+        for one in work:
+            # It may be missed only later. A further step of its own shows that they are two.
+            heir, node = newcomers.get(one.seat.name, one.seat), one.seat.node
+            if heir is not one.seat and node in self._seen and (one.batches or node not in present):
+                self._heirs[node, one.batches] = heir
         self._known_since = {one.node: self._known_since.get(one.node, now) for one in seats}
+        self._heirs = {
+            old: heir
+            for old, heir in self._heirs.items()
+            if old[0] in self._known_since and heir.node in self._known_since
+        }
         # a mere rumour may be of a member that has just crashed
         self._seen |= self._peers.trainers().keys() & present
         found = []
-        for seat in seats:
+        for seat, batches, *_ in work:
             if seat.node in present:
                 continue
-            heir = newcomers.get(seat.name, seat)
-            if heir is not seat and seat.node in self._seen:
-                found.append(seat._replace(successor=heir.key))
+            if (seat.node, batches) in self._heirs:
+                found.append(seat._replace(successor=self._heirs[seat.node, batches].key))
             elif self._was_this_member(seat, now):
                 found.append(seat._replace(successor=self._own.key))
         return found
 
     def _was_this_member(self, seat: Seat, now: float) -> bool:
-        """The others cannot tell if it came back before they missed it, or if they restarted."""
+        """The others cannot tell if they have restarted, or got its last update late."""
         if self._is_resumed or seat.name != self._own.name or self._peers.was_heard(seat.node):
             return False
         is_overdue = now - self._known_since[seat.node] > VOUCHING_S

@@ -119,7 +119,9 @@ class PlannedRun(SealedRun):
         self.member = member = Member(node, seat, replica, roster, lock or NoLock(), spawn)
         member.gossip.run, member.on_change = run, self._on_change
         self.progress = member.progress
-        self.is_resumed = self.progress.own.batches > 0 or replica.attempt > 0
+        # by name, since a member with a restored backup goes on under a new id
+        trainers = {one.seat.name for one in self.progress.work.values() if one.batches}
+        self.is_resumed = seat.name in trainers or replica.attempt > 0
         completes = self.progress.value() == DONE or replica.attempt > earlier.history.attempt
         self.company = Company(node, member, sealing, completes=completes)
         self.guests = Guests(node, member, spawn)

@@ -8,7 +8,7 @@ import pytest
 from p2pfl.errors import RunError
 from p2pfl.sim.threads import sleep
 from p2pfl.updates.rules.gossip import Gossip
-from tests.loop.digits import Digits, loss_of
+from tests.loop.digits import SIZE, Digits, loss_of
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import Loops
 from tests.sim.troubles import lose_large_messages
@@ -72,7 +72,9 @@ def test_a_member_that_has_lost_its_state_takes_its_old_place(away_s, has_host):
 
 @pytest.mark.parametrize("starts_since", [1, 2])
 @pytest.mark.parametrize("follows_advice", [True, False])
-def test_a_member_with_a_restored_backup_is_told_and_ends_nothing(starts_since, follows_advice):
+def test_a_member_with_a_restored_backup_is_told_and_ends_nothing(
+    starts_since, follows_advice, caplog
+):
     loops, _, host = world_of("ab", 0.5)
     a, b = (Script(name, 20, 5, 2, IMPATIENT | {"checkpoint_every_s": 1.0}) for name in "ab")
 
@@ -91,6 +93,75 @@ def test_a_member_with_a_restored_backup_is_told_and_ends_nothing(starts_since, 
     play(loops, a, meanwhile=restore)
     assert have_one_result(a, b) if follows_advice else have_one_result(a, is_partial=True)
     assert (a.end["share"], len(a.end["steps"])) == (1, 2)
+    assert "run 1 begins" not in caplog.text
+
+
+@pytest.mark.parametrize("signs", [False, True])
+def test_a_member_that_finds_its_lost_state_again_counts_once(signs):
+    loops, _, host = world_of("ab", signs=signs)
+    a, b = (Script(name, wait_for=2, options={"checkpoint_every_s": 1.0}) for name in "ab")
+
+    async def lose_and_find():
+        await run_for(5, loops, b)
+        backup = host.disk.copy()
+        loops.world.wipe(host)
+        await run_for(15, loops, b)
+        await asyncio.sleep(0.5)
+        loops.world.restore(host, backup)
+        await loops.run("b", b)
+
+    play(loops, a, meanwhile=lose_and_find)
+    assert have_one_result(a, b)
+    assert [one["name"] for one in a.end["steps"]] == ["a", "b"]
+
+
+def test_a_member_that_has_trained_beside_its_namesake_is_missed():
+    loops, *_ = world_of("abc")
+    a, b, twin = Script("a", wait_for=2), Script("b", wait_for=2), Script("b")
+
+    async def both():
+        async def later():
+            await asyncio.sleep(4)
+            await loops.run("c", twin)
+
+        await asyncio.gather(run_for(8, loops, b), later())
+
+    play(loops, a, meanwhile=both)
+    assert have_one_result(a, twin, is_partial=True)
+
+
+def test_a_quick_restart_behind_a_host_costs_no_whole_model(caplog):
+    caplog.set_level("INFO", "p2pfl.updates.holder")
+    loops, *_ = world_of("ab", 0.35)
+    loops.world.loop.call_at(0.1, add_host(loops, SIZE))
+    a, b = (Digits(name, 2, count=4, options={"checkpoint_every_s": 5.0}) for name in "ab")
+
+    async def restart():
+        await run_for(14, loops, b)
+        await asyncio.sleep(1)
+        caplog.clear()
+        await loops.run("b", b)
+
+    play(loops, a, meanwhile=restart)
+    assert have_one_result(a, b)
+    assert "took the common model" not in caplog.text
+
+
+def test_the_notes_of_a_meeting_in_a_short_split_cost_no_whole_model(caplog):
+    def validate(swarm, epoch):
+        with swarm.together():
+            for _ in range(25):
+                swarm.mean(1.0)
+
+    caplog.set_level("INFO", "p2pfl.updates.holder")
+    loops, *hosts = world_of("abc", 0.35)
+    scripts = [Digits(name, 3, count=4, after_epoch=validate) for name in "abc"]
+    links, addresses = loops.world.network.links, [one.address for one in hosts]
+    loops.world.loop.call_at(8, links.partition, addresses[:2], addresses[2:])
+    loops.world.loop.call_at(16, lambda: links.repair(*links))
+    play(loops, *scripts)
+    assert have_one_result(*scripts)
+    assert "took the common model" not in caplog.text
 
 
 @pytest.mark.parametrize(("names", "full"), [("a", "a"), ("ab", "a"), ("ab", "b"), ("ab", "ab")])
