@@ -2,8 +2,9 @@
 
 Every program ends. Its progress never falls, and none of its epochs is empty. It ends with the
 weights that its disk has sealed. A complete end has each member once, the same bits at all of them,
-the whole schedule, and a loss near that of the undisturbed run. Members that count each other in a
-meeting get the same mean, and hold the same bits unless they are warned.
+the whole schedule, no training that was done twice, and a loss near that of the undisturbed run;
+nearer if it comes without a warning. Members that count each other in a meeting get the same mean,
+and hold the same bits unless they are warned.
 """
 
 import asyncio
@@ -35,7 +36,7 @@ _SWARMS = [  # each member's batches in an epoch, and its seconds for a step
     ((12, 0.25), (12, 0.7), (1, 1.0)),
     ((10, 0.4), (10, 0.4), (10, 0.4), (10, 0.4)),
 ]
-_NEAR = 0.1
+_NEAR, _NEAR_IF_WARNED = 0.05, 0.1
 """Of what the undisturbed run takes off the loss."""
 
 
@@ -91,6 +92,7 @@ class _Run:
             script.before_step = partial(self._before_step, host)
         self._relay = epochs.add_host(self._loops, SIZE) if seed % 4 == 3 else None
         self._has_broken = False
+        self._gossips, self._began_after = {}, {}
         self._running, self._ended = {}, set()
         self._ends, self._failures = [], []
         self._means, self._tokens = {}, count()
@@ -144,6 +146,10 @@ class _Run:
     def _before_step(self, host):
         if host in self.mishaps.crashing:
             raise ZeroDivisionError
+        if host.process is not None:
+            gossip = self._gossips[host] = host.node.current_run.member.gossip
+            if (batches := gossip.replica.log.batches).get(gossip.stream):
+                self._began_after.setdefault(gossip.stream, dict(batches))
 
     def _after_epoch(self, swarm, epoch):
         habit = self._rng.random()
@@ -178,16 +184,28 @@ class _Run:
         names = list(sealed.seal.sites.values())
         if len(names) > len(set(names)):
             self._failures.append(f"{host.name} ends with the members {names}")
+        self._check_repeats(host)
         if self._has_broken:
             return
         if script.epochs[-1:] != [_EPOCHS - 1]:
             self._failures.append(f"{host.name} has had only the epochs {script.epochs}")
-        loss, most = loss_of(script.result), (1 - _NEAR) * self._undisturbed + _NEAR * np.log(10)
+        near = _NEAR_IF_WARNED if script.end["caveat"] else _NEAR
+        loss, most = loss_of(script.result), (1 - near) * self._undisturbed + near * np.log(10)
         # without `wait_for`, those who never meet have runs of their own
         if loss > most and (script.waits or len(names) == script.members):
             self._failures.append(
                 f"{host.name} has a loss of {loss:.3f} for {self._undisturbed:.3f}"
             )
+
+    def _check_repeats(self, host):
+        """The loss seldom shows them, since the rest of so easy a run makes up for them."""
+        if host not in self._gossips or (replica := self._gossips[host].replica).attempt:
+            return  # a run that is taken up again counts its batches anew
+        batches = {stream: count for stream, count in replica.log.batches.items() if count}
+        for old, new in combinations(sorted(batches), 2):
+            known = self._began_after.get(new, batches).get(old, 0)
+            if old[0] == new[0] and batches[old] > known:
+                self._failures.append(f"{host.name} holds {batches[old] - known} batches twice")
 
     def _check_seals(self):
         for node, seal in self._ends:
