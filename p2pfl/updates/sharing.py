@@ -2,7 +2,8 @@
 
 z is the weights that this thread trains. An update is made of z minus the common model
 (`rules/author.py`), and goes to the node's thread as a `Draft`. *Statistics* are the running ones
-of norm layers, and *moments* are Adam's second moments; both travel with some updates.
+of norm layers, and *moments* are Adam's second moments; both travel with some updates, which is
+called *measuring*. Updates that have arrived wait in the *inbox*, or as one *dense* sum if many.
 
 It waits for no peer. A member alone makes no updates, so its weights stay those of the plain
 script; it only gives the node a copy now and then.
@@ -164,19 +165,18 @@ class Sharing:
             self.reload()
         if is_meeting:
             self._measures_due = 0
-        is_sending = (
-            is_meeting
-            or is_closing
-            or (may_send and self._node.clock() >= member.pace.due and not member.is_under_way)
+        must_send = is_meeting or is_closing
+        is_sending = must_send or (
+            may_send and self._node.clock() >= member.pace.due and not member.is_under_way
         )
         self._meter.switch(is_on=not member.is_alone)
         self._meter.before_writing()
         if is_sending and not member.is_alone:
-            is_sending = self._guard.clears(can_wait=not (is_meeting or is_closing))
+            is_sending = self._guard.clears(can_wait=not must_send)
         draft = None
         if not (member.is_alone and member.inbox.is_empty):
             is_updating = is_sending and not member.is_alone
-            draft = self._swap(is_updating, is_closing=is_closing, is_last=is_last)
+            draft = self._add_and_draft(is_updating, is_closing=is_closing, is_last=is_last)
         if is_sending and draft is None and member.is_alone:
             draft = self._copy(is_last=is_last)
             self._guard.restart()
@@ -243,7 +243,7 @@ class Sharing:
             raise LearnerError("the weights are not finite")
         return self._draft(is_last=is_last)._replace(weights=weights)
 
-    def _swap(self, is_updating: bool, *, is_closing: bool, is_last: bool) -> Draft | None:
+    def _add_and_draft(self, is_updating: bool, *, is_closing: bool, is_last: bool) -> Draft | None:
         """Add the others' updates to z, and return this member's next one if `is_updating`."""
         member, inbox, draft = self._member, self._member.inbox, None
         work = member.progress.work
@@ -261,8 +261,7 @@ class Sharing:
             has_statistics = dense is not None or any(one.entry.is_last for one in changes)
             is_needed = (is_measuring or has_statistics) and self._statistics_size > 0
             with self._weights.lend(with_statistics=is_needed) as (z, statistics):
-                add = partial(self._author.level, z) if is_updating else z.add
-                add(*(change.move for change in changes))
+                self._add_others(changes, z, is_updating=is_updating)
                 _add_rest(changes, dense, z, statistics)
                 if is_updating:
                     measured = statistics if is_measuring else statistics[:0]
@@ -280,6 +279,14 @@ class Sharing:
             return None
         moments = pack_moments(self._moments.take_means())
         return draft._replace(content=draft.content._replace(moments=moments))
+
+    def _add_others(self, changes: list[Change], z: Trained, *, is_updating: bool) -> None:
+        """Add the others' updates to z, as the node has added them to the common model."""
+        moves = (change.move for change in changes)
+        if is_updating:  # its own last update has stood in for these, at its full size
+            self._author.weigh_last(z, *moves)
+        else:
+            z.add(*moves)
 
     @property
     def _statistics_size(self) -> int:

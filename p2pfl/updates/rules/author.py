@@ -49,10 +49,10 @@ class Author:
 
     @property
     def last_move(self) -> Move:
-        """That of its last update, until `level`."""
+        """That of its last update, until `weigh_last`."""
         return self._in_full[0]
 
-    def level(self, z: Trained, *others: Move) -> None:
+    def weigh_last(self, z: Trained, *others: Move) -> None:
         """Cut the last update in z down to its weighted size, and add others in the same pass."""
         (own, weight), self._in_full = self._in_full, (NO_MOVE, 1.0)
         z.add(*others, own=own, times=1 - 1 / weight)
@@ -66,7 +66,7 @@ class Author:
             LearnerError: z is not finite.
             TaskError: it is too large for exact sums.
         """
-        self.level(z)
+        self.weigh_last(z)
         with np.errstate(invalid="ignore", over="ignore"):
             ranks, count = self._ranks.take(self._without_embeddings(z, common), z.size, nbytes)
             products, failed = self._products(z, common, ranks, weight)
