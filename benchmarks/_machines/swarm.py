@@ -52,7 +52,7 @@ def _train_loop(machine: Machine, run: Run, options: dict[str, Any]) -> list[Sna
     swarm = join(
         model=machine.model, optimizer=machine.optimizer, samples=samples, quiet=True, **options
     )
-    thread = swarm._started()  # `swarm.mixed()` would add an exchange to the race
+    thread = swarm._session.started()  # `swarm.mixed()` would add an exchange to the race
     taken, moments = [], _moments(run, thread.node)
     dist.barrier()
     began = time.perf_counter()

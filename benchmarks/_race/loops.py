@@ -84,7 +84,7 @@ class _Program:
         due = int(np.searchsorted(course.moments, time.monotonic() + 1.5 * device.step_s))
         if due > self._scored:
             self._scored = due
-            node = swarm._started().node
+            node = swarm._session.started().node
             arrays = node.layout.views(node.result().weights)  # a loop's are sorted by name
             result = device.learner.layout.flatten(arrays)
             swarm.report(score=course.accuracy_of_one(result, due + self._place))

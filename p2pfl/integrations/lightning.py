@@ -19,7 +19,7 @@ from p2pfl.integrations.lightning_epochs import LightningEpochs
 from p2pfl.loop import Swarm
 from p2pfl.loop.joining import join_trainer
 from p2pfl.loop.run.planning import rows_of
-from p2pfl.loop.swarm import put_back, show_mean
+from p2pfl.loop.trainer.without_run import put_back, show_mean
 
 log = logging.getLogger(__name__)
 

@@ -231,6 +231,6 @@ def _label_count(model: Any) -> int:
 def join_trainer(*arguments: Any, **options: Any) -> Swarm:
     """As `join`, for a trainer, which has its own loop over the epochs."""
     swarm = join(*arguments, **options)
-    if isinstance(swarm._loop, GossipLoop):
-        swarm._loop.cure = "wait_for="
+    if isinstance(swarm._session.loop, GossipLoop):
+        swarm._session.loop.cure = "wait_for="
     return swarm

@@ -1,46 +1,36 @@
 """`Swarm`: a training loop's handle to its node, which `loop/joining.py` makes.
 
-It checks the program's calls and hands them to a `Loop`. That is a `GossipLoop` until `epochs` or
-`steps` replaces it with a `PlannedLoop`, or a `LockstepLoop` if `join` was given `members`.
-Once `join` has returned, only the loop's own thread touches the model.
+It checks the program's calls and hands them to the `Loop` of its `Session`. Once `join` has
+returned, only the loop's own thread touches the model.
 """
 
 from __future__ import annotations
 
-import logging
 import math
-import os
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, SupportsFloat, cast, overload
 
 from p2pfl.build import (
     Prepared,
 )
-from p2pfl.core.results.provenance import LATEST, Provenance
-from p2pfl.errors import ConfigError, OutOfMemoryError, RunError, TaskError, memory_errors
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.errors import ConfigError, memory_errors
 from p2pfl.loop.background.arrays import ArrayWeights
-from p2pfl.loop.background.learner import LoopLearner, as_list
-from p2pfl.loop.background.runtime import RUNTIME, Runtime
+from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.start import LoopStart
-from p2pfl.loop.background.thread import WATCH_S, NodeThread
+from p2pfl.loop.background.thread import WATCH_S
 from p2pfl.loop.failures import cause_of, new_error, standing_errors
 from p2pfl.loop.gossip.gossip import GossipLoop
 from p2pfl.loop.lockstep.lockstep import LockstepLoop, Share
-from p2pfl.loop.protocol import CloseCause, Loop
+from p2pfl.loop.session import Session
 from p2pfl.ports import Evaluation
 from p2pfl.support.spool import tell
 
 if TYPE_CHECKING:
-    from p2pfl.core.plan import Plan
     from p2pfl.loop.gossip.private import PrivateLoop
-    from p2pfl.loop.run.counter import Counter
     from p2pfl.loop.run.epochs import Epoch
-    from p2pfl.loop.run.together import Together
-
-log = logging.getLogger(__name__)
 
 
 class Swarm:
@@ -62,47 +52,36 @@ class Swarm:
         classes: int = 0,
         share: Share | None = None,
     ) -> None:
-        self._share = share
-        self._runtime = RUNTIME.get()
-        self._make_start = start
-        self._choice = result
+        self._session = Session(
+            connect, model, identity, quiet=quiet, start=start, result=result, share=share
+        )
         self._chance = 1 / classes if classes else None
-        self._connect, self._quiet = connect, quiet
-        self._identity = identity
-        self._thread: NodeThread | None = None
-        self._loop: Loop
-        self._counter: Counter | None = None
-        self._together: Together | None = None
         self._has_stepped = False
-        self._is_closed = False
-        self._harmless_errors = standing_errors()
-        if model is not None:
-            self._start(model)
 
     @property
     def is_running(self) -> bool:
         """False once the node was closed, has met a stop condition, or has failed."""
-        return not self._is_closed and (self._thread is None or self._thread.is_running)
+        return self._session.is_running
 
     @property
     def address(self) -> str:
         """The node's listening address, as `host:port`."""
-        return self._started().node.transport.address
+        return self._session.started().node.transport.address
 
     @property
     def provenance(self) -> Provenance:
         """Who has trained the model in hand, and for how many steps it has gone on without them."""
-        return self._started_loop().provenance
+        return self._session.started_loop().provenance
 
     @property
     def has_shared_result(self) -> bool:
         """Whether `result` gives a model that the swarm has trained together."""
-        return self._started_loop().has_shared_result
+        return self._session.started_loop().has_shared_result
 
     @property
     def is_over(self) -> bool:
         """Whether the `epochs` or a lockstep take no further steps; never without either."""
-        return self._thread is not None and self._loop.is_over
+        return self._session.thread is not None and self._session.loop.is_over
 
     @property
     def progress(self) -> float:
@@ -111,9 +90,10 @@ class Swarm:
         Raises:
             ConfigError: the loop trains without either.
         """
-        if self._counter is None and self._has_stepped:
+        session = self._session
+        if session.counter is None and self._has_stepped:
             raise ConfigError("swarm.progress needs a loop over swarm.epochs or swarm.steps")
-        return 0.0 if self._counter is None else self._counter.progress
+        return 0.0 if session.counter is None else session.counter.progress
 
     def epochs(
         self,
@@ -157,8 +137,8 @@ class Swarm:
         from p2pfl.loop.run.planning import plan_of_epochs
 
         plan = plan_of_epochs(count, loader, at_least)
-        counter = self._begin_run(plan, wait_for, loader, each_step, each_epoch)
-        return iter(Epochs(counter, self._learner, loader))
+        counter = self._session.begin_run(plan, wait_for, loader, each_step, each_epoch)
+        return iter(Epochs(counter, self._session.learner, loader))
 
     def steps(
         self,
@@ -191,52 +171,10 @@ class Swarm:
         from p2pfl.loop.run.planning import plan_of_steps
         from p2pfl.loop.run.steps import Steps
 
-        counter = self._begin_run(
+        counter = self._session.begin_run(
             plan_of_steps(count, every, at_least), wait_for, each_step=each_step
         )
         return iter(Steps(counter, every and int(every)))
-
-    def _begin_run(
-        self,
-        plan: Plan,
-        wait_for: int | None,
-        loader: Iterable[Any] = range(0),
-        each_step: Any = None,
-        each_epoch: Any = None,
-    ) -> Counter:
-        """Replace the gossip with a run, and wait for its members."""
-        from p2pfl.loop.run.counter import Counter
-        from p2pfl.loop.run.planned import PlannedLoop
-        from p2pfl.loop.run.planning import begin_run
-        from p2pfl.loop.run.step_notes import StepNotes
-        from p2pfl.loop.run.together import Together
-        from p2pfl.loop.schedules.schedulers import Scheduler
-        from p2pfl.loop.schedules.schedules import Schedules
-
-        thread, gossip, learner = self._started(), self._loop, self._learner
-        call = f"swarm.{plan.unit}"
-        if isinstance(gossip, PlannedLoop):
-            raise ConfigError(
-                f"swarm.{gossip.run.plan.unit} was called before; call p2pfl.join again for a "
-                "next run"
-            )
-        if not isinstance(gossip, GossipLoop):
-            raise ConfigError(f"{call} is not for a lockstep; give it wait_for= for members=")
-        if self._choice is not None:
-            raise ConfigError(f"{call} has one result, the sealed model; leave out result=")
-        by_step = [Scheduler(one, "each_step", call) for one in as_list(each_step)]
-        by_epoch = [Scheduler(one, "each_epoch", call) for one in as_list(each_epoch)]
-        gossip.settle()
-        run = begin_run(thread, learner, plan, loader, 1 if self._runtime.is_alone else wait_for)
-        self._loop = loop = PlannedLoop(
-            gossip, thread, learner, run, self._checked, quiet=self._quiet
-        )
-        schedules, notes = Schedules(plan, by_step, by_epoch), StepNotes(thread, learner, run)
-        self._counter = Counter(loop, learner, schedules, notes)
-        self._together = Together(loop, thread)
-        loop.begin()
-        self._origin.on_run(run.number, is_resumed=run.is_resumed)
-        return self._counter
 
     @memory_errors()
     def step(self, loss: Any = None) -> None:
@@ -251,21 +189,22 @@ class Swarm:
             ConfigError: the swarm was not joined with a torch module; or the model or its
                 optimizer has changed in a way that cannot be shared, and the node has left.
         """
-        if self._thread is None or isinstance(self._weights, ArrayWeights):
+        session = self._session
+        if session.thread is None or isinstance(session.weights, ArrayWeights):
             raise ConfigError(
                 "swarm.step() needs join(name, torch_module); arrays go to swarm.mix()"
             )
-        if not self._is_closed:
-            self._harmless_errors = standing_errors()
+        if not session.is_closed:
+            session.harmless_errors = standing_errors()
             self._refuse_in_meeting("step")
-            if self._counter is not None:
-                self._counter.step(1, loss)
+            if session.counter is not None:
+                session.counter.step(1, loss)
             else:
-                with self._checked(is_step=True) as loop:
+                with session.checked(is_step=True) as loop:
                     cast(GossipLoop | LockstepLoop, loop).step(loss)
             self._after_steps()
         else:
-            self._runtime.on_steps(1)
+            session.runtime.on_steps(1)
 
     def private_backward(self) -> bool:
         """Wait until a private step is due and set the model's gradients; False once all is spent.
@@ -281,15 +220,16 @@ class Swarm:
             ConfigError: the swarm was joined without privacy.
             LearnerError: the budget could not be saved.
         """
-        thread = self._started()
+        session = self._session
+        thread = session.started()
         spending = thread.spending
         if spending is None:
             raise ConfigError('swarm.private_backward() needs join(..., privacy={"epsilon": 3})')
         told = ""
         while thread.is_running and not (spending.is_over or thread.is_finished):
-            if cast("PrivateLoop", self._learner).backward(self._state, WATCH_S):
+            if cast("PrivateLoop", session.learner).backward(session.state, WATCH_S):
                 return True
-            if not (self._quiet or spending.is_stepping) and told != spending.activity:
+            if not (session.quiet or spending.is_stepping) and told != spending.activity:
                 told = spending.activity
                 tell(f"privacy: {told}")
         thread.check_memory()
@@ -311,24 +251,25 @@ class Swarm:
         Raises:
             ConfigError: names or shapes have changed, or the swarm was joined with a torch module.
         """
+        session = self._session
         if steps < 1:
             raise ConfigError(f"swarm.mix: steps is {steps}, must be >= 1")
-        if self._thread is None:
-            if self._is_closed:
+        if session.thread is None:
+            if session.is_closed:
                 return weights
-            self._start(weights)
-        if not isinstance(self._weights, ArrayWeights):
+            session.start(weights)
+        if not isinstance(session.weights, ArrayWeights):
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
-        self._harmless_errors = standing_errors()
+        session.harmless_errors = standing_errors()
         self._refuse_in_meeting("mix")
-        loop = self._started_loop()
-        if self._counter is None:
+        loop = session.started_loop()
+        if session.counter is None:
             has_trained = cast(GossipLoop, loop).take_arrays(weights, int(steps), loss)
-        elif has_trained := self._counter.loop.take_arrays(weights):
-            self._counter.step(int(steps), loss)
+        elif has_trained := session.counter.loop.take_arrays(weights):
+            session.counter.step(int(steps), loss)
         if has_trained:
             self._after_steps()
-        return self._weights.tree()
+        return session.weights.tree()
 
     @memory_errors()
     def sync(self) -> Any:
@@ -342,9 +283,10 @@ class Swarm:
             The torch module, which goes on from there; or the mixed arrays, to evaluate or save,
             while training goes on from what `mix` returned.
         """
-        if self._together is not None and self._together.is_open:
-            return self._together.model
-        with self._checked() as loop:
+        together = self._session.together
+        if together is not None and together.is_open:
+            return together.model
+        with self._session.checked() as loop:
             return loop.sync()
 
     @memory_errors()
@@ -365,9 +307,9 @@ class Swarm:
         Raises:
             ConfigError: there is no such model.
         """
-        with self._checked() as loop:
+        with self._session.checked() as loop:
             result = loop.result(model)
-        self._started().check_memory()  # this may be the program's last call
+        self._session.started().check_memory()  # this may be the program's last call
         return result
 
     @contextmanager
@@ -376,18 +318,19 @@ class Swarm:
 
         With `epochs` that is the common model so far, and otherwise the `result`.
         """
-        self._started_loop()
-        if self._together is not None and self._together.is_open and model is None:
-            yield self._together.model
+        together = self._session.together
+        self._session.started_loop()
+        if together is not None and together.is_open and model is None:
+            yield together.model
             return
         self._refuse_in_meeting("mixed")
         try:
-            with memory_errors(), self._checked() as loop:
+            with memory_errors(), self._session.checked() as loop:
                 shown = loop.show(model)
             yield shown
         finally:
             if self.is_running:
-                with self._checked() as loop:
+                with self._session.checked() as loop:
                     loop.put_back()
 
     @contextmanager
@@ -409,12 +352,13 @@ class Swarm:
         Raises:
             ConfigError: the loop trains without `epochs` or `steps`, or the swarm is closed.
         """
-        if self._together is None or self._is_closed:
+        together = self._session.together
+        if together is None or self._session.is_closed:
             raise ConfigError(
                 "swarm.together() needs a run: use it after the call of swarm.epochs or "
                 "swarm.steps, and before the swarm is closed"
             )
-        with self._together.meeting() as model:
+        with together.meeting() as model:
             yield model
 
     @overload
@@ -438,12 +382,13 @@ class Swarm:
         """
         from p2pfl.loop.run.scores import shaped_as
 
-        if self._together is None or not self._together.is_open:
+        together = self._session.together
+        if together is None or not together.is_open:
             raise ConfigError(
                 "swarm.mean() needs scores of one model; validate and call it inside "
                 "`with swarm.together():`"
             )
-        return shaped_as(value, self._together.mean(value, rows).scores)
+        return shaped_as(value, together.mean(value, rows).scores)
 
     @property
     def lacking(self) -> tuple[str, ...]:
@@ -451,11 +396,11 @@ class Swarm:
 
         The model then drifts towards the data of those who score it, so the score looks too good.
         """
-        return () if self._together is None else self._together.lacking
+        return () if self._session.together is None else self._session.together.lacking
 
     def discard_changes(self) -> None:
         """Set the torch module back to the node's latest model, as after loading other weights."""
-        with self._checked() as loop:
+        with self._session.checked() as loop:
             loop.discard_changes()
 
     @memory_errors()
@@ -477,12 +422,12 @@ class Swarm:
         given = {name: float(value) for name, value in metrics.items()}
         figures = {name: value for name, value in given.items() if math.isfinite(value)}
         found = Evaluation(float(loss), share, max(int(test_rows), 0), figures)
-        self._runtime.on_report(replace(found, metrics=given))
-        self._started_loop().report(replace(found, chance=self._chance))
+        self._session.runtime.on_report(replace(found, metrics=given))
+        self._session.started_loop().report(replace(found, chance=self._chance))
 
     def status(self) -> dict[str, Any]:
         """The content of the node's `/v1/status`."""
-        return self._started().status()
+        return self._session.started().status()
 
     def close(self, *, sync: bool = True) -> None:
         """Save a checkpoint and leave the swarm; the model gets its `result`, unless not `sync`.
@@ -490,149 +435,29 @@ class Swarm:
         With `epochs` or in a lockstep it first waits for the sealed model. It does not after
         Ctrl-C, or if an exception has ended the loop before its last step.
         """
-        error = new_error(self._harmless_errors)
-        self._close("exception" if isinstance(error, Exception) else cause_of(error), sync=sync)
-
-    @memory_errors()
-    def _close(self, cause: CloseCause, *, sync: bool) -> None:
-        was_closed, self._is_closed = self._is_closed, True
-        if was_closed or self._thread is None or self._thread.pid != os.getpid():
-            return  # a forked DataLoader worker has no node
-        del self._runtime.joined[self._identity]
-        self._harmless_errors = ()
-        if self._counter is not None:
-            cause = self._counter.cause_to_close(cause)
-        # a program that joins again may well have rebuilt its model for that
-        with suppress(TaskError) if cause == "replaced" else nullcontext():
-            self._close_loop(cause, sync=sync)
-        if cause in ("call", "exit"):
-            if self._together is not None:
-                self._together.tell_of_doubts()
-            self._thread.check_memory()
-
-    def _close_loop(self, cause: CloseCause, *, sync: bool) -> None:
-        contract = self._learner.contract
-        try:
-            if contract is not None:
-                contract.close()
-                if sync:
-                    contract.before_call()
-        except TaskError:
-            sync = False  # the result no longer fits the model
-            raise
-        finally:
-            self._loop.close(cause, sync=sync)
-        if contract is not None and sync:
-            contract.after_call()
+        error = new_error(self._session.harmless_errors)
+        self._session.close(
+            "exception" if isinstance(error, Exception) else cause_of(error), sync=sync
+        )
 
     def __enter__(self) -> Swarm:
         return self
 
     def __exit__(self, *raised: Any) -> None:
-        self._close(cause_of(raised[1] if raised else None), sync=True)
+        self._session.close(cause_of(raised[1] if raised else None), sync=True)
 
     def _refuse_in_meeting(self, call: str) -> None:
-        if self._together is not None and self._together.is_open:
+        if self._session.together is not None and self._session.together.is_open:
             raise ConfigError(
                 f"swarm.{call}() would change the model that all members hold inside "
                 "swarm.together(); move it out of that block"
             )
 
     def _after_steps(self) -> None:
+        session = self._session
         self._has_stepped = True
-        if self.is_running and self._started().is_finished:
-            if self._counter is None:
+        if self.is_running and session.started().is_finished:
+            if session.counter is None:
                 self.close()
             else:  # the script may still meet the others, at the end of this epoch
-                self._counter.end()
-
-    @contextmanager
-    def _checked(self, *, is_step: bool = False) -> Iterator[Loop]:
-        """A block in which the loop may write the model; see `Contract`."""
-        loop, contract = self._started_loop(), self._learner.contract
-        if contract is None or not self.is_running:
-            yield loop
-            return
-        self._leave_if_refused(partial(contract.before_call, is_step=is_step))
-        yield loop
-        self._leave_if_refused(contract.after_call)
-
-    def _leave_if_refused(self, check: Callable[[], None]) -> None:
-        """The node saves what it has, and the program keeps its model as it is."""
-        try:
-            check()
-        except TaskError:
-            self._close("error", sync=False)
-            raise
-
-    def _started_loop(self) -> Loop:
-        self._started().check_memory()
-        return self._loop
-
-    def _started(self) -> NodeThread:
-        if self._thread is None:
-            raise ConfigError("the node has no model yet; give one to join(), or call swarm.mix()")
-        return self._thread
-
-    @memory_errors()
-    def _start(self, model: Any) -> None:
-        joined = self._runtime.joined
-        if self._identity in joined:
-            joined[self._identity]._close("replaced", sync=True)
-        ready = self._connect(model)
-        self._learner = cast(LoopLearner, ready.learner)
-        self._weights = self._learner.weights
-        self._origin = start = self._make_start(self._learner)
-        choose = start.choose if self._share is None else start.choose_for_lockstep
-        ready = replace(ready, choose_start=choose)
-        thread = NodeThread(self._runtime, ready, self._learner, start.check, quiet=self._quiet)
-        self._loop = self._make_loop(model, thread)
-        self._thread = thread
-        self._state = thread.state
-        joined[self._identity] = self
-        self._runtime.at_exit(partial(_close_all, self._runtime))
-        if not self._quiet:
-            tell(thread.banner)
-        self._loop.begin()
-        if self._learner.contract is not None:
-            self._learner.contract.begin()
-
-    def _make_loop(self, model: Any, thread: NodeThread) -> Loop:
-        parts = model, thread, self._learner, self._runtime.on_steps
-        if self._share is None:
-            return GossipLoop(*parts, choice=self._choice)
-        leave = partial(self._close, "error", sync=False)
-        return LockstepLoop(*parts, share=self._share, leave=leave, quiet=self._quiet)
-
-
-@memory_errors()
-def show_mean(swarm: Swarm) -> None:
-    """Put the swarm's present model into a trainer's module, to evaluate or save until `put_back`.
-
-    It is never an earlier model, since the trainer may resume from what it saves.
-    """
-    if swarm._share is None and swarm._choice != LATEST and swarm.is_running:
-        with swarm._checked() as loop:
-            cast(GossipLoop, loop).show_to_trainer()
-    else:
-        swarm.sync()
-
-
-def put_back(swarm: Swarm | None) -> None:
-    """Undo `show_mean`, before the trainer's next step."""
-    if swarm is not None and swarm._share is None and swarm.is_running:
-        with swarm._checked() as loop:
-            loop.put_back()
-
-
-def _close_all(runtime: Runtime) -> None:
-    for swarm in list(runtime.joined.values()):
-        has_failed = cause_of(new_error(swarm._harmless_errors, is_at_exit=True)) == "error"
-        try:
-            swarm._close("error" if has_failed else "exit", sync=True)
-        except OutOfMemoryError as error:
-            log.error("the last steps may not be saved: %s", error)
-        except (TaskError, RunError) as refusal:
-            log.error("%s", refusal)
-        except Exception:  # the loop may have died of a broken accelerator
-            log.exception("the last steps could not be saved")
+                session.counter.end()

@@ -36,7 +36,7 @@ def alone(loops, run=None, **options):
 
 def rates(run):
     run.swarm.sync()
-    return run.swarm._state.rule.schedule.rates
+    return run.swarm._session.state.rule.schedule.rates
 
 
 # --- what trains is what was joined -------------------------------------------------------------
@@ -388,7 +388,7 @@ def test_weights_that_are_loaded_too_late_for_that_get_a_warning(loops, caplog):
 
 def test_a_member_whose_release_adds_its_edits_is_named(loops, caplog):
     def as_of_0_7(step, model, swarm):
-        swarm._thread.node.lockstep.rounds.state(averages_edits=False)
+        swarm._session.thread.node.lockstep.rounds.state(averages_edits=False)
 
     editing = loop(EAST, after_step=lambda step, model, swarm: model.ballast.data.add_(1))
     loops.together(a=editing, b=loop(EAST, after_step=as_of_0_7))
@@ -481,7 +481,7 @@ def test_by_default_a_game_gossips_without_momentum(loops, turns, beta, train, m
                 swarm.step()
             assert ("momentum" in swarm.status()["update_rule"]) == (momentum > 0)
         assert not players["a"]._post_accumulate_grad_hooks
-        return swarm._state.rule.factors.beta
+        return swarm._session.state.rule.factors.beta
 
     assert loops.together(a=program, b=program) == [momentum] * 2
 

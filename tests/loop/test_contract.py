@@ -253,7 +253,7 @@ def test_what_any_hook_of_a_trainer_writes_is_kept(loops, tmp_path, fit, order):
             peer.sync()
             if len(shown) < 35:  # well before the last step
                 net.edited.data += 1
-                shown.append(callback.swarm._loop._shown is not None)
+                shown.append(callback.swarm._session.loop._shown is not None)
 
     plain = fit(tmp_path / "plain", lambda hooks: [hooks], hook)
     joined = fit(tmp_path / "joined", lambda hooks: [callback, hooks][::order], hook)

@@ -60,7 +60,7 @@ def counting(size, steps):
             model.w.data[own] += 1
             taken[own] += 1
             swarm.step()
-            seen.append((model.w[other].item(), swarm._state.x[other], taken[other]))
+            seen.append((model.w[other].item(), swarm._session.state.x[other], taken[other]))
             sleep(own * STEP_S / 3)  # or their cycles would end together by themselves
         return np.array(seen).T
 
@@ -121,7 +121,7 @@ def test_the_rule_is_the_same_below_and_above_a_million_weights():
         # with the codec left open, only the smaller model would begin with a trial of the line
         model, optimizer, swarm = joined(size, gossip={"codec": "float32"})
         train(model, optimizer, swarm, [100.0, -100.0], 40)
-        rule = swarm._state.rule
+        rule = swarm._session.state.rule
         return model.w.tolist(), rule.names, rule.factors
 
     below, above = (
@@ -156,7 +156,7 @@ def test_loops_learn_how_far_each_others_schedulers_have_decayed():
         train(model, optimizer, swarm, [1.0, 1.0], 20)
         torch.optim.lr_scheduler.ConstantLR(optimizer, factor)
         train(model, optimizer, swarm, [1.0, 1.0], 100)
-        return swarm._state.rule.factors.rate
+        return swarm._session.state.rule.factors.rate
 
     rates = Loops().together(a=lambda: program(0.2), b=lambda: program(1.0))
     assert np.allclose(rates, [5.0, 1.0], rtol=0.1)
@@ -180,7 +180,7 @@ def test_a_loop_that_was_called_at_its_last_step_does_not_send_its_model_again()
         swarm.sync()
         model.w.data += 1
         swarm.step()
-        list(polling(lambda: swarm._learner.cues.is_called))
+        list(polling(lambda: swarm._session.learner.cues.is_called))
         swarm.step()
         sleep(1)
         traffic = loops.host("b").node.transport.traffic

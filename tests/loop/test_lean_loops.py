@@ -50,7 +50,9 @@ def test_a_loop_alone_takes_the_steps_of_a_plain_one_and_its_node_has_them():
         with join(model, optimizer) as swarm:
             train(model, optimizer, swarm, 1, 60)
         torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=0, atol=0)
-        assert swarm._state.x == pytest.approx(swarm._learner.weights.read(), abs=1e-5)
+        assert swarm._session.state.x == pytest.approx(
+            swarm._session.learner.weights.read(), abs=1e-5
+        )
 
     Loops().together(a=program)
 
@@ -62,7 +64,7 @@ def test_two_loops_meet_between_their_optima(mishap):
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
         with join(model, optimizer) as swarm:
             meet(swarm)
-            state = swarm._state
+            state = swarm._session.state
             train(model, optimizer, swarm, target, 40)
             if mishap == "nan":
                 model[0].weight.data[0] = math.nan
@@ -72,7 +74,7 @@ def test_two_loops_meet_between_their_optima(mishap):
                 state.take_over(state.x + 1, state.age)
             train(model, optimizer, swarm, target, 150)
             assert isinstance(state.correction.term, Halves)
-            assert (swarm._learner._copy._delta is None) == (mishap != "cast")
+            assert (swarm._session.learner._copy._delta is None) == (mishap != "cast")
         return model.float()
 
     for model in Loops().together(a=lambda: program(1, mishap), b=lambda: program(3, None)):
@@ -91,7 +93,7 @@ def test_a_loop_whose_node_fails_during_a_hand_over_keeps_what_it_learns_alone()
             meet(swarm)
             train(model, optimizer, swarm, 1, 40)
             if fails:
-                swarm._state.apply = fail
+                swarm._session.state.apply = fail
                 train(model, optimizer, swarm, 5, 200)
                 assert not swarm.is_running
         return model
@@ -127,7 +129,7 @@ def test_a_loop_that_goes_on_after_ctrl_c_in_a_hand_over_loses_no_step(monkeypat
                 model[0].weight.data += 1
                 swarm.step()
         assert (model[0].weight == 6).all()
-        assert (swarm._state.x[: PATTERN.numel()] == 6).all()
+        assert (swarm._session.state.x[: PATTERN.numel()] == 6).all()
 
     monkeypatch.setattr(VirtualQueue, "get", get_or_interrupt)
     Loops().together(a=program)

@@ -148,8 +148,8 @@ def test_bfloat16_loops_end_equal_and_their_rounding_is_not_taken_for_an_update(
     outcomes = loops.together(a=loop([1.0, 0.3], model=model), b=loop([0.0, 0.0], model=model))
     assert_one_model(outcomes)
     assert outcomes[0].model.w.tolist() == pytest.approx([20 * RATE, 6 * RATE], rel=0.08)
-    assert outcomes[1].swarm._loop._own.position.terms
-    assert sorted(t.update.nbytes for t in outcomes[1].swarm._loop._own.position.terms) == [
+    assert outcomes[1].swarm._session.loop._own.position.terms
+    assert sorted(t.update.nbytes for t in outcomes[1].swarm._session.loop._own.position.terms) == [
         16,
         16 + 64,
     ]

@@ -169,7 +169,7 @@ def test_a_member_that_fails_after_its_last_step_holds_nobody_up(loops):
 def test_a_member_whose_model_differs_by_one_bit_is_repaired(loops, caplog):
     def flip(step, _, swarm):
         if step == 7:
-            swarm._state.x.view(np.uint32)[-1] ^= 1
+            swarm._session.state.x.view(np.uint32)[-1] ^= 1
 
     assert_one_model(loops.together(a=loop(EAST), b=loop(NORTH, after_step=flip)))
     assert caplog.text.count("this member's model differed") == 1
@@ -189,9 +189,9 @@ def test_an_invalid_update_is_left_out(loops, caplog, monkeypatch, spoil, text):
 
     def lie(step, _, swarm):
         if step == 1:
-            encode = swarm._loop._encode
-            swarm._loop._encode = lambda: spoil(encode())
-            swarm._loop._member._checked = Forgetful()
+            encode = swarm._session.loop._encode
+            swarm._session.loop._encode = lambda: spoil(encode())
+            swarm._session.loop._member._checked = Forgetful()
 
     class Forgetful(set):
         def add(self, digest):
@@ -286,7 +286,7 @@ def test_each_member_sends_its_update_once_and_no_model(loops):
             return super().forward(target) + self.ballast.sum()
 
     a, _ = loops.together(a=loop(EAST, 10, model=Dense), b=loop(NORTH, 10, model=Dense))
-    update_bytes = coding.nbytes_max(a.swarm._learner.layout)
+    update_bytes = coding.nbytes_max(a.swarm._session.learner.layout)
     assert 2 * update_bytes < loops.host("a").bytes_out < 2.1 * update_bytes
 
 

@@ -27,7 +27,7 @@ def vector(model):
 
 
 def test_a_table_of_options_keeps_the_defaults_of_its_other_keys(join):
-    config = join("a", np.ones(2), train={"momentum": 0})._thread.node.config
+    config = join("a", np.ones(2), train={"momentum": 0})._session.thread.node.config
     assert (config.train.momentum, config.train.cycle_min_s) == (0, 0.04)
     values = {"task": "t", "gossip": {"codec": "int8"}}
     assert config_from_options({"gossip": {"part": 0.5}}, values, where="").gossip.codec == "int8"
@@ -283,14 +283,14 @@ def test_a_loop_that_joins_again_with_its_final_model_resumes(loops, caplog):
 def test_the_final_model_has_what_was_mixed_in_while_the_node_stopped(join, tmp_path, monkeypatch):
     model = Counter()
     swarm = join("a", model)
-    stop = swarm._thread.stop
+    stop = swarm._session.thread.stop
 
     def mix_and_stop():
-        swarm._state.x += 5
-        swarm._state.mixes += 1
+        swarm._session.state.x += 5
+        swarm._session.state.mixes += 1
         stop()
 
-    monkeypatch.setattr(swarm._thread, "stop", mix_and_stop)
+    monkeypatch.setattr(swarm._session.thread, "stop", mix_and_stop)
     swarm.close()
     assert model.w.tolist() == choose_model(tmp_path / "a").saved.weights.tolist() == [5, 5]
 

@@ -159,7 +159,7 @@ def test_a_stop_condition_loses_no_step(loops):
 
 def test_arrays_are_mixed_at_the_end_and_then_follow_the_loop(join):
     with join("a", np.zeros(1)) as swarm:
-        swarm._state.x[:], swarm._state.mixes = 5, 1
+        swarm._session.state.x[:], swarm._session.state.mixes = 5, 1
     assert swarm.sync() == 5
     swarm.mix(np.full(1, 7.0))
     assert swarm.sync() == 7
@@ -171,7 +171,7 @@ def test_every_change_of_arrays_reaches_the_swarm_exactly_once(loops):
     start = {"layers": [np.zeros(3)], "count": np.array(7)}
     swarms = [one := loops.join("a", start, **plain), loops.join("b", **plain)]
     trees, added = [swarm.mix(start) for swarm in swarms], 0
-    for _ in polling(lambda: one._state.mixes > 20):
+    for _ in polling(lambda: one._session.state.mixes > 20):
         trees[0], added = trees[0] | {"layers": [trees[0]["layers"][0] + 1]}, added + 1
         trees = [swarm.mix(tree) for swarm, tree in zip(swarms, trees, strict=True)]
     for _ in polling(

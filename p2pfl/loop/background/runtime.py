@@ -184,7 +184,7 @@ class Runtime:
         start: starts a node; see `ThreadRunner`.
         at_exit: has a function called when the program ends.
         on_steps: is told of the loop's steps, which in a simulation take their time there.
-        joined: the program's open `Swarm`s by state directory, so that a notebook cell can run
+        joined: the program's open sessions by state directory, so that a notebook cell can run
             again.
         configure: returns the configuration, key and invitation to use in place of the program's.
         on_report: is told of each `Swarm.report`, also after the node has stopped.

@@ -1,1 +1,1 @@
-"""A run for a trainer, which has a loop of its own; `p2pfl/integrations` passes its hooks on."""
+"""For trainers, which have a loop of their own; `p2pfl/integrations` passes its hooks on."""

@@ -80,11 +80,11 @@ class TrainerRun:
             swarm.__exit__(type(error), error, error.__traceback__)
             raise
         self._loop = counter.loop
-        self._together = cast(Together, swarm._together)
-        self._weights = cast("ModuleWeights", swarm._weights)
+        self._together = cast(Together, swarm._session.together)
+        self._weights = cast("ModuleWeights", swarm._session.weights)
         self._shown: Vector | None = None
         self._meeting = ExitStack()
-        self.scores = TrainerScores(swarm._started(), self._loop, self._together)
+        self.scores = TrainerScores(swarm._session.started(), self._loop, self._together)
         self.has_company, self.timetable, self.passed = False, plan.timetable, range(0)
         self._is_behind = not counter.has_waited
         self._point = plan.timetable.point_of(plan.position)
@@ -94,7 +94,7 @@ class TrainerRun:
         self._loop.place.reach(self._point, has_skipped=True)
 
     def _begin(self, wait_for: int, at_least: float) -> Counter:
-        plan, node = self.plan, self.swarm._started().node
+        plan, node = self.plan, self.swarm._session.started().node
         if why := obstacle(node.config, keeps_models=node.keeps_models, reveals_rows=False):
             raise ConfigError(f"SwarmCallback: wait_for= cannot be used: {why}; leave it out")
         if plan.is_by_epochs and (why := obstacle(node.config, keeps_models=True)):
@@ -109,7 +109,7 @@ class TrainerRun:
             )
         elif plan.decides_at:
             _, stated.pass_batches, stated.meets_every = plan.timetable
-        counter = self.swarm._begin_run(stated, wait_for)
+        counter = self.swarm._session.begin_run(stated, wait_for)
         # a run that neither the node nor its peers know begins where the trainers' checkpoints are
         if not counter.loop.run.is_resumed and counter.position < plan.position:
             counter.count(plan.position)

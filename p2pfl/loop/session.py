@@ -1,0 +1,223 @@
+"""A joined loop's node from its start to its close, and which `Loop` trains with it.
+
+That is a `GossipLoop` until `begin_run` replaces it with a `PlannedLoop`, or a `LockstepLoop` if
+`join` was given `members`. A program has one session for each identity, and closes all at its exit.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+from p2pfl.build import (
+    Prepared,
+)
+from p2pfl.errors import ConfigError, OutOfMemoryError, RunError, TaskError, memory_errors
+from p2pfl.loop.background.learner import LoopLearner, as_list
+from p2pfl.loop.background.runtime import RUNTIME, Runtime
+from p2pfl.loop.background.start import LoopStart
+from p2pfl.loop.background.thread import NodeThread
+from p2pfl.loop.failures import cause_of, new_error, standing_errors
+from p2pfl.loop.gossip.gossip import GossipLoop
+from p2pfl.loop.lockstep.lockstep import LockstepLoop, Share
+from p2pfl.loop.protocol import CloseCause, Loop
+from p2pfl.support.spool import tell
+
+if TYPE_CHECKING:
+    from p2pfl.core.plan import Plan
+    from p2pfl.loop.run.counter import Counter
+    from p2pfl.loop.run.together import Together
+
+log = logging.getLogger(__name__)
+
+
+class Session:
+    """All methods run in the program's thread; without a model, the node waits for `start`.
+
+    Attributes:
+        counter, together: of a run, once it has begun.
+        harmless_errors: the `standing_errors` at the program's latest step.
+    """
+
+    def __init__(
+        self,
+        connect: Callable[[Any], Prepared],
+        model: Any,
+        identity: Hashable,
+        *,
+        quiet: bool,
+        start: Callable[[LoopLearner], LoopStart],
+        result: str | None,
+        share: Share | None,
+    ) -> None:
+        self.share = share
+        self.runtime = RUNTIME.get()
+        self._make_start = start
+        self.choice = result
+        self._connect, self.quiet = connect, quiet
+        self._identity = identity
+        self.thread: NodeThread | None = None
+        self.loop: Loop
+        self.counter: Counter | None = None
+        self.together: Together | None = None
+        self.is_closed = False
+        self.harmless_errors = standing_errors()
+        if model is not None:
+            self.start(model)
+
+    @property
+    def is_running(self) -> bool:
+        """See `Swarm.is_running`."""
+        return not self.is_closed and (self.thread is None or self.thread.is_running)
+
+    @memory_errors()
+    def start(self, model: Any) -> None:
+        """Start the node, in place of any that the program has with this identity."""
+        joined = self.runtime.joined
+        if self._identity in joined:
+            joined[self._identity].close("replaced", sync=True)
+        ready = self._connect(model)
+        self.learner = cast(LoopLearner, ready.learner)
+        self.weights = self.learner.weights
+        self._origin = start = self._make_start(self.learner)
+        choose = start.choose if self.share is None else start.choose_for_lockstep
+        ready = replace(ready, choose_start=choose)
+        thread = NodeThread(self.runtime, ready, self.learner, start.check, quiet=self.quiet)
+        self.loop = self._make_loop(model, thread)
+        self.thread = thread
+        self.state = thread.state
+        joined[self._identity] = self
+        self.runtime.at_exit(partial(_close_all, self.runtime))
+        if not self.quiet:
+            tell(thread.banner)
+        self.loop.begin()
+        if self.learner.contract is not None:
+            self.learner.contract.begin()
+
+    def _make_loop(self, model: Any, thread: NodeThread) -> Loop:
+        parts = model, thread, self.learner, self.runtime.on_steps
+        if self.share is None:
+            return GossipLoop(*parts, choice=self.choice)
+        leave = partial(self.close, "error", sync=False)
+        return LockstepLoop(*parts, share=self.share, leave=leave, quiet=self.quiet)
+
+    def begin_run(
+        self,
+        plan: Plan,
+        wait_for: int | None,
+        loader: Iterable[Any] = range(0),
+        each_step: Any = None,
+        each_epoch: Any = None,
+    ) -> Counter:
+        """Replace the gossip with a run, and wait for its members."""
+        from p2pfl.loop.run.counter import Counter
+        from p2pfl.loop.run.planned import PlannedLoop
+        from p2pfl.loop.run.planning import begin_run
+        from p2pfl.loop.run.step_notes import StepNotes
+        from p2pfl.loop.run.together import Together
+        from p2pfl.loop.schedules.schedulers import Scheduler
+        from p2pfl.loop.schedules.schedules import Schedules
+
+        thread, gossip, learner = self.started(), self.loop, self.learner
+        call = f"swarm.{plan.unit}"
+        if isinstance(gossip, PlannedLoop):
+            raise ConfigError(
+                f"swarm.{gossip.run.plan.unit} was called before; call p2pfl.join again for a "
+                "next run"
+            )
+        if not isinstance(gossip, GossipLoop):
+            raise ConfigError(f"{call} is not for a lockstep; give it wait_for= for members=")
+        if self.choice is not None:
+            raise ConfigError(f"{call} has one result, the sealed model; leave out result=")
+        by_step = [Scheduler(one, "each_step", call) for one in as_list(each_step)]
+        by_epoch = [Scheduler(one, "each_epoch", call) for one in as_list(each_epoch)]
+        gossip.settle()
+        run = begin_run(thread, learner, plan, loader, 1 if self.runtime.is_alone else wait_for)
+        self.loop = loop = PlannedLoop(gossip, thread, learner, run, self.checked, quiet=self.quiet)
+        schedules, notes = Schedules(plan, by_step, by_epoch), StepNotes(thread, learner, run)
+        self.counter = Counter(loop, learner, schedules, notes)
+        self.together = Together(loop, thread)
+        loop.begin()
+        self._origin.on_run(run.number, is_resumed=run.is_resumed)
+        return self.counter
+
+    @contextmanager
+    def checked(self, *, is_step: bool = False) -> Iterator[Loop]:
+        """A block in which the loop may write the model; see `Contract`."""
+        loop, contract = self.started_loop(), self.learner.contract
+        if contract is None or not self.is_running:
+            yield loop
+            return
+        self._leave_if_refused(partial(contract.before_call, is_step=is_step))
+        yield loop
+        self._leave_if_refused(contract.after_call)
+
+    def _leave_if_refused(self, check: Callable[[], None]) -> None:
+        """The node saves what it has, and the program keeps its model as it is."""
+        try:
+            check()
+        except TaskError:
+            self.close("error", sync=False)
+            raise
+
+    def started_loop(self) -> Loop:
+        """Return the loop, unless the node has no model yet or has run out of memory."""
+        self.started().check_memory()
+        return self.loop
+
+    def started(self) -> NodeThread:
+        """Return the node's thread, or raise a `ConfigError`."""
+        if self.thread is None:
+            raise ConfigError("the node has no model yet; give one to join(), or call swarm.mix()")
+        return self.thread
+
+    @memory_errors()
+    def close(self, cause: CloseCause, *, sync: bool) -> None:
+        """See `Loop.close`; a second call does nothing."""
+        was_closed, self.is_closed = self.is_closed, True
+        if was_closed or self.thread is None or self.thread.pid != os.getpid():
+            return  # a forked DataLoader worker has no node
+        del self.runtime.joined[self._identity]
+        self.harmless_errors = ()
+        if self.counter is not None:
+            cause = self.counter.cause_to_close(cause)
+        # a program that joins again may well have rebuilt its model for that
+        with suppress(TaskError) if cause == "replaced" else nullcontext():
+            self._close_loop(cause, sync=sync)
+        if cause in ("call", "exit"):
+            if self.together is not None:
+                self.together.tell_of_doubts()
+            self.thread.check_memory()
+
+    def _close_loop(self, cause: CloseCause, *, sync: bool) -> None:
+        contract = self.learner.contract
+        try:
+            if contract is not None:
+                contract.close()
+                if sync:
+                    contract.before_call()
+        except TaskError:
+            sync = False  # the result no longer fits the model
+            raise
+        finally:
+            self.loop.close(cause, sync=sync)
+        if contract is not None and sync:
+            contract.after_call()
+
+
+def _close_all(runtime: Runtime) -> None:
+    for session in list(runtime.joined.values()):
+        has_failed = cause_of(new_error(session.harmless_errors, is_at_exit=True)) == "error"
+        try:
+            session.close("error" if has_failed else "exit", sync=True)
+        except OutOfMemoryError as error:
+            log.error("the last steps may not be saved: %s", error)
+        except (TaskError, RunError) as refusal:
+            log.error("%s", refusal)
+        except Exception:  # the loop may have died of a broken accelerator
+            log.exception("the last steps could not be saved")
