@@ -2,7 +2,7 @@
 
 `epochs.py`, `steps.py` and the trainers stand on it. Each decides what its script does next from
 the *position*: the swarm's progress, in batches of this member's plan. Alone, that is the script's
-own count.
+own count. A *turn* is a point at which the plain script would step its schedulers.
 """
 
 from __future__ import annotations

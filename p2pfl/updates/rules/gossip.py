@@ -187,7 +187,7 @@ class Gossip:
             window=link.own_window or 0,
             seats=() if facts.their_roster == facts.roster else tuple(self.roster.seats.values()),
         )
-        return self._loaded(message, peer, most_bytes) if most_bytes else message
+        return self._with_lacking(message, peer, most_bytes) if most_bytes else message
 
     def _urgent_facts(self, peer: str, link: Link, now: float) -> _Urgent | None:
         """None while there is no run for this neighbour."""
@@ -240,7 +240,7 @@ class Gossip:
         held = ((one, max(n, link.sent.get(one, 0))) for one, n in self._owed(peer, link).items())
         return {stream: count for stream, count in held if self.log.can_extend(stream, count)}
 
-    def _loaded(self, message: Message, peer: str, most_bytes: int) -> Message:
+    def _with_lacking(self, message: Message, peer: str, most_bytes: int) -> Message:
         """Add the updates that a neighbour lacks, and what it wants of the snapshot."""
         link = self.links[peer]
         updates = self.log.after(self.unsent(peer), most_bytes)
@@ -318,6 +318,7 @@ class Gossip:
             download.take(message.given.first, message.pieces)
 
     def _take_updates(self, updates: tuple[bytes, ...], now: float) -> set[str]:
+        """Give them to the replica, or keep them for a snapshot under way; return their authors."""
         authors = set()
         for data in filter(self._may_take, updates):
             if self.download is None:
