@@ -77,7 +77,7 @@ class NodeConfig(Frozen):
     seal: bool = Field(
         True,
         description="seal models with the other sites, so that all have the same result; "
-        "training loops do only with swarm.epochs or members=",
+        "training loops do only with swarm.epochs, swarm.steps, wait_for= or members=",
     )
     train: TrainConfig = TrainConfig()
     gossip: GossipConfig = GossipConfig()
