@@ -98,7 +98,7 @@ CLAIMS = [
         ModelReply: own_steps
         Packet: bandwidth own_steps quiet_s
         Rumour: own_steps
-        Statement: is_finished is_paused
+        Statement: has_given_up is_finished is_paused
         extension: load pace
         fact: bytes_sent counted limited_by since trained
         status: bytes_in bytes_out cycle_s cycles downloaded own_steps recent recent_ago_s staleness
