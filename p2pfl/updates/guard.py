@@ -46,9 +46,10 @@ class Guard:
         self._warn = warn
         self._usual = UsualSizes()
         self._heard = deque[tuple[str, Health]]()
+        self._compared: set[str] = set()
         self._held = self._latest = Sizes()
         self._read_at = self._judged_at = 0
-        self._has_dropped = False
+        self._has_dropped = self._has_kept = False
         self.restart()
         member.on_note.append(self._on_note)
 
@@ -57,7 +58,7 @@ class Guard:
         """What the others are to know of this member's sound steps."""
         sizes = self._usual.sound.or_larger(self._latest)
         sizes = sizes._replace(statistics=self._latest.statistics)  # so that earlier ones fade
-        return Health(_for_wire(sizes), self._usual.is_compared, self._has_dropped)
+        return Health(_for_wire(sizes), self._usual.is_compared, self._has_dropped, self._has_kept)
 
     def restart(self) -> None:
         """Take note that the weights are those of the common model."""
@@ -83,16 +84,26 @@ class Guard:
         if not math.isfinite(sizes.weights) or math.isnan(sum(sizes)):
             return True  # the update finds that, and says it better
         sizes, was_held, self._held = sizes.or_larger(self._held), any(self._held), Sizes()
+        if is_new:  # the gradients so far say nothing of another layer's
+            usual.allow(Sizes(sizes.gradients, sizes.errors))
+        if self._member.is_alone:  # it runs its plain script, so those who come are only told
+            self._has_kept |= usual.excess(sizes, steps) is not None
+            usual.accept(sizes, steps)
+            usual.allow(Sizes(weights=sizes.weights))
+            self._judged_at = counted
+            return True
+        if self._has_kept:
+            self._warn_of_kept(self._member.seat.name)
         has_company = len(self._member.present) > 1
         if can_wait and has_company and steps < _HELD_MAX and usual.needs_others(sizes):
             self._held = sizes
             if not was_held:
                 self._tell(Health(_for_wire(sizes), False, self._has_dropped))
             return False
-        if excess := usual.excess(sizes, steps, is_new=is_new):
+        if excess := usual.excess(sizes, steps):
             self._drop(sizes, *excess)
         was_dropping = usual.drops > 0
-        usual.accept(sizes, steps, is_new=is_new)
+        usual.accept(sizes, steps)
         self._latest, self._judged_at = sizes, counted
         if was_dropping or is_asked:
             self._tell(self.health)
@@ -103,16 +114,22 @@ class Guard:
 
         It shows a few huge values that the meter's sample has missed. Raises as `clears`.
         """
-        if excess := self._usual.excess(Sizes(weights=size), 0, is_new=False):
+        is_large = size > self._usual.sound.weights
+        if is_large and (excess := self._usual.excess(Sizes(weights=size), 0)):
             self._drop(self._latest._replace(weights=size), *excess)
 
     def _drop(self, sizes: Sizes, name: str, factor: float) -> NoReturn:
         self._has_dropped = True
-        self._usual.drop(sizes)
+        self._usual.drop()
         if self._meter.watch is not None:
             self._meter.watch.reset()
         self._tell(Health(_for_wire(sizes), is_sound=False, has_dropped=True))
         self._warn_of(self._member.seat.name)
+        if name == "weights":
+            self._warn(
+                "this member's weights have grown at once, and were put back; if your script "
+                "sets them on purpose, do that before its epochs, or inside swarm.together()"
+            )
         raise WildStepsError(f"this member's {name} were {factor:.3g} times as large as usual")
 
     def _tell(self, health: Health) -> None:
@@ -124,6 +141,14 @@ class Guard:
             self._heard.append((author, note.health))
             if note.health.has_dropped:
                 self._warn_of(self._member.gossip.roster.seats[author].name)
+            if note.health.has_kept:
+                self._warn_of_kept(self._member.gossip.roster.seats[author].name)
+
+    def _warn_of_kept(self, name: str) -> None:
+        self._warn(
+            f"{name} took wild steps before another member came, and the model has them; "
+            f"at that member, {CURE}, and give wait_for to have such steps dropped"
+        )
 
     def _warn_of(self, name: str) -> None:
         self._warn(f"{name} has taken wild steps, and has dropped them; at that member, {CURE}")
@@ -133,10 +158,14 @@ class Guard:
         is_asked = False
         while self._heard:
             author, health = self._heard.popleft()
-            sizes, is_sound, has_dropped = health
+            sizes, is_sound, has_dropped, _ = health
             is_asked |= not (is_sound or has_dropped)
             seat = self._member.gossip.roster.seats.get(author)
-            if seat and is_sound and sizes.moments > CORRUPT_FACTOR * self._usual.sound.moments > 0:
+            is_larger = sizes.gradients > CORRUPT_FACTOR * self._usual.sound.gradients > 0
+            is_first = is_sound and author not in self._compared  # later, it is a rare class
+            if is_first:
+                self._compared.add(author)
+            if seat and is_first and is_larger and self._meter.is_adaptive:
                 self._warn(
                     f"the gradients of {seat.name} are over {CORRUPT_FACTOR:g} times as large as "
                     "this member's; check that both scale their data and their loss alike"

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import SQRT, Layout, Vector
-from p2pfl.core.update.optimizer_watch import OptimizerWatch, Steps, sampled
+from p2pfl.core.update.optimizer_watch import OptimizerWatch, Steps, sample_size, sampled
 from p2pfl.updates.rules.gain import looks_adaptive
 from p2pfl.updates.rules.notes import Sizes
 
@@ -23,6 +24,7 @@ class Meter:
 
     Args:
         sample: returns some values of the layout's entries with these names, always the same.
+            Running statistics come last.
     """
 
     def __init__(
@@ -32,15 +34,18 @@ class Meter:
         watch: OptimizerWatch | None,
     ) -> None:
         self.watch = watch
-        self._sample = sample
-        names = [entry.name for entry in layout.entries]
-        self._names = [names[at] for at in sampled([entry.shape for entry in layout.entries])]
-        self._first_norm = [name for name in names if name.endswith(SQRT)][:1]
-        self._written: Vector | None = sample(self._names)
-        self._moved = np.zeros(self._written.size)
+        entries = layout.entries
+        chosen = [entries[at] for at in sampled([entry.shape for entry in entries])]
+        first_norm = [entry for entry in entries if entry.name.endswith(SQRT)][:1]
+        self._sample = partial(sample, [entry.name for entry in chosen + first_norm])
+        self._count = sum(sample_size(math.prod(entry.shape)) for entry in chosen)
+        self._at_read = self._weights()
+        self._written: Vector | None = self._at_read
+        self._moved = np.zeros(self._count)
         self._looks_adaptive: bool | None = None
         self._needs_movement = True
-        self.switch(is_on=True)
+        if watch is not None:
+            watch.is_on = True
 
     @property
     def is_adaptive(self) -> bool | None:
@@ -48,17 +53,12 @@ class Meter:
         stated = self.watch.is_adaptive if self.watch else None
         return (self._looks_adaptive or None) if stated is None else stated
 
-    def switch(self, *, is_on: bool) -> None:
-        """A member alone runs its plain script, so its optimizers are left alone."""
-        if self.watch is not None:
-            self.watch.is_on = is_on
-
     def before_writing(self) -> None:
         """Take note of what the member has moved since `after_writing`."""
         if self._written is None:
             return
         with np.errstate(invalid="ignore", over="ignore"):
-            moved = self._sample(self._names) - self._written
+            moved = self._weights() - self._written
             self._moved += moved
         self._written = None
         if self._looks_adaptive is None and 0 < _size(moved) < math.inf:
@@ -66,7 +66,7 @@ class Meter:
 
     def after_writing(self) -> None:
         """Take note that the member goes on from its present weights."""
-        self._written = self._sample(self._names) if self._needs_movement else None
+        self._written = self._weights() if self._needs_movement else None
 
     def restart(self) -> Sizes:
         """Forget the steps since `read`, and return the size of the weights, which are sound."""
@@ -78,23 +78,31 @@ class Meter:
 
     def size_of_weights(self) -> Sizes:
         """Return it, as the sample shows it."""
-        return Sizes(weights=_size(self._sample(self._names)))
+        return Sizes(weights=_size(self._weights()))
 
     def read(self, steps: int, sound: Sizes) -> tuple[Sizes, bool]:
         """Return the sizes of so many steps since the previous call, and `Steps.is_new`."""
-        weights, seen = _size(self._sample(self._names)), self.watch.take() if self.watch else None
-        self._needs_movement = seen is None or self._looks_adaptive is None
-        if seen is None:
+        sample, seen = self._sample(), self.watch.take() if self.watch else None
+        before, self._at_read = self._at_read, sample[: self._count]
+        weights, statistics = _size(self._at_read), _size(sample[self._count :])
+        self._needs_movement = self._looks_adaptive is None
+        if seen is None or seen.length == math.inf:
+            self._needs_movement = True
             # An edit looks like a step here. But a rollback or a pruning makes no model larger.
             is_step = weights > sound.weights or not sound.steps
             length = _size(self._moved) / max(steps, 1) if is_step else 0.0
-            seen = Steps(length, length if self.is_adaptive is None else 0.0)
+        elif (length := seen.length) > sound.steps:
+            # A rate overstates the steps of Adadelta, LARS and Prodigy.
+            with np.errstate(invalid="ignore", over="ignore"):
+                length = min(length, _size(self._at_read - before))
         self._moved[:] = 0
-        statistics = _size(self._sample(self._first_norm)) if self._first_norm else 0.0
-        sizes = Sizes(seen.gradient, seen.length, seen.moments, statistics, weights, seen.inputs)
-        return sizes, seen.is_new
+        _, gradient, error, is_new = seen or Steps()
+        return Sizes(gradient, error, length, statistics, weights), is_new
+
+    def _weights(self) -> Vector:
+        return self._sample()[: self._count]
 
 
 def _size(values: NDArray[np.floating]) -> float:
     wide = values.astype(np.float64)
-    return math.sqrt(wide @ wide / wide.size)
+    return math.sqrt(wide @ wide / max(wide.size, 1))

@@ -169,9 +169,8 @@ class Sharing:
         is_sending = must_send or (
             may_send and self._node.clock() >= member.pace.due and not member.is_under_way
         )
-        self._meter.switch(is_on=not member.is_alone)
         self._meter.before_writing()
-        if is_sending and not member.is_alone:
+        if is_sending:
             is_sending = self._guard.clears(can_wait=not must_send)
         draft = None
         if not (member.is_alone and member.inbox.is_empty):
@@ -179,7 +178,6 @@ class Sharing:
             draft = self._add_and_draft(is_updating, is_closing=is_closing, is_last=is_last)
         if is_sending and draft is None and member.is_alone:
             draft = self._copy(is_last=is_last)
-            self._guard.restart()
         self._meter.after_writing()
         if is_sending and self._guests.wants_weights:
             self._guests.wants_weights = False

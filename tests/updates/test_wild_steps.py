@@ -1,6 +1,7 @@
 """Wild steps never reach the common model, and what scripts do on purpose is not wild."""
 
 import copy
+from contextlib import nullcontext
 from functools import partial
 
 import numpy as np
@@ -8,7 +9,7 @@ import pytest
 
 from p2pfl.errors import RunError
 from p2pfl.learning.datasets import digits
-from tests.loop.programs import Loops, join
+from tests.loop.programs import Loops, join, polling
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -23,9 +24,15 @@ TOLD = "b has taken wild steps"
 class Script:
     """Learns digits; `habit` is called with it before each step."""
 
-    def __init__(self, name, habit=lambda script: None, kind=SGD, norm=nn.Identity, steps=60):
+    def __init__(
+        self, name, habit=lambda script: None, kind=SGD, norm=nn.Identity, steps=60, **options
+    ):
         torch.manual_seed(0)
-        self.model = nn.Sequential(nn.Linear(64, 32), norm(32), nn.ReLU(), nn.Linear(32, 10))
+        width, bias = options.get("width", 32), options.get("bias", True)
+        self.model = nn.Sequential(
+            nn.Linear(64, width, bias), norm(width), nn.ReLU(), nn.Linear(width, 10, bias)
+        )
+        self.options, self.target = options, 1.0
         self.optimizer = kind(self.model.parameters())
         self.name, self.habit, self.step, self.scale = name, habit, 0, 1
         draws = torch.Generator().manual_seed(ord(name))
@@ -33,12 +40,14 @@ class Script:
 
     def __call__(self):
         with join(self.model, self.optimizer, name=self.name, samples=100) as swarm:
-            for epoch in swarm.epochs(1, self.batches, wait_for=2):
+            for epoch in swarm.epochs(1, self.batches, wait_for=self.options.get("wait_for", 2)):
                 for rows in epoch:
                     self.habit(self)
-                    self.model.zero_grad()
+                    self.model.zero_grad(self.options.get("set_to_none", True))
                     outputs = self.model(self.scale * X[rows])
-                    nn.functional.cross_entropy(outputs, Y[rows]).backward()
+                    targets = self.target * nn.functional.one_hot(Y[rows], 10)
+                    loss = self.options.get("loss", nn.functional.cross_entropy)
+                    loss(outputs, targets).backward()
                     self.optimizer.step()
                     swarm.step()
                     self.step += 1
@@ -67,7 +76,26 @@ def rates(rate_at):
     return lambda script: script.optimizer.param_groups[0].update(lr=rate_at(script.step))
 
 
+def targets(steps, scale):
+    return lambda script: setattr(script, "target", scale if script.step in steps else 1.0)
+
+
+def late(script):
+    rates(lambda step: 0.1 * max(1 - step / 60, 0))(script)
+    unscaled(50, 53, 60)(script)
+
+
+QUICK = "sgd", "adam, again and again", "targets", "batch norm", "one value", "first steps"
 WILD = {
+    "sgd": (unscaled(40, 43), {}),
+    "at a low rate": (late, {}),
+    "adam, again and again": (
+        lambda script: setattr(script, "scale", 255 if script.step % 10 == 5 else 1),
+        {"kind": ADAM},
+    ),
+    "targets": (targets({10, 11, 30}, 100.0), {"kind": ADAM, "loss": nn.functional.mse_loss}),
+    "no bias": (unscaled(20, 23), {"kind": ADAM, "bias": False}),
+    "a large head": (unscaled(20, 23), {"kind": partial(ADAM, lr=0.001), "width": 3400}),
     "moderate": (unscaled(40, 43, 30), {}),
     "first steps": (unscaled(0, 3), {}),
     "last steps": (unscaled(56, 99), {}),
@@ -85,8 +113,8 @@ WILD = {
 @pytest.mark.parametrize(
     ("habit", "options"),
     [
-        pytest.param(unscaled(40, 43), {}, id="sgd"),
-        *(pytest.param(*case, id=name, marks=slow) for name, case in WILD.items()),
+        pytest.param(*case, id=name, marks=() if name in QUICK else slow)
+        for name, case in WILD.items()
     ],
 )
 def test_wild_steps_are_dropped_and_all_are_told_whose_they_were(habit, options):
@@ -117,10 +145,71 @@ def test_a_member_that_is_wild_from_its_start_leaves_and_spoils_nothing():
 
 @slow
 def test_huge_moments_of_one_member_do_not_freeze_another():
-    a, b = Script("a", kind=ADAM), Script("b", unscaled(0, 999), kind=ADAM)
+    a, b = Script("a", targets(range(999), 1e-3), kind=ADAM), Script("b", kind=ADAM)
     Loops().together(a=a, b=b)
-    assert all(state["exp_avg_sq"].max() < 0.1 for state in a.optimizer.state.values())
+    assert all(state["exp_avg_sq"].max() < 1e-6 for state in a.optimizer.state.values())
     assert "the gradients of b are over 30 times" in a.warnings
+
+
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_one_wild_step_among_many_of_an_update_is_found(set_to_none):
+    def hidden(script):
+        for scale in [1, 1, 255, *[1] * 40] if script.step == 10 else []:
+            script.model.zero_grad(set_to_none)
+            nn.functional.cross_entropy(script.model(scale * X[:99]), Y[:99]).backward()
+            script.optimizer.step()
+
+    options = {"kind": partial(ADAM, lr=0.001), "steps": 20, "set_to_none": set_to_none}
+    a = Script("a", **options)
+    Loops().together(a=a, b=Script("b", hidden, **options))
+    assert TOLD in a.warnings
+
+
+@slow
+@pytest.mark.parametrize("is_in_meeting", [False, True])
+def test_a_gross_edit_is_kept_where_the_warning_says(is_in_meeting):
+    def program(name):
+        model = nn.Linear(8, 8)
+        optimizer = torch.optim.SGD(model.parameters(), 1e-4)
+        with join(model, optimizer, name=name, samples=100) as swarm:
+            for epoch in swarm.epochs(3, range(10), wait_for=2):
+                for _ in epoch:
+                    optimizer.zero_grad()
+                    model(torch.ones(8)).sum().backward()
+                    optimizer.step()
+                    swarm.step()
+                with swarm.together() if is_in_meeting else nullcontext():
+                    if epoch == 1:
+                        nn.init.constant_(model.weight, 5)
+        return float(model.weight.detach().mean()), " ".join(swarm.status()["warnings"])
+
+    (mean, warnings), _ = Loops().together(a=partial(program, "a"), b=partial(program, "b"))
+    assert mean == pytest.approx(5 if is_in_meeting else 0, abs=0.3)
+    assert ("inside swarm.together()" in warnings) != is_in_meeting
+
+
+def test_a_latecomer_is_told_of_wild_steps_that_the_first_member_took_alone():
+    a, b = Script("a", wait_for=1), Script("b", unscaled(30, 31), steps=200, wait_for=1)
+
+    def latecomer():
+        list(polling(lambda: b.step > 50))
+        a()
+
+    Loops().together(b=b, a=latecomer)
+    assert all("b took wild steps before another member came" in one.warnings for one in (a, b))
+
+
+@slow
+def test_wild_steps_are_dropped_while_the_other_member_is_away():
+    a, b = Script("a", at(10, lambda _: 1 / 0)), Script("b", unscaled(80, 83))
+
+    def crashes():
+        with pytest.raises(ZeroDivisionError):
+            a()
+
+    Loops().together(a=crashes, b=b)
+    assert TOLD in b.warnings
+    assert b.accuracy > 0.8
 
 
 @slow

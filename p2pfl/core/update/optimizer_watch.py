@@ -1,13 +1,14 @@
 """What a run by epochs needs to know of a learner's optimizers, and where it looks for that.
 
-Sizes are root mean squares over a small sample of the weights, so that they cost the same for any
-model, and little crosses an accelerator's bus.
+Sizes come from the last layer and from a small sample of the weights, so that they cost the same
+for any model, and little crosses an accelerator's bus.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from functools import cache
 from itertools import count
 from typing import Any, NamedTuple, Protocol
 
@@ -23,17 +24,15 @@ class Steps(NamedTuple):
     """The largest sizes among some steps; 0 where an optimizer has no such thing.
 
     Attributes:
-        length: of a step.
-        gradient: that length over the rate, unless the optimizer is adaptive.
-        moments: the size of the gradients as an adaptive optimizer remembers it.
-        inputs: of the last layer, since its matrix's gradient is that of its bias times them.
-        is_new: another optimizer has taken them, or they have trained other layers than before.
+        length: by how much a step moves a weight, going by its rate; infinite if unknown.
+        gradient: the norm of the last matrix's gradient.
+        error: that of the last bias, which does not grow with the layer's inputs.
+        is_new: that layer is another than in the steps before.
     """
 
     length: float = 0.0
     gradient: float = 0.0
-    moments: float = 0.0
-    inputs: float = 0.0
+    error: float = 0.0
     is_new: bool = False
 
 
@@ -41,7 +40,7 @@ class OptimizerWatch(Protocol):
     """Follows the optimizers that train the shared weights.
 
     Attributes:
-        is_on: it does nothing until this is set.
+        is_on: it does nothing until a run sets this.
         decay_factor: on their decoupled weight decay, from the next step on.
         is_adaptive: their steps keep their length however large the gradients are; None if unknown.
         unshared: the name of such an optimizer whose scaling members cannot share; else empty.
@@ -70,9 +69,15 @@ def sampled(shapes: Sequence[Sequence[int]]) -> list[int]:
     return [found[turn * (len(found) - 1) // (_ARRAYS - 1)] for turn in range(_ARRAYS)]
 
 
-def stride_for(size: int) -> int:
+@cache
+def stride_for(size: int, values: int = _VALUES) -> int:
     """Return the stride of an array's sample, which does not keep to a few of its columns."""
-    return next(one for one in count(-(-size // _VALUES)) if math.gcd(one, size) == 1)
+    return next(one for one in count(-(-size // values)) if math.gcd(one, size) == 1)
+
+
+def sample_size(size: int) -> int:
+    """Return how many values the sample of such an array has."""
+    return -(-size // stride_for(size))
 
 
 def sample_of_arrays(arrays: Iterable[NDArray[Any]]) -> Vector:

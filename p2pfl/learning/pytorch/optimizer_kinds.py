@@ -6,17 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
-from torch import Tensor
 
-from p2pfl.learning.pytorch.arrays import is_dense
 from p2pfl.learning.pytorch.optimizer import PlainSGD
 
 _OF_ADAPTIVE = {"betas", "beta1", "beta2", "ns_steps", "use_muon", "etas", "eps"}
 """An `eps` guards a division by the size of the gradients."""
 _OF_DECOUPLED = "decoupled_weight_decay", "weight_decouple", "decoupled_decay", "decouple"
 _DECOUPLED = "adamw", "adafactor", "lion", "muon"
-_SQUARES = "exp_avg_sq", "square_avg", "sum", "row_var", "variance", "exp_avg_sq_row"
-_MEANS = "exp_inf", "exp_avg", "momentum_buffer"
 
 
 def is_adaptive(optimizer: Any) -> bool | None:
@@ -29,25 +25,11 @@ def is_adaptive(optimizer: Any) -> bool | None:
 
 def has_decoupled_decay(optimizer: Any, group: Mapping[str, Any]) -> bool:
     """Whether a group's weight decay shrinks the weights by itself, and not through gradients."""
-    if not group.get("weight_decay"):
+    if "weight_decay" not in group:
         return False
     names = " ".join(kind.__name__.lower() for kind in type(optimizer).__mro__)
     stated = (bool(group[key]) for key in _OF_DECOUPLED if key in group)
     return next(stated, any(name in names for name in _DECOUPLED))
-
-
-def gradient_memory(
-    state: Mapping[str, Any], group: Mapping[str, Any]
-) -> tuple[Tensor, int, float] | None:
-    """Return a parameter's moment, and the power and factor that make it a squared gradient."""
-    for key in (*_SQUARES, *_MEANS):
-        if type(moment := state.get(key)) is Tensor and is_dense(moment):
-            factor = 1.0
-            if key == "exp_avg_sq" and "betas" in group:
-                steps = max(float(state.get("step", group.get("step", 1))), 1)
-                factor = 1 / (1 - float(group["betas"][1]) ** steps)
-            return moment, 1 if key in _SQUARES else 2, factor
-    return None
 
 
 def forget_gradients(optimizer: Any) -> None:

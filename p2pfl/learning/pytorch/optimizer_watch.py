@@ -1,7 +1,8 @@
 """Measures the steps of torch optimizers in a run by epochs, and scales their weight decay.
 
-It looks just before and after each step. So what a program writes into its weights is no step, and
-the program never sees another weight decay than its own. Only `collect` waits for an accelerator.
+The program never sees another weight decay than its own. After a step the caches are cold, and any
+operator of torch takes some 40 microseconds. So a step only keeps the last layer's gradients, and
+`collect` measures them together; only that waits for an accelerator.
 """
 
 from __future__ import annotations
@@ -9,17 +10,24 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Sequence
+from operator import mul
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.update.optimizer_watch import Steps, sampled, stride_for
+from p2pfl.core.update.optimizer_watch import Steps, stride_for
 from p2pfl.learning.pytorch import optimizer_kinds as kinds
-from p2pfl.learning.pytorch.optimizer import learning_rate, parameters_of, unwrapped
+from p2pfl.learning.pytorch.arrays import is_dense
+from p2pfl.learning.pytorch.optimizer import unwrapped
 
-_PENDING_MAX = 256
+_PENDING_MAX = 64
+_WHOLE_MAX, _SAMPLE = 1 << 15, 1 << 10
+"""In values: of a gradient that is kept whole, and of the sample of a larger one."""
+_RENEWAL = 200
+"""In steps: so soon are layers noticed that were unfrozen or added."""
 
 
 class TorchOptimizerWatch:
@@ -39,30 +47,31 @@ class TorchOptimizerWatch:
         self._optimizers = optimizers
         self._shared = shared
         self._probes = weakref.WeakKeyDictionary[Any, _Probe]()
-        self._seen: set[tuple[type, int]] = set()
+        self._seen: set[int] = set()
         self._steps: Steps | None = None
         self._decays: list[tuple[dict[str, Any], Any]] = []
 
     def before_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
-        self._restore_decay()  # in case the previous step has raised
+        if self._decays:  # the previous step has raised
+            self._restore_decay()
         if not self.is_on:
             return
-        if (probe := self._probes.get(optimizer)) is None:
+        probe, groups = self._probes.get(optimizer), optimizer.param_groups
+        if probe is None or probe.group_count != len(groups):
+            self.collect()
             probe = self._probes[optimizer] = _Probe(optimizer, self._shared())
-        probe.before_step()
         if self.decay_factor != 1:
-            for group in (optimizer.param_groups[at] for at in probe.decaying):
-                self._decays.append((group, group["weight_decay"]))
-                group["weight_decay"] = group["weight_decay"] * self.decay_factor
+            for at in probe.decoupled:
+                self._decays.append((groups[at], decay := groups[at]["weight_decay"]))
+                groups[at]["weight_decay"] = decay and decay * self.decay_factor
 
     def after_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
-        self._restore_decay()
+        if self._decays:
+            self._restore_decay()
         if (probe := self._probes.get(optimizer)) is not None:
-            probe.after_step(learning_rate(optimizer))
-            if len(probe.pending) >= _PENDING_MAX:
-                self.collect()
+            probe.on_step(optimizer.param_groups)
 
     def _restore_decay(self) -> None:
         while self._decays:
@@ -71,13 +80,14 @@ class TorchOptimizerWatch:
 
     def collect(self) -> None:
         """Fetch the sizes from the device; after that, any thread may `take` them."""
-        stepped = {one: probe for one, probe in self._probes.items() if probe.pending}
+        stepped = {one: probe for one, probe in self._probes.items() if probe.rates}
         for optimizer, probe in stepped.items():
-            kind = type(optimizer), probe.values
-            found = probe.read(optimizer)._replace(is_new=kind not in self._seen)
+            found = probe.read()
+            if found.gradient and probe.layer not in self._seen:
+                found = found._replace(is_new=bool(self._seen))
+                self._seen.add(probe.layer)
             self._steps = Steps._make(map(max, found, self._steps or found))
-            self._seen.add(kind)
-            if probe.marks != _marks(optimizer):
+            if probe.is_outdated:
                 del self._probes[optimizer]
         if stepped:
             main, probe = max(stepped.items(), key=lambda pair: pair[1].values)
@@ -98,81 +108,134 @@ class TorchOptimizerWatch:
 
 
 class _Probe:
-    """A sample of what one optimizer trains; it is valid while the `marks` stay.
+    """What one optimizer trains, and the gradients of its last layer since `read`.
 
     Attributes:
-        decaying: the places of the groups with shared weights and decoupled decay.
-        pending: the norm of the sample's movement and the rate, for each step since `read`.
+        decoupled: the places of the groups with shared weights whose decay, if any, is decoupled.
+        layer: tells that layer from others.
+        rates: those of the last group, in the steps since `read`.
     """
 
     def __init__(self, optimizer: Any, shared: Sequence[Tensor]) -> None:
-        groups, ids = optimizer.param_groups, set(map(id, shared))
-        trained = [
+        order = {id(one): at for at, one in enumerate(shared)}
+        held = [
             (one, at)
-            for at, group in enumerate(groups)
+            for at, group in enumerate(optimizer.param_groups)
             for one in group.get("params", ())
-            if one.requires_grad or one.grad is not None
         ]
         # master weights stand in for the shared ones
-        trained = [(one, at) for one, at in trained if id(one) in ids] or trained
-        self.marks = _marks(optimizer)
-        self.values = sum(one.numel() for one, _ in trained)
+        held = [(one, at) for one, at in held if id(one) in order] or held
+        groups, places = optimizer.param_groups, sorted({at for _, at in held})
+        self.decoupled = [at for at in places if kinds.has_decoupled_decay(optimizer, groups[at])]
+        self.group_count, self._last_group = len(groups), max(places, default=0)
+        trained = [one for one, _ in held if one.requires_grad or one.grad is not None]
+        trained.sort(key=lambda one: order.get(id(one), 0))
+        self.values = sum(one.numel() for one in trained)
         self.is_adaptive = kinds.is_adaptive(optimizer)
-        places = {at for _, at in trained}
-        self.decaying = [at for at in places if kinds.has_decoupled_decay(optimizer, groups[at])]
-        self.pending: list[tuple[Tensor, float]] = []
-        self._chosen = [trained[at] for at in sampled([one.shape for one, _ in trained])]
-        self._head = self._chosen[-1:]  # the last matrix, and its bias if it has one
-        for matrix, _ in self._chosen[-1:]:
-            self._head += [pair for pair in trained if pair[0].shape == matrix.shape[:1]][-1:]
-        self._views = [_view(one) for one, _ in self._chosen]
-        self._before: Tensor | None = None
+        self._trained = trained
+        self._largest = sorted(trained, key=Tensor.numel)[-2:]
+        self.layer = 0
+        self._parts: list[_Gradients] = []
+        self.rates: list[Any] = []
+        self._kept: list[Tensor] = []
+        self._norms: list[Tensor] = []
+        self._steps = 0
 
-    def before_step(self) -> None:
-        self._before = _joined(self._views) if self._views else None
+    @property
+    def is_outdated(self) -> bool:
+        return self._steps >= _RENEWAL
 
-    def after_step(self, rate: float) -> None:
-        if self._before is not None:
-            self.pending.append((torch.dist(self._before, _joined(self._views)), rate))
-            self._before = None
+    def on_step(self, groups: Sequence[dict[str, Any]]) -> None:
+        if not self._steps:  # a task has no gradients before its step
+            self._parts = [_Gradients(one) for one in _last_layer(self._trained)]
+            self.layer = id(self._parts[0].parameter) if self._parts else 0
+        self._steps += 1
+        for part in self._parts:
+            if (kept := part.keep()) is None:  # the layer is frozen by now, or was not used
+                kept, self._steps = part.parameter.new_zeros(1), _RENEWAL
+            self._kept.append(kept)
+        self.rates.append(groups[self._last_group].get("lr"))
+        if len(self._kept) >= _PENDING_MAX:
+            self._reduce()
 
-    def read(self, optimizer: Any) -> Steps:
-        norms, rates = zip(*self.pending, strict=True)
-        self.pending = []
-        root = math.sqrt(sum(map(len, self._views)))
-        lengths = [norm / root for norm in torch.stack(norms).cpu().tolist()]
-        matrix, bias, *_ = *self._remembered(optimizer), 0.0, 0.0
-        inputs = matrix / bias if 0 < bias < math.inf else 0.0
-        if self.is_adaptive:
-            return Steps(max(lengths), moments=matrix, inputs=inputs)
-        gradients = (one / rate for one, rate in zip(lengths, rates, strict=True) if rate)
-        return Steps(max(lengths), max(gradients, default=0.0), inputs=inputs)
+    def _reduce(self) -> None:
+        if self._kept:
+            self._norms += torch._foreach_norm(self._kept)
+            self._kept = []
 
-    def _remembered(self, optimizer: Any) -> list[float]:
-        """The sizes of the head's gradients, as the optimizer's state has them."""
-        squares = []
-        for parameter, at in self._head:
-            state = getattr(optimizer, "state", {}).get(parameter, {})
-            if memory := kinds.gradient_memory(state, optimizer.param_groups[at]):
-                moment, power, factor = memory
-                total = moment.sum() if power == 1 else moment.norm().square()
-                squares.append(factor * float(total) / moment.numel())
-        return [math.sqrt(abs(one)) for one in squares]
+    def read(self) -> Steps:
+        self._reduce()
+        rates, self.rates = [1.0 if one is None else float(one) for one in self.rates], []
+        if not self._parts:
+            return Steps(max(rates) if self.is_adaptive else math.inf)
+        norms, self._norms = _numbers(self._norms), []
+        # a GradScaler skips the steps that are not finite, and the update finds the others
+        gradients, *errors = (
+            [part.scale * one if one < math.inf else 0.0 for one in norms[at :: len(self._parts)]]
+            for at, part in enumerate(self._parts)
+        )
+        root = math.sqrt(self._parts[0].parameter.numel())
+        length = max(rates) if self.is_adaptive else max(map(mul, rates, gradients)) / root
+        return Steps(length, max(gradients), max(errors[0]) if errors else 0.0)
 
     def has_unshared_moments(self, optimizer: Any) -> bool:
-        states = (optimizer.state.get(one) for one, _ in self._chosen)
+        states = map(optimizer.state.get, self._largest)
         return any(type(state.get("exp_avg_sq")) is not Tensor for state in states if state)
 
 
-def sample_of(tensors: Sequence[Tensor]) -> Vector:
-    """Return some values of each tensor, in one transfer."""
-    return _joined([_view(one) for one in tensors]).cpu().numpy()
+class _Gradients:
+    """Those of one parameter.
+
+    Attributes:
+        scale: from the norm of what is kept to that of the gradient.
+    """
+
+    def __init__(self, parameter: Tensor) -> None:
+        self.parameter = parameter
+        size = parameter.numel()
+        self._stride = 1 if size <= _WHOLE_MAX else stride_for(size, _SAMPLE)
+        # a value stands for its row at most, since the rows of most classes have no gradient
+        self.scale = math.sqrt(min(self._stride, math.prod(parameter.shape[1:])))
+        self._previous: Tensor | None = None
+
+    def keep(self) -> Tensor | None:
+        """Return the present gradient, or a copy if it is large or may be written again."""
+        if (gradient := self.parameter.grad) is None:
+            return None
+        if self._stride == 1:
+            previous, self._previous = self._previous, gradient
+            is_fresh = previous is not None and previous is not gradient and gradient._base is None
+            if is_fresh and not gradient.requires_grad:
+                return gradient
+        return gradient.detach().reshape(-1)[:: self._stride].clone()
 
 
-def _marks(optimizer: Any) -> list[object]:
-    """These change when layers are frozen, added, moved or cast, or a decay is switched on."""
-    decays = [bool(group.get("weight_decay")) for group in optimizer.param_groups]
-    return [decays, *((one.data_ptr(), one.requires_grad) for one in parameters_of(optimizer))]
+def _last_layer(trained: Sequence[Tensor]) -> list[Tensor]:
+    """The last matrix that has a gradient, and the last bias if there is one."""
+    used = [one for one in trained if one.grad is not None and is_dense(one.grad) and one.numel()]
+    matrices = [one for one in used if one.ndim > 1]
+    vectors = [one for one in used if one.ndim <= 1]
+    fitting = [one for one in vectors if matrices and one.shape == matrices[-1].shape[:1]]
+    return matrices[-1:] + (fitting or vectors)[-1:]
+
+
+class Sampler:
+    """Gives some values of each tensor in one transfer, and keeps its views while they hold."""
+
+    def __init__(self) -> None:
+        self._places: list[int] = []
+        self._views: list[Tensor] = []
+        self._arrays: list[Vector] = []
+
+    def __call__(self, tensors: Sequence[Tensor]) -> Vector:
+        """Return them as `sample_of_arrays` does."""
+        if (places := [one.data_ptr() for one in tensors]) != self._places:
+            self._places, self._views = places, [_view(one) for one in tensors]
+            is_plain = all(one.is_cpu and one.dtype == torch.float32 for one in tensors)
+            self._arrays = [one.numpy() for one in self._views] if is_plain else []
+        if self._arrays:
+            return np.concatenate(self._arrays)
+        return torch.cat(_on_one_device(self._views)).float().cpu().numpy()
 
 
 def _view(tensor: Tensor) -> Tensor:
@@ -181,6 +244,12 @@ def _view(tensor: Tensor) -> Tensor:
     return tensor.detach().as_strided([-(-tensor.numel() // stride)], [stride])
 
 
-def _joined(views: Sequence[Tensor]) -> Tensor:
-    device = views[0].device
-    return torch.cat([one if one.device == device else one.to(device) for one in views]).float()
+def _numbers(scalars: Sequence[Tensor]) -> list[float]:
+    if scalars[0].is_cpu:
+        return [one.item() for one in scalars]
+    return torch.stack(_on_one_device(scalars)).cpu().tolist()
+
+
+def _on_one_device(tensors: Sequence[Tensor]) -> list[Tensor]:
+    device = tensors[0].device
+    return [one if one.device == device else one.to(device) for one in tensors]

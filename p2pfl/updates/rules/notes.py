@@ -123,19 +123,19 @@ class Rates(NamedTuple):
 
 
 class Sizes(NamedTuple):
-    """Root mean squares over a sample, by which `wild.py` judges; 0 where there is none.
+    """What `wild.py` judges by; 0 where there is none.
 
     Attributes:
-        gradients, steps, moments, inputs: see `optimizer_watch.Steps`.
-        statistics: the running deviations of the first norm layer.
+        gradients, errors, steps: see `optimizer_watch.Steps`.
+        statistics: the root mean square of the first norm layer's running deviations.
+        weights: that of a sample of the weights.
     """
 
     gradients: Real = 0.0
+    errors: Real = 0.0
     steps: Real = 0.0
-    moments: Real = 0.0
     statistics: Real = 0.0
     weights: Real = 0.0
-    inputs: Real = 0.0
 
     def or_larger(self, other: Sizes) -> Sizes:
         """Return the larger of each."""
@@ -148,11 +148,13 @@ class Health(NamedTuple):
     Attributes:
         is_sound: it has compared them with the others', and has sent them.
         has_dropped: it has dropped wild steps since it started.
+        has_kept: it has taken some before any other member came, and the model has them.
     """
 
     sizes: Annotated[Sizes, parsed(Sizes)]
     is_sound: Annotated[bool, flag]
     has_dropped: Annotated[bool, flag]
+    has_kept: Annotated[bool, flag] = False
 
 
 class Counting(NamedTuple):

@@ -1,32 +1,39 @@
 """Tells a member whether its own latest steps were wild, as after a batch that was not scaled.
 
-The author decides, since receivers that judged for themselves would hold different bits. A size is
-wild if it is ten times the *usual* one, which is the largest that any member has found sound.
+The author decides, since receivers that judged for themselves would hold different bits.
 
-A rare class or a new one also gives gradients far above the usual, and must be learnt. So a step
-must also be gross beside the weights, or come from inputs far above the usual. And what lasts or
-comes back becomes usual if most members have dropped it, or if it is a moment: Adam's steps stay
-short, however large those are.
+Steps are wild if one of their `Sizes` is above its limit, a multiple of the *usual* size: the
+largest that any member has found sound. Gradients are judged, and not only the movement, since no
+schedule changes them, and since Adam's steps stay short while its moments are spoilt.
+
+The last layer's gradient is its error times its inputs. Nothing sound makes the inputs jump, so
+their limit is tight. The error jumps with unscaled targets, but also with a rare or a new class, so
+its limit is wide. What keeps coming back at most members is their data, and becomes usual.
 """
 
 from __future__ import annotations
 
+import math
+from operator import le
 from statistics import median_high, median_low
 
-from p2pfl.core.exchange.byzantine import CORRUPT_FACTOR
 from p2pfl.updates.rules.notes import Health, Sizes
 
-_FACTORS = Sizes(gradients=10, steps=10, moments=10, statistics=3, weights=3, inputs=5)
+_FACTORS = Sizes(gradients=5, errors=20, steps=10, statistics=3, weights=3)
 """One batch of ten times the size triples the running statistics."""
-_LASTING = 10
-"""In updates that were dropped in a row."""
-_HARMLESS, _GROSS = 0.01, 0.25
-"""The length of a step, as a share of the weights."""
+_PLAIN = 1.5
+"""No smaller gradient or error is wild: that of a plain cross-entropy is at most the root of 2."""
+_FITTED, _WEIGHTED = 0.02, 100.0
+"""A model whose errors were all below the first has not been wrong yet, as when its bias begins at
+a rare class's prior. That class may then bring the second: 3 rows in 32, of weight 1,000."""
+_NEW_CLASS = 30.0
+"""About the gradient of a batch of a new class. Without a bias, nothing tells that from inputs."""
+_GROSS = 0.25
+"""Of the weights. A shorter step is never wild, since a schedule may raise the rate at will."""
 _WEIGHTS_MIN = 0.01
 """Weights that begin at 0 are no measure of anything."""
-_RELAPSE = 2
-"""The factor on gradients after a drop. Their cause may last, and without its momentum a step shows
-less of it."""
+_LASTING, _RETURNS = 10, 3
+"""Wild steps keep coming back after so many updates in a row, or so many separate stretches."""
 _CREEP = 1.05
 """The usual sizes grow so much in a step, or a divergence would make itself usual."""
 _FADING = 0.9
@@ -46,21 +53,19 @@ class UsualSizes:
         self.is_compared = False
         self.drops = 0
         self.sound = Sizes()
-        self._steps = 0
+        self._steps = self._stretches = 0
         self._reported: dict[str, Sizes] = {}
         self._dropped_by: dict[str, Sizes] = {}
-        self._dropped = self._dropped_earlier = Sizes()
 
     def on_report(self, author: str, health: Health) -> None:
         """Take another member's latest sizes."""
-        sizes, is_sound, has_dropped = health
         dropped = self._dropped_by.setdefault(author, Sizes())
-        if has_dropped and not is_sound:
-            self._dropped_by[author] = dropped.or_larger(sizes)
+        if health.has_dropped and not health.is_sound:
+            self._dropped_by[author] = dropped.or_larger(health.sizes)
         else:
-            self._reported[author] = sizes
-        if is_sound:
-            self.allow(sizes)
+            self._reported[author] = health.sizes
+        if health.is_sound:
+            self.allow(health.sizes)
 
     def allow(self, sizes: Sizes) -> None:
         """Take sizes that are known to be sound."""
@@ -68,73 +73,77 @@ class UsualSizes:
 
     def needs_others(self, sizes: Sizes) -> bool:
         """Whether these are first steps, and so long that only a comparison can clear them."""
-        return not (self._steps or self._dropped_by) and self._share(sizes) > _GROSS
+        return not (self._steps or self._dropped_by) and sizes.steps > self._gross
 
-    def excess(self, sizes: Sizes, steps: int, *, is_new: bool) -> tuple[str, float] | None:
-        """Return which size of so many steps is wild, and how many times the usual one it is.
-
-        Args:
-            is_new: see `Steps`; the gradients so far then say nothing.
-        """
-        others, share = self._of_others().or_larger(self._recurring()), self._share(sizes)
-        usual, growth = self.sound.or_larger(others), self._growth(steps)
-        usual_inputs = usual.inputs if self.is_compared else others.inputs
-        is_unscaled = sizes.inputs > _FACTORS.inputs * usual_inputs > 0
-        is_harmless = share < (_HARMLESS if is_unscaled else _GROSS)
-        is_excused = {
-            "gradients": is_harmless or (is_new and self.is_compared),
-            "steps": share < _GROSS,
-            "moments": not is_unscaled or (is_new and self.is_compared),
-            "inputs": True,
-            "weights": sizes.weights < _FACTORS.weights * _WEIGHTS_MIN,
-        }
-        for at, (name, size) in enumerate(zip(Sizes._fields, sizes, strict=True)):
-            if is_excused.get(name):
-                continue
-            if self.drops and name == "gradients" and size > _RELAPSE * usual[at] > 0:
-                return name, size / usual[at]
-            is_first = not self.is_compared and name != "weights"
-            if is_first and size > CORRUPT_FACTOR * others[at] > 0:
-                return name, size / others[at]
-            if self._steps and size > _FACTORS[at] * growth * usual[at] > 0:
-                return name, size / usual[at]
+    def excess(self, sizes: Sizes, steps: int) -> tuple[str, float] | None:
+        """Return which size of so many steps is wild, and how many times the usual one it is."""
+        usual = self._usual()
+        if all(map(le, sizes, usual)):
+            return None
+        limits = self._limits(usual, self._slack(steps), sizes.errors)
+        for name, size, known, limit in zip(Sizes._fields, sizes, usual, limits, strict=True):
+            if known and size > limit:
+                return name, size / known
         return None
 
-    def accept(self, sizes: Sizes, steps: int, *, is_new: bool) -> None:
-        """Take the own sizes of so many steps, in which `excess` has found nothing."""
-        usual = self.sound.or_larger(self._of_others()).or_larger(self._recurring())
-        if self._steps and not is_new:
-            most = self._growth(steps) * _CREEP ** min(steps, 100)
-            pairs = zip(sizes, usual, strict=True)
-            sizes = Sizes._make(min(size, most * known) or size for size, known in pairs)
+    def accept(self, sizes: Sizes, steps: int) -> None:
+        """Take the own sizes of so many steps, which are kept."""
+        usual = self._usual()
+        most = self._slack(steps) * _CREEP ** min(steps, 100)
+        pairs = zip(sizes, _at_error(usual, sizes.errors), strict=True)
+        sizes = Sizes._make(min(size, most * known) or size for size, known in pairs)
         faded = self.sound._replace(statistics=self.sound.statistics * _FADING**steps)
         self.sound = faded.or_larger(sizes)
         self._steps += steps
-        self.drops, self._dropped_earlier = 0, self._dropped
+        self._stretches += self.drops > 0
+        self.drops = 0
         self.is_compared |= bool(self._reported)
 
-    def drop(self, sizes: Sizes) -> None:
+    def drop(self) -> None:
         """Take note that the steps were dropped."""
         self.drops += 1
-        self._dropped = self._dropped.or_larger(sizes)
-        if self._reported and not self.is_compared:  # its first steps have passed unchecked
-            self.sound, self._steps = Sizes(weights=self.sound.weights), 0
+        if self._is_comparing:  # its earlier steps have passed unchecked
+            self.sound = Sizes(weights=self.sound.weights)
 
-    def _growth(self, steps: int) -> float:
-        """In a warm-up, weights that begin at 0 grow with the square of the steps."""
-        return (1 + steps / max(self._steps, 1)) ** 2
+    def _usual(self) -> Sizes:
+        usual = self.sound
+        if self._is_comparing:
+            others = Sizes(*map(median_low, zip(*self._reported.values(), strict=True)))
+            usual = others.or_larger(Sizes(weights=usual.weights))
+        if self.drops >= _LASTING or self._stretches >= _RETURNS:
+            of_most = Sizes(*map(median_high, zip(*self._dropped_by.values(), strict=True)))
+            usual = usual.or_larger(of_most)
+        return usual
 
-    def _share(self, sizes: Sizes) -> float:
-        return sizes.steps / max(self.sound.weights, _WEIGHTS_MIN)
+    def _limits(self, usual: Sizes, slack: float, errors: float) -> Sizes:
+        most = Sizes._make(slack * a * b for a, b in zip(_FACTORS, usual, strict=True))
+        gradients = _FACTORS.gradients * slack * _at_error(usual, errors).gradients
+        # a weighted rare class may be at this member alone
+        returning = 10 if self._stretches >= _RETURNS else 1
+        return most._replace(
+            gradients=max(gradients, _PLAIN) if usual.errors else max(2 * gradients, _NEW_CLASS),
+            errors=returning * max(most.errors, _WEIGHTED if usual.errors < _FITTED else _PLAIN),
+            steps=max(most.steps, self._gross),
+            weights=max(most.weights, _FACTORS.weights * _WEIGHTS_MIN) if self._steps else math.inf,
+        )
 
-    def _recurring(self) -> Sizes:
-        """The sizes that were dropped at first, and are not dropped again."""
-        own = self._dropped if self.drops >= _LASTING else self._dropped_earlier
-        if not any(own):
-            return own
-        of_most = Sizes(*map(median_high, zip(*self._dropped_by.values(), strict=True)))
-        statistics = self._dropped_earlier.statistics  # of outliers; lasting ones spoil the model
-        return of_most.or_larger(Sizes(moments=own.moments, statistics=statistics))
+    def _slack(self, steps: int) -> float:
+        """Few steps say little: in a warm-up, weights that begin at 0 grow with their square."""
+        known = min(self._steps, steps) if self._is_comparing else self._steps
+        return (1 + steps / (known or steps or 1)) ** 2
 
-    def _of_others(self) -> Sizes:
-        return Sizes(*map(median_low, zip(*self._reported.values(), strict=True)))
+    @property
+    def _is_comparing(self) -> bool:
+        """A member may be wild from its start, so it once goes by the others' sizes alone."""
+        return bool(self._reported) and not self.is_compared
+
+    @property
+    def _gross(self) -> float:
+        return _GROSS * max(self.sound.weights, _WEIGHTS_MIN)
+
+
+def _at_error(usual: Sizes, error: float) -> Sizes:
+    """What the usual inputs give with this error, if it is larger than usual."""
+    if not 0 < usual.errors < error:
+        return usual
+    return usual._replace(gradients=usual.gradients * error / usual.errors, errors=error)
