@@ -85,7 +85,11 @@ def test_invariants_of_table_sites_and_of_loops_hold(kind: str, seed: int) -> No
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(2, 8), *(pytest.param(n, marks=pytest.mark.extended) for n in range(8, 32))]
+    "seed",  # in 10 and 20, histories part
+    [
+        n if n < 8 or n in (10, 20) else pytest.param(n, marks=pytest.mark.extended)
+        for n in range(2, 32)
+    ],
 )
 def test_runs_by_epochs_end_well_under_random_troubles(seed: int) -> None:
     result = OWN_WORLDS["epochs"](seed)
