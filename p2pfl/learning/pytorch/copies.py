@@ -13,6 +13,8 @@ from p2pfl.learning.pytorch.optimizer import parameters_of, unwrapped
 
 _NEAR = 0.25
 """A tensor within this share of a parameter's norm is a copy of it; no moment comes so near."""
+_COMPARED = 1 << 16
+"""Values, in rows from all over a parameter. A whole embedding would take as much memory again."""
 _DEPTH = 4
 """Reaches from an optimizer's attributes to a list in one of its groups."""
 
@@ -101,8 +103,9 @@ def holds_copy(optimizer: Any, parameter: Tensor) -> bool:
         return False  # it never reads its average
     stepped = set(map(id, parameters_of(optimizer)))
     state = getattr(optimizer, "state", {}).get(parameter)
+    rows = slice(None, None, parameter.numel() // _COMPARED + 1) if parameter.ndim else ...
     return any(
-        (one.to(parameter) - parameter).norm() < _NEAR * parameter.norm()
+        (one[rows].to(parameter) - parameter[rows]).norm() < _NEAR * parameter[rows].norm()
         for one in _tensors(vars(optimizer) | {"state": state}, _DEPTH)
         if one.shape == parameter.shape and id(one) not in stepped
     )
