@@ -2,7 +2,7 @@
 
     gather   members wait until `stop.members` of them are here, and have the same model
     train    each at its own pace; they pause only while over half of the weight is away or stalls
-    close    the progress is complete, or a member has asked for the end; each sends some larger
+    close    the progress is complete, or a member has asked for the end; each sends two larger
              updates, and says that those were its last
     seal     as in any run (`results/rules/sealing.py`), but only this once, and of a model that
              all have already
@@ -379,9 +379,6 @@ class PlannedRun(SealedRun):
         await self.sealer.serial(lambda: None)  # its last cycle
         is_last = False
         while not self.member.has_stopped:
-            if task.sharing.has_more:
-                await self.wait(lambda: not self.member.is_under_way, None)
-                is_last = False
             await self.wait(lambda: self.member.is_settled, None)
             if not self.member.has_stopped:
                 task.close(is_last=is_last or self.member.is_alone)

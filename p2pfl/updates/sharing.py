@@ -32,13 +32,13 @@ from p2pfl.updates.guests import Guests
 from p2pfl.updates.member import Draft, Member
 from p2pfl.updates.meter import Meter
 from p2pfl.updates.rules.author import Author, statistics_of
-from p2pfl.updates.rules.closing import Closing, Unsent, too_little
 from p2pfl.updates.rules.coding import pack_moments
 from p2pfl.updates.rules.common import Move
 from p2pfl.updates.rules.notes import Health, Note
 from p2pfl.updates.rules.pieces import Trained
 from p2pfl.updates.rules.products import matrices_of
 from p2pfl.updates.rules.progress import Work, shares_of
+from p2pfl.updates.rules.unsent import Unsent, too_little
 from p2pfl.updates.rules.update import Change, Stream
 from p2pfl.updates.weighing import Weighing
 
@@ -110,9 +110,7 @@ class Sharing:
         self._generation = member.inbox.generation
         self._is_torn = False
         self._stepped_at = node.clock()
-        self._first_step_at = math.inf
         self._steps = self._updates = 0
-        self._closing: Closing | None = None
         self._unsent = self._nothing_unsent()
         self._step_s = self._cost_s = 0.0
         self._measures_due = 0
@@ -123,19 +121,10 @@ class Sharing:
         """Whether z must be set to the common model before further steps are of any use."""
         return self._is_torn or self._generation != self._member.inbox.generation
 
-    @property
-    def has_more(self) -> bool:
-        """Whether a further closing update is to come before the last, once the line is free."""
-        member, closing = self._member, self._closing
-        return (
-            not member.is_alone and closing is not None and closing.wants_more(self._unsent.share)
-        )
-
     def is_due(self) -> bool:
         """Take note of a step, and return whether `share` has anything to do."""
         member, now = self._member, self._node.clock()
         self._step_s, self._stepped_at = now - self._stepped_at, now
-        self._first_step_at = min(self._first_step_at, now)
         self._steps += not member.is_alone
         has_time = now >= member.pace.due
         if self.is_outdated or (has_time and not member.is_under_way):
@@ -302,15 +291,10 @@ class Sharing:
         member, me = self._member, self._member.seat.key
         common, pace = member.gossip.replica.weights, member.pace
         weight = self._weighing.next_weight(work, shares)
-        count = pace.count
-        if is_closing:
-            now = self._node.clock()
-            self._closing = self._closing or Closing(now, now - self._first_step_at)
-            self._unsent.measure(z, common, weight)
-            count = pace.closing_count(self._closing.times)
+        count = pace.closing_count if is_closing else pace.count
         self._updates += not is_closing
         if is_last:
-            self._warn_if_too_little(work[me].batches)
+            self._warn_if_too_little(self._unsent.share(z, common, weight), work[me].batches)
         content, move = self._author.take(z, common, count, weight)
         self._guard.check_update((squared(move.values) / z.size) ** 0.5 / weight)
         self._weighing.record(me, move)
@@ -321,9 +305,9 @@ class Sharing:
         content = content._replace(statistics=moved.astype("<f4").tobytes())
         return self._draft(is_last=is_last)._replace(content=content, change=(move, moved))
 
-    def _warn_if_too_little(self, batches: int) -> None:
+    def _warn_if_too_little(self, unsent: float, batches: int) -> None:
         """After a late restart, this process has seen too little of the run to judge it."""
-        member, counts = self._member, (self._unsent.share, self._updates, self._steps)
+        member, counts = self._member, (unsent, self._updates, self._steps)
         text = too_little(*counts, is_cut_by_line=member.pace.is_cut_by_line)
         if text and 4 * member.progress.trained.batches > batches:
             self._warn(text)
@@ -351,9 +335,6 @@ class Sharing:
         cost_s, self._cost_s = self._cost_s, 0.0
         if draft.weights is not None:
             member.pace.on_copy(now, cost_s)
-            return
-        if self._closing is not None:
-            self._closing.on_update(now, cost_s + member.cpu_s - cpu_s, member.pace.line_s)
             return
         # Faster members send several updates for each of this one's. If those lengthened its
         # period, there would be room for ever more of them.

@@ -115,16 +115,11 @@ class OwnSteps:
             with self._checked():
                 self._guarded(self._sharing.share if is_due else lambda: None)
 
-    @property
-    def has_more(self) -> bool:
-        """See `Sharing`."""
-        return self._sharing.has_more
-
     def close(self, *, is_last: bool) -> None:
         """Send a larger update now; the member must be settled."""
         self.put_back()
         share = partial(self._sharing.share, is_closing=True, is_last=is_last)
-        self._guarded(share, at_end=not self.has_more)
+        self._guarded(share, at_end=True)
 
     def on_edit(self) -> None:
         """See `Sharing`."""

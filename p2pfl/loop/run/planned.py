@@ -207,9 +207,6 @@ class PlannedLoop:
         with self.own.without_loaded(puts_back=keeps_loaded):
             is_last = False
             while not (member.has_stopped or run.last_words):
-                if self.own.has_more:
-                    self.news.wait(lambda: not member.is_under_way)
-                    is_last = False
                 self.settle()
                 if not member.has_stopped:
                     self.own.close(is_last=is_last or member.is_alone)

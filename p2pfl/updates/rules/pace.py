@@ -43,7 +43,6 @@ class UpdatePace:
     Attributes:
         count: the bytes of the next update; a single value takes about one.
         due: when it may be made.
-        line_s: how long the latest took to arrive.
     """
 
     def __init__(self, size: int, least_s: float, matrices: Sequence[Matrix] = ()) -> None:
@@ -56,11 +55,12 @@ class UpdatePace:
         self._least_s = self._period_s = least_s
         self._delivered = self._cut = self._far = 0
         self.count = self._cheap // 4
-        self.due = self.line_s = 0.0
+        self.due = 0.0
 
-    def closing_count(self, times: int) -> int:
-        """Return the bytes of one of the last updates; see `closing.py`."""
-        return min(times * self.count, 2 * self._largest)
+    @property
+    def closing_count(self) -> int:
+        """The bytes of the last two updates. More of them gain nothing in `wide3` or `letters`."""
+        return 2 * self.count
 
     @property
     def is_cut_by_line(self) -> bool:
@@ -98,4 +98,3 @@ class UpdatePace:
         self._delivered += 1
         self._far += min(seconds, round_trip_s) > 2 * self._period_s
         self._cut += 2 * self.count < self._cheap
-        self.line_s = seconds

@@ -1,12 +1,12 @@
-"""Updates grow while line and processor have room, and the last ones keep to their time."""
+"""Updates grow while line and processor have room."""
 
 import pytest
 
 from p2pfl.updates.rules.budget import Ranks
-from p2pfl.updates.rules.closing import Closing, too_little
 from p2pfl.updates.rules.coding import FACTOR_VALUES_MAX
 from p2pfl.updates.rules.pace import UpdatePace
 from p2pfl.updates.rules.products import Matrix
+from p2pfl.updates.rules.unsent import too_little
 
 
 def blocks(count):
@@ -35,22 +35,14 @@ def test_an_update_grows_until_the_line_or_the_processor_is_used():
 @pytest.mark.parametrize(("count", "least_rank"), [(256, 16), (512, 8)])
 def test_the_largest_update_of_billions_of_values_has_every_matrix_and_fits(count, least_rank):
     size, matrices = blocks(count)
-    nbytes = UpdatePace(size, 0.01, matrices).closing_count(1000)
+    pace = UpdatePace(size, 0.01, matrices)
+    for _ in range(20):
+        pace.on_update(0, 0.01, 10, pace.count)
+        pace.on_delivered(0.01, 0, may_grow=True)
+    nbytes = pace.closing_count
     ranks, _ = Ranks(matrices).take(matrices, size, nbytes)
     assert min(ranks[one] for one in matrices) >= least_rank
     assert 4096 * sum(ranks.values()) <= FACTOR_VALUES_MAX
-
-
-@pytest.mark.parametrize(("trained_s", "allowed_s"), [(200, 10), (36_000, 60)])
-def test_the_last_updates_take_a_twentieth_of_the_run_and_a_minute_at_most(trained_s, allowed_s):
-    closing, now, line_s = Closing(0, trained_s), 0, 0.02
-    assert not closing.wants_more(0.01)
-    while closing.wants_more(0.9):
-        before_s, line_s = line_s, 0.02 * closing.times
-        closing.on_update(now, 0, before_s)
-        now += line_s
-        assert line_s < 1
-    assert 0.8 * allowed_s < now + line_s <= allowed_s
 
 
 def test_few_updates_are_worth_a_warning_only_if_each_had_many_steps():
