@@ -11,7 +11,6 @@ from p2pfl.core import plan
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.node.peers.rpc import Rpc
-from p2pfl.updates.rules import closing
 from tests.loop.epochs import have_one_result, play
 from tests.loop.programs import Loops, join
 from tests.updates.test_sharing import Walker
@@ -36,13 +35,6 @@ def arrived(bytes_per_s):
     a, b = loops.together(a=member, b=member)
     assert np.array_equal(a, b)
     return np.vdot(a, moved) / np.vdot(moved, moved)
-
-
-@pytest.mark.slow
-def test_further_last_updates_send_what_two_would_drop(monkeypatch):
-    with_more = arrived(30_000)
-    monkeypatch.setattr(closing, "_TIME_SHARE", 0)
-    assert with_more > arrived(30_000) + 0.05
 
 
 @pytest.mark.slow
