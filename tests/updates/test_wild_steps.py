@@ -85,7 +85,7 @@ def late(script):
     unscaled(50, 53, 60)(script)
 
 
-QUICK = "sgd", "adam, again and again", "targets", "batch norm", "one value", "first steps"
+QUICK = "sgd", "adam, again and again", "targets", "batch norm", "one value"
 WILD = {
     "sgd": (unscaled(40, 43), {}),
     "at a low rate": (late, {}),
@@ -188,6 +188,14 @@ def test_a_gross_edit_is_kept_where_the_warning_says(is_in_meeting):
     assert ("inside swarm.together()" in warnings) != is_in_meeting
 
 
+def test_gross_first_steps_wait_for_those_of_a_slower_member():
+    a, b, loops = Script("a"), Script("b", unscaled(0, 3)), Loops()
+    loops.host("a", step_s=0.1)
+    loops.together(a=a, b=b)
+    assert a.accuracy > 0.8
+    assert TOLD in a.warnings
+
+
 def test_a_latecomer_is_told_of_wild_steps_that_the_first_member_took_alone():
     a, b = Script("a", wait_for=1), Script("b", unscaled(30, 31), steps=200, wait_for=1)
 
@@ -241,6 +249,20 @@ def test_a_rare_class_with_huge_gradients_is_learnt(kind, caplog):
     recall, _ = Loops().together(a=partial(program, "a"), b=partial(program, "b"))
     assert recall > 0.7
     assert kind is not ADAM or "dropped" not in caplog.text
+
+
+def test_a_weighted_class_of_one_member_gets_through_although_the_activations_have_grown():
+    def loss(outputs, targets):
+        weight = torch.tensor(1000.0)
+        return nn.BCEWithLogitsLoss(pos_weight=weight)(outputs[:, 0], targets[:, 0])
+
+    a, b = (Script(name, kind=ADAM, loss=loss) for name in "ab")
+    common = torch.where(Y != 0)[0][:32]
+    rare = torch.cat([common[1:], torch.where(Y == 0)[0][:1]])
+    a.batches, b.batches = [common] * 100, [common] * 20 + [rare, *[common] * 3] * 20
+    Loops().together(a=a, b=b)
+    assert a.model(X[rare])[:, 0].argmax() == 31
+    assert a.step + b.step < 200 + 10  # dropped steps are taken again
 
 
 def reloads(script):

@@ -54,6 +54,7 @@ class UsualSizes:
         self.drops = 0
         self.sound = Sizes()
         self._steps = self._stretches = 0
+        self._inputs = 0.0
         self._reported: dict[str, Sizes] = {}
         self._dropped_by: dict[str, Sizes] = {}
 
@@ -90,7 +91,10 @@ class UsualSizes:
         """Take the own sizes of so many steps, which are kept."""
         usual = self._usual()
         most = self._slack(steps) * _CREEP ** min(steps, 100)
-        pairs = zip(sizes, _at_error(usual, sizes.errors), strict=True)
+        pairs = zip(sizes, self._at_error(usual, sizes.errors), strict=True)
+        if sizes.errors:
+            inputs = sizes.gradients / sizes.errors
+            self._inputs = min(inputs, most * self._inputs) or inputs
         sizes = Sizes._make(min(size, most * known) or size for size, known in pairs)
         faded = self.sound._replace(statistics=self.sound.statistics * _FADING**steps)
         self.sound = faded.or_larger(sizes)
@@ -103,7 +107,7 @@ class UsualSizes:
         """Take note that the steps were dropped."""
         self.drops += 1
         if self._is_comparing:  # its earlier steps have passed unchecked
-            self.sound = Sizes(weights=self.sound.weights)
+            self.sound, self._inputs = Sizes(weights=self.sound.weights), 0.0
 
     def _usual(self) -> Sizes:
         usual = self.sound
@@ -117,7 +121,7 @@ class UsualSizes:
 
     def _limits(self, usual: Sizes, slack: float, errors: float) -> Sizes:
         most = Sizes._make(slack * a * b for a, b in zip(_FACTORS, usual, strict=True))
-        gradients = _FACTORS.gradients * slack * _at_error(usual, errors).gradients
+        gradients = _FACTORS.gradients * slack * self._at_error(usual, errors).gradients
         # a weighted rare class may be at this member alone
         returning = 10 if self._stretches >= _RETURNS else 1
         return most._replace(
@@ -126,6 +130,16 @@ class UsualSizes:
             steps=max(most.steps, self._gross),
             weights=max(most.weights, _FACTORS.weights * _WEIGHTS_MIN) if self._steps else math.inf,
         )
+
+    def _at_error(self, usual: Sizes, error: float) -> Sizes:
+        """The usual sizes, or what the usual inputs give with this error.
+
+        Inputs grow as a model learns, while its errors fall. The largest sizes do not show that.
+        """
+        if not usual.errors:
+            return usual
+        inputs = max(usual.gradients / usual.errors, 0 if self._is_comparing else self._inputs)
+        return usual.or_larger(Sizes(gradients=inputs * error, errors=error))
 
     def _slack(self, steps: int) -> float:
         """Few steps say little: in a warm-up, weights that begin at 0 grow with their square."""
@@ -140,10 +154,3 @@ class UsualSizes:
     @property
     def _gross(self) -> float:
         return _GROSS * max(self.sound.weights, _WEIGHTS_MIN)
-
-
-def _at_error(usual: Sizes, error: float) -> Sizes:
-    """What the usual inputs give with this error, if it is larger than usual."""
-    if not 0 < usual.errors < error:
-        return usual
-    return usual._replace(gradients=usual.gradients * error / usual.errors, errors=error)
