@@ -81,6 +81,12 @@ async def test_arm_and_x86_find_each_other_sign_one_model_and_predict_alike(arm,
     assert predictions[0] == pytest.approx(predictions[1], abs=1e-5)
 
 
+def test_arm_and_x86_add_each_others_factors_to_the_same_bits(arm, tmp_path):
+    sums = HERE / "factor_sums.py", tmp_path
+    of_one = output(sys.executable, *sums, "x86")
+    assert output(arm[0], *sums, "arm") == output(sys.executable, *sums, "x86") != of_one
+
+
 def value_of(cell):
     try:
         return float(cell)
