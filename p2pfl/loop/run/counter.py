@@ -67,7 +67,7 @@ class Counter:
         self._board = loop.run.meetings.board
         self._notes = notes
         self._batches: Batches | None = None
-        self._value = 0
+        self._value = self._shown = 0
         self._trainable_at_start: list[bool] = []
         if learner.contract is not None:
             from p2pfl.loop.watching.activity import Activity
@@ -125,7 +125,8 @@ class Counter:
         """See `Swarm.progress`."""
         # in whole batches, so that it is rounded as the plain script's `step / steps`
         done = self._batches.uncounted if self._batches and self.is_alone else 0
-        return min((self.position + done) / self.plan.batches, 1.0)
+        self._shown = max(self._shown, self.position + done)  # `done` is gone once a member comes
+        return min(self._shown / self.plan.batches, 1.0)
 
     @property
     def is_alone(self) -> bool:
