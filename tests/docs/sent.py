@@ -100,7 +100,7 @@ CLAIMS = [
         Rumour: own_steps
         Statement: has_given_up is_finished is_paused
         extension: load pace
-        fact: bytes_sent counted limited_by since trained
+        fact: bytes_sent counted limited_by missed since trained
         status: bytes_in bytes_out cycle_s cycles downloaded own_steps recent recent_ago_s staleness
             state throttled
         """,
