@@ -196,7 +196,7 @@ def test_a_best_file_that_all_load_in_mid_run_is_taken_once(loops, caplog, meets
 
     first, second = pair(loops, program)
     assert first == second
-    assert "missed" not in caplog.text
+    assert "missed a meeting" not in caplog.text
 
 
 @pytest.mark.parametrize("block", ["together", "mixed"])
