@@ -230,9 +230,14 @@ class Loader:
         return map_tensors(partial(_rows, index), self._arrays)
 
 
+# torch 2.6 cannot index these types, so their bits are moved as signed integers
+_SIGNED = {torch.uint16: torch.int16, torch.uint32: torch.int32, torch.uint64: torch.int64}
+
+
 def _rows(index: Tensor, tensor: Tensor) -> Tensor:
     """`tensor[index]`; `index_select` copies whole rows, which is faster."""
-    # in one dimension it has no kernel for unsigned integers of more than a byte
+    if signed := _SIGNED.get(tensor.dtype):
+        return _rows(index, tensor.view(signed)).view(tensor.dtype)
     return tensor.index_select(0, index) if tensor.ndim > 1 and tensor.is_cpu else tensor[index]
 
 

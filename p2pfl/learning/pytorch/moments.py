@@ -7,9 +7,11 @@ from two threads at once can abort the process.
 from __future__ import annotations
 
 import logging
+from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from p2pfl.learning.pytorch.arrays import (
@@ -103,7 +105,10 @@ def restore_moments(optimizer: Any, state: State) -> None:
     if signature != _signature(optimizer) or not all(np.isfinite(a).all() for a in arrays.values()):
         log.warning("the saved moments do not fit %s: it starts anew", describe(optimizer))
         return
-    optimizer.load_state_dict(optimizer.state_dict() | {"state": decode(moments, arrays)})
+    # bfloat16 is stored as float32 and must be cast back, which newer torch wants to be told
+    preserve_dtype = getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)
+    with preserve_dtype(False):
+        optimizer.load_state_dict(optimizer.state_dict() | {"state": decode(moments, arrays)})
 
 
 def _signature(optimizer: Any) -> list[Any]:

@@ -198,7 +198,7 @@ def _compile_loop(
     eager_split: Callable[[Tensor], list[Tensor]],
     flat: Tensor,
 ) -> Callable[..., tuple[Tensor, Tensor]]:
-    """Compile the loop over local steps; it stays Python if TorchScript lacks an operation.
+    """Compile the loop over steps; it stays Python if TorchScript is gone or lacks an operation.
 
     Args:
         eager_step, example: `TorchStack._step`, and arguments of the right shapes.
@@ -216,11 +216,12 @@ def _compile_loop(
         ended = [part.reshape(len(start), -1) for part in weights]
         return torch.cat(ended, 1), torch.stack(losses)
 
-    with warnings.catch_warnings(), suppress(RuntimeError, OSError):
+    with warnings.catch_warnings(), suppress(RuntimeError, OSError, AttributeError):
         warnings.simplefilter("ignore")  # deprecated, and nothing else frees Python's lock
-        step = jit.trace(replay, (example,), check_trace=False)
-        split = jit.trace(eager_split, flat, check_trace=False)
-        return jit.script(loop)  # type: ignore[no-any-return]
+        trace, script = jit._trace.trace, jit._script.script  # torch 2.16 has them only here
+        step = trace(replay, (example,), check_trace=False)
+        split = trace(eager_split, flat, check_trace=False)
+        return script(loop)  # type: ignore[no-any-return]
     return loop
 
 

@@ -56,8 +56,9 @@ def body(name):
 
 @pytest.mark.parametrize("dtype", [np.uint16, np.uint32, np.uint64])
 def test_a_batch_is_drawn_from_a_column_of_wide_unsigned_integers(dtype):
-    loader = Loader({"item": np.arange(5, dtype=dtype), "y": np.zeros(5)}, tuple, "train_data()")
-    assert loader.record(3)["item"].tolist() == [3]
+    items = ~np.arange(5, dtype=dtype)  # beyond the range of the signed type
+    loader = Loader({"item": items, "y": np.zeros(5)}, tuple, "train_data()")
+    assert loader.record(3)["item"].tolist() == [np.iinfo(dtype).max - 3]
 
 
 # --- shared, private and frozen -----------------------------------------------------------------
@@ -349,6 +350,10 @@ def test_tensors_cached_in_evaluation_can_be_used_in_training():
 @pytest.mark.parametrize("kind", ["cuda", "mps", "xpu"])
 def test_auto_takes_an_accelerator_and_a_missing_one_is_named(kind, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device(kind))
+    # torch 2.6 does not ask the backend's module
+    monkeypatch.setattr(
+        torch.accelerator, "is_available", lambda: getattr(torch, kind).is_available()
+    )
     monkeypatch.setattr(getattr(torch, kind), "is_available", lambda: False)
     assert find_device("auto").type == "cpu"
     with pytest.raises(ConfigError, match=f"device is '{kind}', but torch .* finds 0"):
@@ -364,6 +369,7 @@ def test_a_gpu_that_torch_has_no_code_for_is_passed_over(monkeypatch, caplog):
         raise RuntimeError("CUDA error: no kernel image is available\nSearch for it")
 
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device("cuda"))
+    monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch, "ones", ones)

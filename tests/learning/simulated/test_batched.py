@@ -13,7 +13,7 @@ from torch import nn
 from p2pfl.core.parameters import read_only
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.numpy_learner import MLP, SoftmaxRegression
-from p2pfl.learning.simulated import batched
+from p2pfl.learning.simulated import batched, stack
 from p2pfl.learning.simulated.batched import BatchedLearner, BatchedTrainer, default_stack_size
 from p2pfl.learning.task import Task, prepare
 
@@ -130,6 +130,26 @@ def test_the_same_calls_give_the_same_bits(trainers, name):
             node.begin(trainer.initial(), 3, None)
         deltas.append([node.step(trainer.initial(), 3, None).delta for node in nodes])
     np.testing.assert_array_equal(*deltas)
+
+
+def test_the_loop_is_compiled_and_without_torchscript_gives_the_same_steps(trainers, monkeypatch):
+    compile_loop, loops = stack._compile_loop, []
+
+    def spy(*arguments):
+        loops.append(compile_loop(*arguments))
+        return loops[-1]
+
+    def delta():
+        trainer = trainers(STACKED["perceptron"])
+        assert trainer.size == 6
+        return trainer.learner(seed=0, rows=np.arange(40)).step(trainer.initial(), 3, None).delta
+
+    monkeypatch.setattr(stack, "_compile_loop", spy)
+    compiled = delta()
+    assert isinstance(loops[-1], torch.jit.ScriptFunction)
+    monkeypatch.delattr(torch.jit._trace, "trace")
+    np.testing.assert_allclose(delta(), compiled, atol=1e-7)
+    assert not isinstance(loops[-1], torch.jit.ScriptFunction)
 
 
 def test_begin_copies_its_arguments_and_uncollected_jobs_are_dropped(trainers):

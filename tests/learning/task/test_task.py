@@ -247,7 +247,7 @@ def test_an_invalid_definition_is_a_clear_error(write, change, expected_text):
 def test_an_invalid_torch_definition_is_a_clear_error(write, change, expected_text):
     torch = "from torch import nn\nmodel = lambda: nn.Linear(2, 2)"
     message = failing(write(GOOD, torch, change)).replace("shape (8, 2)", "shape (16, 2)")
-    assert expected_text in message
+    assert expected_text in message.replace("addmm: ", "")  # newer torch names the operation
 
 
 def test_the_line_inside_the_users_function_is_named(write):
