@@ -85,7 +85,7 @@ def late(script):
     unscaled(50, 53, 60)(script)
 
 
-QUICK = "sgd", "adam, again and again", "targets", "batch norm", "one value"
+QUICK = "sgd", "adam, again and again", "targets", "batch norm", "one value", "first steps"
 WILD = {
     "sgd": (unscaled(40, 43), {}),
     "at a low rate": (late, {}),
@@ -189,9 +189,9 @@ def test_a_gross_edit_is_kept_where_the_warning_says(is_in_meeting):
 
 
 def test_gross_first_steps_wait_for_those_of_a_slower_member():
-    a, b, loops = Script("a"), Script("b", unscaled(0, 3)), Loops()
-    loops.host("a", step_s=0.1)
-    loops.together(a=a, b=b)
+    b = Script("b", unscaled(0, 5, 100))
+    a = Script("a", at(0, lambda _: list(polling(lambda: b.step > 5))))
+    Loops().together(a=a, b=b)
     assert a.accuracy > 0.8
     assert TOLD in a.warnings
 
