@@ -16,6 +16,9 @@ from p2pfl.errors import ConfigError
 from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join
 
+# the SequentialLR of torch 2.6 warns of its own call, in the plain script too
+pytestmark = pytest.mark.filterwarnings("ignore:The epoch parameter in:UserWarning")
+
 EPOCHS = 4
 
 
