@@ -69,10 +69,12 @@ class Member(Holder):
         inbox: passes the others' updates on to the weights that train.
         is_under_way: set with each draft, and cleared when the next may be made.
         is_alone: the run has no other member.
+        is_far: it does not wait for most of its neighbours, since they are far away.
         present: the keys of the members that are here; the run sets them.
         has_stopped: its last update is published.
         received: how many updates of others it has added.
         unconfirmed: see `lag.unconfirmed`; as of when the next update became possible.
+        staleness: by key, that of each other member's latest update; see `lag.staleness`.
         cpu_s: for how long the node's thread has computed.
         countings: by key, how each member's updates have counted.
         next_note: goes with its next update.
@@ -95,11 +97,12 @@ class Member(Holder):
         self.inbox = Inbox(node.layout.size, lock)
         self.pace = UpdatePace(node.layout.trained_size, least_s, matrices_of(node.layout))
         self.progress = SwarmProgress(seat.key, self._work())
-        self.is_under_way = self.has_stopped = self._has_submitted = False
+        self.is_under_way = self.is_far = self.has_stopped = self._has_submitted = False
         self.present = frozenset([seat.key])
         self.is_alone = len(roster.members) == 1
         self.received = self.unconfirmed = 0
         self.cpu_s = node.cpu_clock()
+        self.staleness: dict[str, int] = {}
         self.countings: dict[str, Counting] = {}
         self.next_note: Note | None = None
         self.on_note: list[Callable[[str, Note], None]] = []
@@ -224,6 +227,7 @@ class Member(Holder):
             self._published, self._draft, self._own = self._draft.counted, None, None
         elif change.move.size or change.statistics.size or change.moments:
             self.inbox.put(change)
+            self.staleness[change.entry.author] = lag.staleness(self.gossip, change.entry.author)
             self.received += 1
 
     def _on_note(self, author: str, note: Note) -> None:
@@ -275,7 +279,8 @@ class Member(Holder):
             if delivery is Delivery.UNDER_WAY or (is_held_back and seconds < _HELD_BACK_MAX_S):
                 return
             round_trip_s = self.links.awaited_round_trip_s
-            if delivery is Delivery.TO_FEW:
+            self.is_far = delivery is Delivery.TO_FEW
+            if self.is_far:
                 round_trip_s = self.links.round_trip_s
                 if seconds < FAR_PERIOD * round_trip_s:
                     return

@@ -34,6 +34,7 @@ from p2pfl.updates.meter import Meter
 from p2pfl.updates.rules.author import Author, statistics_of
 from p2pfl.updates.rules.coding import pack_moments
 from p2pfl.updates.rules.common import Move
+from p2pfl.updates.rules.deferral import STALE, Deferral
 from p2pfl.updates.rules.notes import Health, Note
 from p2pfl.updates.rules.pieces import Trained
 from p2pfl.updates.rules.products import matrices_of
@@ -103,6 +104,7 @@ class Sharing:
         self._cpu_clock = cpu_clock
         self._post = post
         self._author = Author(rng, matrices_of(node.layout))
+        self._deferral = Deferral(node.layout.size)
         self._moments = node.learner.moments if node.config.shares_moments else None
         self._meter = meter
         self._guard = Guard(member, meter, post, self._warn)
@@ -181,7 +183,7 @@ class Sharing:
         """Return what a common model with so many updates has gained since z was last lent."""
         changes = list(self._member.inbox.changes)
         held = (one for one in changes if one.entry.number <= counts.get(one.entry.stream, 0))
-        return [self._author.last_move, *(one.move for one in held)]
+        return [self._author.last_move, *self._deferral.moves, *(one.move for one in held)]
 
     def on_edit(self) -> None:
         """Take note that the script has changed z on purpose, and by no step."""
@@ -201,6 +203,7 @@ class Sharing:
         finally:
             member.inbox.lock.release()
         self._author.forget()
+        self._deferral.release()
         member.progress.drop()
         self._guard.restart()
         if self._moments is not None:
@@ -248,7 +251,7 @@ class Sharing:
             has_statistics = dense is not None or any(one.entry.is_last for one in changes)
             is_needed = (is_measuring or has_statistics) and self._statistics_size > 0
             with self._weights.lend(with_statistics=is_needed) as (z, statistics):
-                self._add_others(changes, z, is_updating=is_updating)
+                self._add_others(changes, z, is_updating=is_updating, is_closing=is_closing)
                 _add_rest(changes, dense, z, statistics)
                 if is_updating:
                     measured = statistics if is_measuring else statistics[:0]
@@ -267,9 +270,15 @@ class Sharing:
         moments = pack_moments(self._moments.take_means())
         return draft._replace(content=draft.content._replace(moments=moments))
 
-    def _add_others(self, changes: list[Change], z: Trained, *, is_updating: bool) -> None:
-        """Add the others' updates to z, as the node has added them to the common model."""
-        moves = (change.move for change in changes)
+    def _add_others(
+        self, changes: list[Change], z: Trained, *, is_updating: bool, is_closing: bool
+    ) -> None:
+        """Add the others' updates to z; a part of a stale one comes later (`rules/deferral.py`)."""
+        member = self._member
+        arrivals = ((one.move, member.staleness.get(one.entry.author, 0)) for one in changes)
+        moves = self._deferral.admit(arrivals, member.progress.trained.batches)
+        if is_closing:
+            moves += self._deferral.release()
         if is_updating:  # its own last update has stood in for these, at its full size
             self._author.weigh_last(z, *moves)
         else:
@@ -295,7 +304,10 @@ class Sharing:
         self._updates += not is_closing
         if is_last:
             self._warn_if_too_little(self._unsent.share(z, common, weight), work[me].batches)
-        content, move = self._author.take(z, common, count, weight)
+        with self._deferral.left_out_of(common) as base:
+            content, move = self._author.take(z, base, count, weight)
+        if member.is_far and member.unconfirmed >= STALE:
+            self._author.weigh_half(z)
         self._guard.check_update((squared(move.values) / z.size) ** 0.5 / weight)
         self._weighing.record(me, move)
         # the statistics of an absent member would be those of an earlier model

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from p2pfl.updates.member import Member
 from p2pfl.updates.meter import Meter
 from p2pfl.updates.rules.common import Move
-from p2pfl.updates.rules.gain import AdamGain, stale_gain, weight_of
+from p2pfl.updates.rules.gain import AdamGain, weight_of
 from p2pfl.updates.rules.notes import Counting
 from p2pfl.updates.rules.progress import Work
 
@@ -42,8 +42,7 @@ class Weighing:
         """Return that of the member's next update."""
         me, batches = self._member.seat.key, {key: one.batches for key, one in work.items()}
         gain = self._gain.next_gain(shares) if self._is_adaptive else 1.0
-        staleness = self._member.unconfirmed
-        weight = weight_of(me, shares, batches, stale_gain(gain, staleness))
+        weight = weight_of(me, shares, batches, gain)
         if (watch := self._meter.watch) is not None:
             # All members decay the same weights alike, so their mean needs no gain.
             watch.decay_factor = min(weight_of(me, shares, batches, 1.0) / weight, 1.0)
@@ -53,7 +52,7 @@ class Weighing:
                     "own gradients. If the members' data differ much, as with separate classes, "
                     "the run ends far below pooled training; then use AdamW or SGD"
                 )
-        self._count(weight, staleness)
+        self._count(weight, self._member.unconfirmed)
         return weight
 
     def _count(self, weight: float, staleness: float) -> None:

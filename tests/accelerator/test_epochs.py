@@ -11,7 +11,7 @@ from p2pfl.updates.rules.common import CommonModel
 from p2pfl.updates.rules.pieces import Pieces
 from p2pfl.updates.rules.products import Matrix
 from tests.accelerator.standin import NAME
-from tests.loop.programs import join
+from tests.loop.programs import Loops, join
 
 
 def values(tensors):
@@ -95,6 +95,30 @@ def test_steps_and_mixed_move_little_and_meetings_have_the_bits_of_a_cpu(loops, 
     for one in (*used[3:], shown):  # at first, the mirror and a checkpoint cross
         assert max(one.bytes_up, one.bytes_down) < 350_000
         assert one.waits < 22, "that would be one for each parameter"
+
+
+def test_a_far_member_learns_with_a_mirror_what_it_does_without(device):
+    def program(place, slope):
+        model = nn.Linear(4, 1, bias=False).to(place)
+        nn.init.ones_(model.weight)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with join(model, optimizer, samples=20) as swarm:
+            for epoch in swarm.epochs(2, range(50), wait_for=2):
+                for _ in epoch:
+                    optimizer.zero_grad()
+                    (slope * model.weight).sum().backward()
+                    optimizer.step()
+                    swarm.step()
+                with swarm.together():
+                    pass
+        return values(model.parameters())
+
+    def result(place):
+        loops = Loops()
+        loops.host("a").latency_s = 0.16
+        return loops.together(a=lambda: program(place, 1), b=lambda: program("cpu", 2))[0]
+
+    assert result(NAME) == pytest.approx(result("cpu"), abs=0.02)
 
 
 def test_a_model_may_leave_its_device_during_the_run(loops, device):

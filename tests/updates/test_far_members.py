@@ -2,15 +2,17 @@
 
 import asyncio
 
+import numpy as np
 import pytest
 
 from p2pfl.core.events import Outcome
 from p2pfl.core.wire.messages import ShareUpdates
 from p2pfl.node.peers.rpc import Rpc, RpcResult
-from p2pfl.updates.rules.gain import stale_gain
+from p2pfl.updates.rules import deferral
+from p2pfl.updates.rules.common import Move
 from p2pfl.updates.rules.window import Window
 from tests.loop.epochs import Script, add_host, have_one_result, play
-from tests.loop.programs import STEP_S, Loops
+from tests.loop.programs import STEP_S, Loops, join
 from tests.updates.test_sharing import Walker
 
 slow = pytest.mark.slow
@@ -95,8 +97,37 @@ def test_the_window_is_what_a_far_line_holds(round_trip_s, bytes_per_s, updates)
     assert window.updates(1024) == updates
 
 
-def test_stale_updates_lose_their_gain_but_never_their_share():
-    assert [stale_gain(3, batches) for batches in (0, 50, 200, 10_000)] == [3, 3, 1.5, 1]
+def test_a_third_of_a_stale_update_comes_later_as_far_as_memory_allows(monkeypatch):
+    move, common = Move(np.array([1]), np.float32([3])), np.float32([5, 9])
+    monkeypatch.setattr(deferral, "_LEAST_BYTES", move.nbytes)
+    later = deferral.Deferral(2)
+    at_once = later.admit([(move, 7), (move, 10), (move, 10)], 100)
+    assert [one.values[0] for one in at_once] == [3, 2, 3]
+    for _ in range(2):
+        with later.left_out_of(common) as base:
+            assert base.tolist() == [5, 8]
+    assert not later.admit([], 109)
+    assert [one.values[0] for one in later.admit([], 110)] == [1]
+    assert not later.moves
+
+
+def test_far_members_see_a_step_in_parts_and_the_result_has_it_once():
+    def program(jump):
+        weights, seen = np.zeros(3, np.float32), []
+        with join(weights) as swarm:
+            for epoch in swarm.epochs(1, range(130), wait_for=2):
+                for _ in epoch:
+                    weights = swarm.mix(weights + np.float32([jump * (len(seen) == 60), 1, 1]))
+                    seen.append(weights[0])
+        levels = np.array(seen)[1:][np.abs(np.diff(seen)) > 0.3]
+        return levels, swarm.result()[0]
+
+    loops = Loops()
+    loops.host("a").latency_s = 10 * STEP_S
+    (own, _), (other, result) = loops.together(a=lambda: program(6), b=lambda: program(0))
+    assert own[-2:] == pytest.approx([4.5, 3], abs=0.3)
+    assert other == pytest.approx([2, 3], abs=0.3)
+    assert result == pytest.approx(3, abs=0.3)
 
 
 @slow

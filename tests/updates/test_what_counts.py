@@ -156,12 +156,11 @@ def weight_of_signs(name, steps, fails_at=None, sizes=1):
     return next(one["weight"] for one in swarm.status()["progress"]["steps"] if one["name"] == name)
 
 
-@pytest.mark.parametrize(("latency_s", "weight"), [(0, 0.5**0.5), (0.2, 0.5)])
-def test_very_stale_updates_get_no_gain(latency_s, weight):
+def test_the_status_has_the_gain_of_unrelated_adaptive_steps():
     loops = Loops()
-    loops.host("a", 0.002).latency_s = loops.host("b", 0.002).latency_s = latency_s
+    loops.host("a", 0.002).latency_s = loops.host("b", 0.002).latency_s = 0
     found = loops.together(**{name: partial(weight_of_signs, name, 600) for name in "ab"})
-    assert found == pytest.approx([weight] * 2, abs=0.08)
+    assert found == pytest.approx([0.5**0.5] * 2, abs=0.08)
 
 
 def test_arrays_keep_their_gain_after_a_restart():

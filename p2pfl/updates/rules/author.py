@@ -57,6 +57,16 @@ class Author:
         (own, weight), self._in_full = self._in_full, (NO_MOVE, 1.0)
         z.add(*others, own=own, times=1 - 1 / weight)
 
+    def weigh_half(self, z: Trained) -> None:
+        """Cut half of the last update in z down to its weighted size at once.
+
+        A far member's covers many steps. Counted in full, it keeps z too near the member's data.
+        """
+        own, weight = self._in_full
+        first, second = own.split(0.5)
+        z.add(own=first, times=1 - 1 / weight)
+        self._in_full = second, weight
+
     def take(self, z: Trained, common: Vector, nbytes: int, weight: float) -> tuple[Content, Move]:
         """Return an update of about so many bytes, and what it adds to the common model.
 

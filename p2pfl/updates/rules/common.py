@@ -47,6 +47,15 @@ class Move(NamedTuple):
         products = tuple(one._replace(steps=one.steps * factor) for one in self.products)
         return Move(self.at, self.values * factor, products)
 
+    def split(self, share: float) -> tuple[Move, Move]:
+        """Return the rest and about this share; both are exact, as an accelerator's mirror is."""
+        factor = np.float32(share)
+        values = on_grid(factor * self.values)
+        parts = tuple(one._replace(steps=on_grid(factor * one.steps)) for one in self.products)
+        pairs = zip(self.products, parts, strict=True)
+        rests = tuple(one._replace(steps=one.steps - part.steps) for one, part in pairs)
+        return Move(self.at, self.values - values, rests), Move(self.at, values, parts)
+
 
 NO_MOVE = Move(np.empty(0, np.int64), np.empty(0, np.float32))
 

@@ -28,8 +28,6 @@ _BUCKETS = 4093
 _WINDOW = 4
 """In own updates. Single sparse updates have too few places in common to show that they agree."""
 _SMOOTHING = 0.4
-_STALE = 50
-"""In batches. Taking gain from fresher updates cost members 20 steps apart over a point."""
 
 
 class AdamGain:
@@ -77,15 +75,6 @@ def looks_adaptive(moved: Vector) -> bool:
         return False
     low, high, top = np.quantile(sizes, (0.5, 0.75, 0.99))
     return bool(top < 1.05 * low or (sizes.size > 128 and top < 1.8 * high))
-
-
-def stale_gain(gain: float, staleness: int) -> float:
-    """Return what is left of a gain while most members lack so many of its author's batches.
-
-    Members that do not hear each other correct the same error, and a gain overshoots. A weight
-    below the plain mean would lose what only that member knows.
-    """
-    return max(gain / math.sqrt(max(staleness / _STALE, 1)), 1.0)
 
 
 def weight_of(

@@ -9,6 +9,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from statistics import median_high
 
+from p2pfl.results.rules.trainers import key_of
 from p2pfl.updates.rules.gossip import Gossip
 from p2pfl.updates.rules.link import NO_ROW, Link
 
@@ -46,6 +47,18 @@ def unconfirmed(gossip: Gossip) -> int:
     links = filter(gossip.has_same_history, gossip.links.values())
     held = [link.rows.get(gossip.stream, NO_ROW).batches for link in links]
     return max(gossip.log.batches.get(gossip.stream, 0) - median_high(held), 0) if held else 0
+
+
+def staleness(gossip: Gossip, author: str) -> int:
+    """Return the batches of this node's updates that a far neighbour lacked at its latest word.
+
+    It is 0 for any other author: those that wait for each other's updates do not swing.
+    """
+    for peer, link in gossip.links.items():
+        if link.window and key_of(peer) == author:
+            held = link.rows.get(gossip.stream, NO_ROW).batches
+            return max(gossip.log.batches.get(gossip.stream, 0) - held, 0)
+    return 0
 
 
 def is_held_back(gossip: Gossip, now: float) -> bool:
