@@ -265,6 +265,26 @@ def test_a_weighted_class_of_one_member_gets_through_although_the_activations_ha
     assert a.step + b.step < 200 + 10  # dropped steps are taken again
 
 
+@pytest.mark.parametrize("is_wild", [False, pytest.param(True, marks=slow)])
+def test_a_step_that_a_grad_scaler_has_fused_adam_skip_is_not_judged(is_wild):
+    scaler = torch.amp.GradScaler("cpu")
+
+    def scaled_step(script):
+        script.model.zero_grad()
+        inputs = X[:32] * (255 if is_wild and script.step == 15 else 1)
+        scaler.scale(nn.functional.cross_entropy(script.model(inputs), Y[:32])).backward()
+        if script.step == 10:
+            script.model[0].bias.grad[0] = torch.inf
+        scaler.step(script.optimizer)
+        scaler.update()
+
+    options = {"kind": partial(ADAM, fused=True), "steps": 20}
+    a = Script("a", **options)
+    Loops().together(a=a, b=Script("b", scaled_step, **options))
+    assert scaler.get_scale() == 2**15
+    assert (TOLD in a.warnings) == is_wild
+
+
 def reloads(script):
     if script.step == 5:
         script.best = copy.deepcopy(script.model.state_dict())

@@ -71,7 +71,7 @@ class TorchOptimizerWatch:
         if self._decays:
             self._restore_decay()
         if (probe := self._probes.get(optimizer)) is not None:
-            probe.on_step(optimizer.param_groups)
+            probe.on_step(optimizer)
 
     def _restore_decay(self) -> None:
         while self._decays:
@@ -145,16 +145,20 @@ class _Probe:
     def is_outdated(self) -> bool:
         return self._steps >= _RENEWAL
 
-    def on_step(self, groups: Sequence[dict[str, Any]]) -> None:
+    def on_step(self, optimizer: Any) -> None:
         if not self._steps:  # a task has no gradients before its step
             self._parts = [_Gradients(one) for one in _last_layer(self._trained)]
             self.layer = id(self._parts[0].parameter) if self._parts else 0
         self._steps += 1
+        # A GradScaler has a fused optimizer skip a step itself, which leaves the gradients scaled.
+        overflows = getattr(optimizer, "found_inf", None)
         for part in self._parts:
             if (kept := part.keep()) is None:  # the layer is frozen by now, or was not used
                 kept, self._steps = part.parameter.new_zeros(1), _RENEWAL
+            if isinstance(overflows, Tensor):
+                kept = kept * (overflows.to(kept.device) == 0)
             self._kept.append(kept)
-        self.rates.append(groups[self._last_group].get("lr"))
+        self.rates.append(optimizer.param_groups[self._last_group].get("lr"))
         if len(self._kept) >= _PENDING_MAX:
             self._reduce()
 
