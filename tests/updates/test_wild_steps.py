@@ -285,6 +285,25 @@ def test_a_step_that_a_grad_scaler_has_fused_adam_skip_is_not_judged(is_wild):
     assert (TOLD in a.warnings) == is_wild
 
 
+@slow
+def test_small_batches_among_very_many_classes_are_not_wild(caplog):
+    def program(name):
+        torch.manual_seed(0)
+        model, draws = nn.Linear(32, 10_000), torch.Generator().manual_seed(ord(name))
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with join(model, optimizer, name=name, samples=100) as swarm:
+            for _ in swarm.steps(30, wait_for=2):
+                inputs = 2 * torch.randn(2, 32, generator=draws)
+                labels = torch.randint(10_000, (2,), generator=draws)
+                optimizer.zero_grad()
+                nn.functional.cross_entropy(model(inputs), labels).backward()
+                optimizer.step()
+                swarm.step()
+
+    Loops().together(a=partial(program, "a"), b=partial(program, "b"))
+    assert "dropped" not in caplog.text
+
+
 def reloads(script):
     if script.step == 5:
         script.best = copy.deepcopy(script.model.state_dict())

@@ -1,7 +1,7 @@
 """What a run by epochs needs to know of a learner's optimizers, and where it looks for that.
 
-Sizes come from the last layer and from a small sample of the weights, so that they cost the same
-for any model, and little crosses an accelerator's bus.
+Sizes come from the last layer and from a small sample of the weights, so that they cost little
+beside a step, and little crosses an accelerator's bus.
 """
 
 from __future__ import annotations
@@ -70,9 +70,9 @@ def sampled(shapes: Sequence[Sequence[int]]) -> list[int]:
 
 
 @cache
-def stride_for(size: int, values: int = _VALUES) -> int:
+def stride_for(size: int) -> int:
     """Return the stride of an array's sample, which does not keep to a few of its columns."""
-    return next(one for one in count(-(-size // values)) if math.gcd(one, size) == 1)
+    return next(one for one in count(-(-size // _VALUES)) if math.gcd(one, size) == 1)
 
 
 def sample_size(size: int) -> int:

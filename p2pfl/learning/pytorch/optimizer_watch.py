@@ -24,8 +24,8 @@ from p2pfl.learning.pytorch.arrays import is_dense
 from p2pfl.learning.pytorch.optimizer import unwrapped
 
 _PENDING_MAX = 64
-_WHOLE_MAX, _SAMPLE = 1 << 15, 1 << 10
-"""In values: of a gradient that is kept whole, and of the sample of a larger one."""
+_WHOLE_MAX = 1 << 15
+"""In values: of a gradient that is kept whole."""
 _RENEWAL = 200
 """In steps: so soon are layers noticed that were unfrozen or added."""
 
@@ -175,8 +175,8 @@ class _Probe:
         norms, self._norms = _numbers(self._norms), []
         # a GradScaler skips the steps that are not finite, and the update finds the others
         gradients, *errors = (
-            [part.scale * one if one < math.inf else 0.0 for one in norms[at :: len(self._parts)]]
-            for at, part in enumerate(self._parts)
+            [one if one < math.inf else 0.0 for one in norms[at :: len(self._parts)]]
+            for at in range(len(self._parts))
         )
         root = math.sqrt(self._parts[0].parameter.numel())
         length = max(rates) if self.is_adaptive else max(map(mul, rates, gradients)) / root
@@ -188,30 +188,27 @@ class _Probe:
 
 
 class _Gradients:
-    """Those of one parameter.
-
-    Attributes:
-        scale: from the norm of what is kept to that of the gradient.
-    """
+    """Those of one parameter."""
 
     def __init__(self, parameter: Tensor) -> None:
         self.parameter = parameter
-        size = parameter.numel()
-        self._stride = 1 if size <= _WHOLE_MAX else stride_for(size, _SAMPLE)
-        # a value stands for its row at most, since the rows of most classes have no gradient
-        self.scale = math.sqrt(min(self._stride, math.prod(parameter.shape[1:])))
+        self._is_large = parameter.numel() > _WHOLE_MAX
         self._previous: Tensor | None = None
 
     def keep(self) -> Tensor | None:
-        """Return the present gradient, or a copy if it is large or may be written again."""
+        """Return the present gradient, or its norm if it is large or may be written again.
+
+        A sample would not do: among many classes, it meets those of a batch only now and then.
+        """
         if (gradient := self.parameter.grad) is None:
             return None
-        if self._stride == 1:
+        if not self._is_large:
             previous, self._previous = self._previous, gradient
             is_fresh = previous is not None and previous is not gradient and gradient._base is None
             if is_fresh and not gradient.requires_grad:
                 return gradient
-        return gradient.detach().reshape(-1)[:: self._stride].clone()
+        norm: Tensor = torch.linalg.vector_norm(gradient.detach())
+        return norm
 
 
 def _last_layer(trained: Sequence[Tensor]) -> list[Tensor]:
