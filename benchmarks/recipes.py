@@ -17,7 +17,7 @@ lockstep      it joins with `members=`
 alone         the first device by itself
 ddp           every step takes a batch of each device, and waits for the slowest
 ddp-free      the same on a free line, whatever the case's
-ddp-by-speed  as ddp, with batches split so that nobody waits
+ddp-by-speed  as ddp, with batches split so that nobody waits; ddp-by-speed-free on a free line
 powersgd      as ddp, with torch's PowerSGD of rank 4; for real processes only
 fedavg        the mean after every 5 steps, or after as many as the line needs for one
 
@@ -68,7 +68,8 @@ HERE = Path(__file__).resolve().parent
 FRESH_SEEDS, TUNING_SEEDS = range(301, 306), range(10, 12)
 QUICK_CASES = "unequal-rows", "resnet", "transformer"
 GOSSIPING = "epochs", "awake", "near", "joined"
-RUNNERS = *GOSSIPING, "lockstep", *_recipes.references.RUNNERS, "ddp-free", "powersgd"
+ON_FREE_LINE = "ddp-free", "ddp-by-speed-free"
+RUNNERS = *GOSSIPING, "lockstep", *_recipes.references.RUNNERS, *ON_FREE_LINE, "powersgd"
 RUNNERS += _recipes.decisions.RUNNERS
 TRAINER_RUNNERS = "epochs", "joined", "lockstep", "alone"
 SWEEP_FACTORS = 1, 0.5, 2
@@ -89,8 +90,8 @@ def run(case: Case, runner: str, seed: int, keys: list[str], results: Results) -
         case, runner = case._replace(sleeps=()), "epochs"
     if runner == "near":
         case, runner = case._replace(distances=(), split=()), "epochs"
-    if runner == "ddp-free":
-        case, runner = case._replace(line_steps=0, mbit=0), "ddp"
+    if runner.endswith("-free"):
+        case, runner = case._replace(line_steps=0, mbit=0), runner.removesuffix("-free")
     is_computed = runner in _recipes.references.RUNNERS and not case.is_real
     code = [_REFERENCE_CODE if is_computed else _ALL_CODE, torch.__version__]
     entry = {"runner": runner, "seed": seed, **case._asdict(), "options": options, "code": code}

@@ -19,6 +19,7 @@ _NAMES = {
     "ddp": "DDP",
     "ddp-free": "DDP on a free line",
     "ddp-by-speed": "DDP, batches split by speed",
+    "ddp-by-speed-free": "DDP on a free line, batches split by speed",
     "powersgd": "DDP with PowerSGD",
 }
 
