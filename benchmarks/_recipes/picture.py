@@ -49,11 +49,11 @@ def _panel(axes: Axes, case: Case, runs: Runs) -> None:
         ends.append(scores[-1])
     axes.axhline(ends[0], color="0.6", linestyle=":", zorder=0)
     if score == "accuracy":  # the first seconds would hide the differences that matter
-        axes.set_ylim(min(ends) - 10, max(ends) + 1)
+        axes.set_ylim(min(ends) - 13, max(ends) + 1)
     axes.set(xlabel="seconds", ylabel="test accuracy in %" if score == "accuracy" else "test loss")
     axes.set_xlim(left=0)
     axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False, fontsize="small")
+    axes.legend(frameon=False, fontsize="small", loc="lower right")
 
 
 def draw(cases: Mapping[str, tuple[Case, Runs]], path: Path) -> None:
