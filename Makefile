@@ -143,8 +143,8 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 
 bench: install  ## the benchmarks of docs/benchmarks.md that need no data of yours
-	$(BIN)/python benchmarks/recipes.py wide real-resnet --mbit 100 --runners ddp-free powersgd epochs \
-		--more-epochs 4 5 --seeds 321 322 323 324 325
+	$(BIN)/python benchmarks/recipes.py wide real-resnet --mbit 100 --runners ddp-free ddp-by-speed-free epochs \
+		--more-epochs 5 6 --seeds 551 552 553 554 555
 	@for script in recipes race departures privacy report_auc exchange footprint memory models simulator engines; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 	$(BIN)/python benchmarks/board.py --without stages
