@@ -123,6 +123,15 @@ class Company:
             if ledger.is_member(peer) and not ledger.is_of_other_run(peer)
         }
 
+    def has_yet_to_meet(self) -> bool:
+        """Whether this node seems alone only since the seats of the others have not arrived."""
+        peers, ledger = self._node.peers, self._sealing.ledger
+        return self._member.is_alone and any(
+            peers.supports(peer, Capability.UPDATES)
+            for peer in peers.trainers()
+            if ledger.is_member(peer) and not ledger.is_of_other_run(peer)
+        )
+
     def restarted(self) -> frozenset[str]:
         """Return the ids of the members that were started again since their statement here."""
         node = self._node

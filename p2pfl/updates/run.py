@@ -360,7 +360,10 @@ class PlannedRun(SealedRun):
             self.member.gossip.run = 0  # whoever comes now begins another
             if sealing.phase is Phase.ENDED:  # a quicker member may begin its next run already
                 sealing.ledger.last_run = sealing.ledger.own.run
-        elif sealing.phase is Phase.ENDING:
+        elif sealing.phase is Phase.ENDING and (
+            # on a thin line the end can overtake the seats; it would then seal its own weights
+            sealing.ledger.own.ending or not self.company.has_yet_to_meet()
+        ):
             self._end(sealing.ending)
         elif self.is_over:
             self._end(_ALL_DONE[self.plan.unit])

@@ -7,10 +7,12 @@ from itertools import cycle
 import numpy as np
 import pytest
 
+import p2pfl
 from p2pfl.core import plan
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.node.peers.rpc import Rpc
+from p2pfl.testing import Swarm
 from tests.loop.epochs import have_one_result, play
 from tests.loop.programs import Loops, join
 from tests.updates.test_sharing import Walker
@@ -87,3 +89,26 @@ def test_a_restart_from_an_old_checkpoint_fetches_updates_and_not_the_model(capl
         play(loops, a, b, meanwhile=crash)
     assert "took the common model" not in caplog.text
     assert have_one_result(a, b)
+
+
+@pytest.mark.slow
+def test_a_member_that_returns_untrained_at_the_end_does_not_seal_its_own_weights():
+    def train(rank, world_size):
+        first = np.random.default_rng(0).standard_normal((1024, 1024), np.float32) / 30
+        step = np.random.default_rng(rank + 1).standard_normal(first.shape, np.float32) / 1e4
+        weights = first
+        with p2pfl.join("l", first, quiet=True) as swarm:
+            for epoch in swarm.epochs(1, range(24), wait_for=2):
+                for _ in epoch:
+                    weights = swarm.mix(weights + step)
+        return float(np.abs(swarm.result() - first).mean())
+
+    line = {"up_bytes_per_s": 20_000, "down_bytes_per_s": 20_000}
+    nodes = Swarm(train, nodes=2, seed=0, compute={"step_s": 1}, network=line)
+    nodes.run(seconds=7)
+    nodes.kill("n2")
+    nodes.run(seconds=26)
+    nodes.heal()
+    nodes.run()
+    assert nodes.results["n1"] == nodes.results["n2"] > 1e-4
+    assert nodes.sent_bytes["n2"] < 1e6
