@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from p2pfl.node import Node
     from p2pfl.tables.model.predictor import load
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 __all__ = [
     "DeviceConfig",
     "Layout",
