@@ -97,6 +97,39 @@ def interruptible() -> Iterator[None]:
             signal.signal(number, handler)
 
 
+class StopSignals:
+    """As `interruptible`, for a command that exits once it is interrupted.
+
+    An exception at an arbitrary line can leave a lock held, or skip a clean-up. So after `defer`
+    only `check` raises it, and signals after the first are ignored.
+    """
+
+    def __init__(self) -> None:
+        self._has_come = self._is_deferred = False
+
+    def __enter__(self) -> StopSignals:
+        self._before = {number: signal.signal(number, self._note) for number in stop_signals()}
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for number, handler in self._before.items():
+            signal.signal(number, signal.SIG_IGN if self._has_come else handler)
+
+    def defer(self) -> None:
+        """From now on, only take note of signals."""
+        self._is_deferred = True
+
+    def check(self) -> None:
+        """Raise `KeyboardInterrupt` if a signal has come."""
+        if self._has_come:
+            raise KeyboardInterrupt
+
+    def _note(self, *_: object) -> None:
+        is_first, self._has_come = not self._has_come, True
+        if is_first and not self._is_deferred:
+            raise KeyboardInterrupt
+
+
 def require_empty(folder: Path) -> Path:
     """Return `folder` if it is missing or empty, so that nothing is overwritten.
 

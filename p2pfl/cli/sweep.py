@@ -16,8 +16,8 @@ import p2pfl
 from p2pfl.cli.completion import scenarios
 from p2pfl.cli.options import (
     INTERRUPTED,
+    StopSignals,
     allow_code,
-    interruptible,
     json_result_option,
     require_packages,
 )
@@ -144,8 +144,7 @@ def sweep(
                 _print(console, f"{printable(why)}: computing {runs} again, which --reuse avoids")
             _print_other_versions(console, done)
             try:
-                with interruptible():
-                    _run(console, plan, path, done, failed, jobs, address)
+                _run(console, plan, path, done, failed, jobs, address)
             except KeyboardInterrupt:
                 _print(
                     console,
@@ -218,11 +217,12 @@ def _run(
         speed_estimate_period=_A_WEEK_S,
     )
     total = len(plan.runs)
-    with workers(address, jobs) as ready, bar:
+    with StopSignals() as signals, workers(address, jobs) as ready, bar:
+        signals.defer()
         if not console.is_terminal:
             _print(console, f"{len(left)} runs, {min(ready.jobs, len(left))} at a time")
         task = bar.add_task("", total=total, completed=len(done), lost="", rest="")
-        for run, summary, reason in execute_runs(list(left.values()), ready, path):
+        for run, summary, reason in execute_runs(list(left.values()), ready, path, signals.check):
             del left[run.id]
             if summary is None:
                 failed[run.id], how = reason, f"failed: {reason}"

@@ -274,6 +274,45 @@ def test_an_interrupted_sweep_leaves_no_process_and_resumes(
     assert [row["state"] for row in rows(workspace / "out" / "runs.csv")] == ["done"] * 4
 
 
+BADLY_TIMED = """
+import atexit, pkgutil, runpy, signal, sys
+
+def interrupt_before(owner, name):
+    original = getattr(owner, name)
+    def interrupted(*arguments, **options):
+        signal.raise_signal(signal.SIGINT)
+        return original(*arguments, **options)
+    setattr(owner, name, interrupted)
+
+for place in sys.argv.pop(1).split():
+    owner, name = place.rsplit(".", 1)
+    interrupt_before(pkgutil.resolve_name(owner), name)
+atexit.register(signal.raise_signal, signal.SIGINT)
+runpy.run_module("p2pfl", run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize(
+    "places",
+    [
+        "concurrent.futures._base._AcquireFutures.__exit__",
+        "p2pfl.scenario.sweep.sweep.wait p2pfl.scenario.process_engine.guard.Guard.close",
+    ],
+    ids=["while a lock is held", "again before the workers are ended"],
+)
+def test_ctrl_c_ends_a_sweep_at_any_moment(workspace, places):
+    words = ["sweep", "tiny.toml", "--out", "out", "--seeds", "1", "--over", "task=stuck.py"]
+    done = subprocess.run(
+        [sys.executable, "-P", "-c", BADLY_TIMED, places, *words],
+        cwd=workspace,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+    )
+    assert (done.returncode, done.stderr) == (130, "")
+    assert done.stdout.splitlines()[-1].startswith("interrupted; 0 of 1 runs are kept")
+
+
 def test_on_a_terminal_there_is_a_bar(workspace: Path) -> None:
     ours, theirs = os.openpty()
     words = [sys.executable, "-P", "-m", "p2pfl", "sweep", "tiny.toml", "--over", "task=broken.py"]

@@ -23,7 +23,7 @@ import json
 import re
 import traceback
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -56,6 +56,7 @@ FORMAT = 1
 """Version of a run's summary; those of 0.1 and 0.2 do not state it."""
 
 _SLUG_CHARACTERS = 80
+_CHECK_EVERY_S = 0.1
 
 
 # --- the grid -----------------------------------------------------------------------------------
@@ -406,21 +407,28 @@ class Outcome(NamedTuple):
     reason: str
 
 
-def execute_runs(runs: Iterable[Run], workers: Workers, path: Path) -> Iterator[Outcome]:
+def execute_runs(
+    runs: Iterable[Run], workers: Workers, path: Path, check: Callable[[], None] = lambda: None
+) -> Iterator[Outcome]:
     """Submit the runs in order, store their results in `path`, and yield each as it ends.
+
+    Args:
+        check: is called often, where an exception does no harm.
 
     Raises:
         OSError: a result cannot be written.
     """
     left, running = deque(runs), dict[Future[Summary], Run]()
     while left or running:
+        check()
         while left and len(running) < workers.jobs:
             run = left.popleft()
             folder = path / "runs" / run.id
             folder.mkdir(parents=True, exist_ok=True)
             scenario = run.cell.scenario.model_copy(update={"seed": run.seed})
             running[workers.submit(scenario, run.command, folder / ERROR)] = run
-        for future in wait(running, return_when=FIRST_COMPLETED).done:
+        for future in wait(running, _CHECK_EVERY_S, FIRST_COMPLETED).done:
+            check()  # the signal may have reached the worker too, which is no failure of its run
             run = running.pop(future)
             yield _store(run, future, path / "runs" / run.id)
 
