@@ -123,7 +123,16 @@ class Company:
             if ledger.is_member(peer) and not ledger.is_of_other_run(peer)
         }
 
-    def has_yet_to_meet(self) -> bool:
+    def is_returning(self) -> bool:
+        """Whether this node has yet to hear what was trained without it.
+
+        On a thin line the news of the end overtakes that. A member that followed it would seal its
+        own weights, or part from the others by a last step, and then need their whole model.
+        """
+        is_behind = lag.is_far_behind(self._member.gossip, self._node.clock())
+        return is_behind or self._is_searching or self._has_yet_to_meet()
+
+    def _has_yet_to_meet(self) -> bool:
         """Whether this node seems alone only since the seats of the others have not arrived."""
         peers, ledger = self._node.peers, self._sealing.ledger
         return self._member.is_alone and any(

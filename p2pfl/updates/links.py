@@ -8,6 +8,7 @@ update would wait for the previous reply as long as it then travels.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -40,7 +41,8 @@ _RATE_SHARE = 0.8
 """Of the requests that a peer allows."""
 _OVERLAP = 4
 """Calls in one round trip; they leave half of a peer's connections to other messages."""
-_FIRST_BYTES, _LEAST_BYTES = 1 << 18, 1 << 14
+_LEAST_BYTES = 1 << 14
+"""Messages also begin with so many: one that times out still fills the line, and is sent again."""
 _CALL_S = 0.25
 """Messages grow while they take less."""
 _TIMEOUT_MIN_S, _TIMEOUT_MAX_S = 1.0, 300.0
@@ -62,7 +64,7 @@ class _Calls:
 
     due: Signal = field(default_factory=Signal)
     are_through: bool = False
-    most_bytes: int = _FIRST_BYTES
+    most_bytes: int = _LEAST_BYTES
     patience_s: float = 4 * _TIMEOUT_MIN_S
     backoff_s: float = 0.0
     window: Window = field(default_factory=Window)
@@ -192,7 +194,9 @@ class Links:
     async def _call(self, peer: str, calls: _Calls) -> bool:
         """Make one request; False if the next one should wait."""
         node, gossip = self._node, self._gossip
-        most_bytes = calls.most_bytes if node.throttle.can_afford(0) else 0
+        # The first call is empty. With a backlog in it, a thin line would be taken for a long one.
+        is_first = calls.window.round_trip_s == math.inf
+        most_bytes = calls.most_bytes if node.throttle.can_afford(0) and not is_first else 0
         message = gossip.message_for(peer, node.clock(), most_bytes, calls=calls.are_through)
         request, link = ShareUpdates(most_bytes, _encoded(message)), gossip.links[peer]
         rows, nbytes = link.rows, request.payload.size + most_bytes * (not link.said.calls)

@@ -361,8 +361,7 @@ class PlannedRun(SealedRun):
             if sealing.phase is Phase.ENDED:  # a quicker member may begin its next run already
                 sealing.ledger.last_run = sealing.ledger.own.run
         elif sealing.phase is Phase.ENDING and (
-            # on a thin line the end can overtake the seats; it would then seal its own weights
-            sealing.ledger.own.ending or not self.company.has_yet_to_meet()
+            sealing.ledger.own.ending or not self.company.is_returning()
         ):
             self._end(sealing.ending)
         elif self.is_over:

@@ -92,7 +92,8 @@ def test_a_restart_from_an_old_checkpoint_fetches_updates_and_not_the_model(capl
 
 
 @pytest.mark.slow
-def test_a_member_that_returns_untrained_at_the_end_does_not_seal_its_own_weights():
+@pytest.mark.parametrize("away_s", [26, 33])
+def test_a_member_that_returns_untrained_at_the_end_gets_each_update_once(away_s):
     def train(rank, world_size):
         first = np.random.default_rng(0).standard_normal((1024, 1024), np.float32) / 30
         step = np.random.default_rng(rank + 1).standard_normal(first.shape, np.float32) / 1e4
@@ -107,8 +108,8 @@ def test_a_member_that_returns_untrained_at_the_end_does_not_seal_its_own_weight
     nodes = Swarm(train, nodes=2, seed=0, compute={"step_s": 1}, network=line)
     nodes.run(seconds=7)
     nodes.kill("n2")
-    nodes.run(seconds=26)
+    nodes.run(seconds=away_s)
     nodes.heal()
     nodes.run()
     assert nodes.results["n1"] == nodes.results["n2"] > 1e-4
-    assert nodes.sent_bytes["n2"] < 1e6
+    assert max(nodes.sent_bytes.values()) < 1e6  # the model has 4.2 MB

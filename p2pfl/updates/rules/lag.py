@@ -39,7 +39,8 @@ def delivery(gossip: Gossip, now: float) -> Delivery:
         return Delivery.UNDER_WAY
     if 2 * len(awaited) > len(links):
         return Delivery.TO_FEW
-    return Delivery.TO_SOME if len(lacking) > len(awaited) else Delivery.TO_ALL
+    # while nobody is there, updates would else grow beyond what the line can make up for later
+    return Delivery.TO_SOME if len(lacking) > len(awaited) or not links else Delivery.TO_ALL
 
 
 def unconfirmed(gossip: Gossip) -> int:
