@@ -71,7 +71,7 @@ def test_members_that_do_not_come_are_an_error(loops):
 def test_a_late_member_joins_the_schedule_and_is_told_what_is_left(loops, caplog):
     a, b = Script("a", 40), Script("b", 40)
     play(loops, a, b, starts={"b": 2})
-    assert have_one_result(a, b)
+    assert have_one_result(a, b, is_partial=True)
     assert b.progress[25] > 0.45
     assert caplog.text.count("of the run is left; with wait_for=2") == 1
 

@@ -23,12 +23,19 @@ def pair(step_s=0.1, slowness=1, wait_for=2):
 
 def test_a_late_start_is_told_to_all_and_sealed(capsys):
     loops, a, b = pair(wait_for=None)
-    play(loops, a, b, starts={"b": 6})
+    play(loops, a, b, starts={"b": 4})
     assert have_one_result(a, b)
-    assert missed_by(a) == missed_by(b) == {"b": pytest.approx(60, abs=4)}
+    assert missed_by(a) == missed_by(b) == {"b": pytest.approx(40, abs=4)}
     assert len(re.findall("warning: .* missed part of the run: b", capsys.readouterr().err)) == 2
     for receipt in loops.host("a").disk.choose().saved.provenance.sealed.seal.receipts:
         assert {one.name: one.value for one in receipt.facts}[MISSED] == f"b {missed_by(a)['b']}%"
+
+
+def test_a_start_after_half_of_the_run_makes_the_end_partial():
+    loops, a, b = pair(wait_for=None)
+    play(loops, a, b, starts={"b": 6})
+    assert have_one_result(a, b, is_partial=True)
+    assert "b took no step from 0% to 6" in a.end["text"]
 
 
 @pytest.mark.parametrize(("crashes", "missed"), [(1, {}), (4, {"b": pytest.approx(22, abs=5)})])

@@ -2,11 +2,11 @@
 
 A member falls short if it has done under a tenth of its plan, or if it has taken no step for over a
 quarter of the run, up to a point in the last quarter. What it taught the model earlier has faded by
-then. Nor does the rest of a run make up for a pause of over half of it. In a run that was stopped
-early, these are shares of the part that has passed.
+then. Nor does the rest of a run make up for an absence of over half of it. In a run that was
+stopped early, these are shares of the part that has passed.
 
-Shorter absences, a late start and a split leave the end complete, since they cost nothing if the
-members' data are alike. No member can know that, so they are added up, and users are told.
+Shorter absences and a split leave the end complete, since they cost nothing if the members' data
+are alike. No member can know that, so they are added up, and users are told.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def absence(work: Work, progress: int) -> tuple[int, int] | None:
     """Return a member's absence that this progress has not made up for."""
     for since, until in (work.reached, progress), (work.idle_from, work.idle_until):
         is_long = LONG * (until - since) > progress and (until - since) * work.plan > 2 * DONE
-        is_most = since > 0 and 2 * (until - since) > progress  # a late start has its own warning
+        is_most = 2 * (until - since) > progress
         if is_long and (is_most or LONG * (progress - until) < progress):
             return since, until
     return None
