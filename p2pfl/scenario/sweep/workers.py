@@ -20,6 +20,7 @@ from concurrent.futures import Future
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import AbstractContextManager, chdir, contextmanager, suppress
 from copy import deepcopy
+from multiprocessing import resource_tracker
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -123,6 +124,7 @@ def _local_pool(jobs: int | None) -> Iterator[Workers]:
     # workers must not import from the working directory, which may be untrusted
     safe_path = os.environ.get("PYTHONSAFEPATH")
     os.environ["PYTHONSAFEPATH"] = safe_path or "1"
+    resource_tracker.ensure_running()  # its start unblocks Ctrl-C, which `submit` has to hold back
     pools: dict[loky.ProcessPoolExecutor, Future[Summary]] = {}
     guard = Guard()
     earlier_threads = set(threading.enumerate())
