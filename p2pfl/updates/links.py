@@ -43,8 +43,8 @@ _OVERLAP = 4
 """Calls in one round trip; they leave half of a peer's connections to other messages."""
 _LEAST_BYTES = 1 << 14
 """Messages also begin with so many: one that times out still fills the line, and is sent again."""
-_CALL_S = 0.25
-"""Messages grow while they take less."""
+_CALL_S, _CALL_ROUND_TRIPS = 0.25, 3
+"""Messages grow while they take less than both together, or a long line would mostly stand idle."""
 _TIMEOUT_MIN_S, _TIMEOUT_MAX_S = 1.0, 300.0
 _TIMEOUT_CALLS, _FADING = 8, 0.9
 _TIMEOUT_BYTES_PER_S = 1 << 18
@@ -227,7 +227,7 @@ class Links:
             _TIMEOUT_CALLS * result.seconds, _FADING * calls.patience_s, _TIMEOUT_MIN_S
         )
         is_full = 2 * max(request.payload.size, reply.payload.size) > calls.most_bytes
-        if is_full and result.seconds < _CALL_S + calls.window.round_trip_s:
+        if is_full and result.seconds < _CALL_S + _CALL_ROUND_TRIPS * calls.window.round_trip_s:
             calls.most_bytes = min(2 * calls.most_bytes, BLOB_PART_BYTES_MAX)
         fault = self._take(peer, reply.payload)
         is_kept = all(link.rows.get(one, NO_ROW).held >= count for one, count in carried.items())
