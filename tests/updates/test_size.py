@@ -12,7 +12,9 @@ from p2pfl.core import plan
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.node.peers.rpc import Rpc
+from p2pfl.sim.faults import Conditions
 from p2pfl.testing import Swarm
+from tests.loop.digits import Digits
 from tests.loop.epochs import have_one_result, play
 from tests.loop.programs import Loops, join
 from tests.updates.test_sharing import Walker
@@ -113,3 +115,25 @@ def test_a_member_that_returns_untrained_at_the_end_gets_each_update_once(away_s
     nodes.run()
     assert nodes.results["n1"] == nodes.results["n2"] > 1e-4
     assert max(nodes.sent_bytes.values()) < 1e6  # the model has 4.2 MB
+
+
+@pytest.mark.parametrize("latency_s", [0.002, 0.03])
+def test_a_member_that_returns_takes_no_step_on_half_of_what_it_has_missed(latency_s):
+    loops, held = Loops(0, Conditions(latency_s=latency_s)), []
+    loops.host("a", 0.3), loops.host("b", 0.3)
+    a, b = Digits("a", 2), Digits("b", 2)
+
+    def note_batches_of_a(name):
+        work = loops.host(name).node.current_run.progress.work.values()
+        held.extend(one.batches for one in work if one.seat.name == "a")
+
+    async def crash():
+        loops.world.loop.call_later(2, loops.world.kill, loops.host("b"))
+        await loops.run("b", b)
+        await asyncio.sleep(15)
+        note_batches_of_a("a")
+        b.before_step = lambda: note_batches_of_a("b")
+        await loops.run("b", b)
+
+    play(loops, a, meanwhile=crash)
+    assert held[1] >= held[0] > 40

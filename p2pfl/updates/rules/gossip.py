@@ -268,6 +268,7 @@ class Gossip:
             if rows.get(self.stream, NO_ROW).held > link.rows.get(self.stream, NO_ROW).held:
                 link.lost_calls = 0
             link.said, link.rows = message._replace(updates=(), offer=None, pieces=b""), rows
+            link.first_rows = link.first_rows or rows
         link.on_heard(now)
         widest = max(max(one.window, one.said.window) for one in self.links.values())
         self.log.under_way = max(self.log.under_way, widest)

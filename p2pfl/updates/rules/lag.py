@@ -70,11 +70,24 @@ def is_held_back(gossip: Gossip, now: float) -> bool:
 def is_far_behind(gossip: Gossip, now: float) -> bool:
     """Whether so many updates are on their way here that steps would be of an old model."""
     most = _FAR_BEHIND + gossip.log.under_way
-    if any(_lead_of(gossip, link) > most for link in gossip.live_links(now)):
-        return True
+    for link in gossip.live_links(now):
+        if _lead_of(gossip, link) > most or _has_earlier_training(gossip, link):
+            return True
     # not only live links: calls time out behind the very updates that are awaited
     heeded = (link for link in gossip.links.values() if now >= link.ignored_until)
     return any(gossip.has_same_history(link) and _has_own_training(gossip, link) for link in heeded)
+
+
+def _has_earlier_training(gossip: Gossip, link: Link) -> bool:
+    """Whether this member has yet to train, and lacks batches that a neighbour had when they met.
+
+    A backlog does not arrive in the order of its training, so a part of it may be worse than none.
+    """
+    batches = gossip.log.batches
+    return not batches.get(gossip.stream) and any(
+        min(row.batches, link.rows.get(one, NO_ROW).batches) > batches.get(one, 0)
+        for one, row in link.first_rows.items()
+    )
 
 
 def _has_own_training(gossip: Gossip, link: Link) -> bool:

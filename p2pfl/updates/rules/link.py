@@ -120,6 +120,7 @@ class Link:
 
     Attributes:
         said, rows: its latest message, without what that carried.
+        first_rows: the first that it has stated.
         told_rank, told: what it was last told of this node's rank, and of all that cannot wait.
         owed_since: since when it lacks updates that this node is to give it, and is silent.
         wait_s: about the longest of its recent such silences.
@@ -137,6 +138,7 @@ class Link:
     is_served: bool
     said: Message = _UNHEARD
     rows: dict[Stream, Row] = field(default_factory=dict)
+    first_rows: dict[Stream, Row] = field(default_factory=dict)
     told_rank: Rank | None = None
     told: object = None
     heard_at: float = -math.inf
