@@ -66,7 +66,11 @@ class PeerTasks:
     ) -> None:
         """Start a task in this group."""
         self._unstarted.add(coroutine)
-        group.create_task(self.guarded(coroutine, name), name=name)
+        guarded = self.guarded(coroutine, name)
+        try:
+            group.create_task(guarded, name=name)
+        except RuntimeError:  # the group is cancelling its tasks, and takes no more
+            guarded.close()
 
     async def guarded(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
         """Run a per-peer task, recording an unexpected exception instead of stopping the node.
