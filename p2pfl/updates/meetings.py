@@ -6,7 +6,7 @@ meeting has agreed. The node answers by itself, so a script that never meets hol
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from p2pfl.node.components import Components
@@ -34,6 +34,12 @@ class Pooled(NamedTuple):
     share: float
     scores: dict[str | None, float]
     lacking: tuple[str, ...]
+
+
+def holding(member: str, origin: bytes, counts: Mapping[Stream, int]) -> Part:
+    """Return the part of a member whose model has so many updates of each stream."""
+    held = sorted(Held(*stream, count) for stream, count in counts.items())
+    return Part(member, origin=origin, held=tuple(held))
 
 
 class Meetings:
@@ -113,8 +119,7 @@ class Meetings:
         """Add no updates but those that are here, until `release`; return which those are."""
         replica = self._member.gossip.replica
         replica.limit = dict(replica.log.counts)
-        held = tuple(Held(*stream, count) for stream, count in replica.limit.items())
-        return Part(self._member.seat.key, origin=replica.origin, held=held)
+        return holding(self._member.seat.key, replica.origin, replica.limit)
 
     def add_up_to(self, counts: dict[Stream, int]) -> None:
         """Let the common model go on to so many updates of each stream, unless it was replaced."""

@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import RunError
+from p2pfl.updates.meetings import Meetings
+from tests.loop.epochs import play
 from tests.loop.meetings import Meeter
 from tests.loop.programs import Loops
 from tests.sim.mishaps import Mishaps, conditions_of, pick
@@ -68,3 +70,23 @@ def test_all_meetings_end_and_connected_members_agree(seed):
     ):  # with so much loss, they count each other as gone at times
         assert list(a.means) == list(range(8))
         assert (a.means, a.models) == (b.means, b.models)
+
+
+def test_members_hold_again_if_a_model_has_moved_on_during_their_meeting(monkeypatch, caplog):
+    hold, holds = Meetings.hold, []
+
+    async def lose_the_first_hold(meetings):
+        holds.append(part := await hold(meetings))
+        if len(holds) == 1:
+            meetings.release()  # as a snapshot does
+            await asyncio.sleep(0.5)
+        return part
+
+    monkeypatch.setattr(Meetings, "hold", lose_the_first_hold)
+    loops = Loops()
+    for name in "abc":
+        loops.host(name, 0.1)
+    a, b, c = Meeter("a", 3), Meeter("b", 3), Meeter("c", 3, meets=lambda at: False)
+    play(loops, a, b, c)
+    assert a.models == b.models
+    assert "missed a meeting" not in caplog.text

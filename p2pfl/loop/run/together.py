@@ -2,6 +2,7 @@
 
     arrive   each sends an update, and waits until all have
     hold     each stops adding updates, and says which it has; all then add just those of any
+    compare  each says which it has added; if they differ, as after a snapshot, all hold again
     mean     each brings its scores, as often as the script asks
 
 Each of these is one call of `updates/rules/meetings.py`. The hold keeps the bits equal while a
@@ -22,14 +23,17 @@ from p2pfl.loop.run.planned import PlannedLoop
 from p2pfl.loop.run.scores import faults_of, part_of
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
-from p2pfl.updates.meetings import Pooled
+from p2pfl.updates.meetings import Pooled, holding
 from p2pfl.updates.rules.meetings import Gathering, mean_of
 from p2pfl.updates.rules.notes import Part
 from p2pfl.updates.rules.progress import DONE
+from p2pfl.updates.rules.snapshot import Snapshot
 from p2pfl.updates.rules.update import Stream
 
 log = logging.getLogger(__name__)
 
+_HOLDS = 3
+"""In one meeting at most; a member that still has other bits is warned."""
 _MISSED = (
     "this member has missed a meeting or was started again, so its best model and its patience "
     "may differ from the others'; `p2pfl export` gives the model that all end with"
@@ -130,11 +134,33 @@ class Together:
         return arrival
 
     def _show_same_model(self) -> Any:
-        loop, meetings = self._loop, self._meetings
-        if self._run.member.is_alone:
-            self._place.after_call()  # so that a member which turns up finds its means in place
+        loop, place = self._loop, self._place
+        # however many calls follow here, a member that turns up finds the means in their place
+        first_mean = place.call.number + 2 * _HOLDS
+        snapshot = None if self._run.member.is_alone else self._agree_on_model()
+        while place.call.number < first_mean:
+            place.after_call()
+        if snapshot is None:
             loop.own.put_back()
             return None
+        if not self.has_same_model:
+            loop.news.warn_once(_MISSED)
+        return loop.own.show_met(snapshot)
+
+    def _agree_on_model(self) -> Snapshot:
+        for _ in range(_HOLDS):
+            snapshot = self._hold()
+            if self._members == [self._me]:
+                break
+            own = holding(self._me, snapshot.history.origin, snapshot.history.counts)
+            parts = self._call(self._members, own).parts
+            if len({(part.origin, part.held) for part in parts}) == 1:
+                break
+            self._loop.settle()
+        return snapshot
+
+    def _hold(self) -> Snapshot:
+        loop, meetings = self._loop, self._meetings
         own = loop.news.ask(meetings.hold)
         parts = self._call(self._members, own).parts
         counts: dict[Stream, int] = {}
@@ -147,10 +173,8 @@ class Together:
             loop.news.wait(lambda: not meetings.is_adding(holders), loop.wait_s, in_meeting=True)
         snapshot = loop.news.ask(self._run.member.freeze)
         self._thread.post(meetings.release)
-        if not (can_be_same and snapshot.history.counts == counts) and parts != (own,):
-            self.has_same_model = False
-            loop.news.warn_once(_MISSED)
-        return loop.own.show_met(snapshot)
+        self.has_same_model = parts == (own,) or (can_be_same and snapshot.history.counts == counts)
+        return snapshot
 
     def mean(self, value: Any, rows: Any) -> Pooled:
         """See `Swarm.mean`."""
