@@ -108,7 +108,7 @@ def _tasks_on(course: Course, keys: Sequence[str]) -> Figures:
     return _of_curve(course, curves["result"])
 
 
-def _race(fleet: str, **changes: Any) -> Case:
+def _fleet(fleet: str, **changes: Any) -> Case:
     """A fleet of `race.py`, made shorter or smaller."""
     return lambda seed, keys: _tasks_on(_course(fleet, seed, **changes), keys)
 
@@ -158,9 +158,9 @@ USUAL: dict[str, Case] = {
     "script-resnet": _script("resnet", "epochs", epoch_steps=70),
     "script-waker": _script("waker", "epochs", epoch_steps=70),
     "script-joined": _script("disjoint", "joined", epoch_steps=100),
-    "spread": _race("spread", seconds=6, devices=6),
-    "churn": _race("churn", seconds=20, devices=8, session_s=5),
-    "thin-line": _race("wifi", seconds=12, devices=6),
+    "spread": _fleet("spread", seconds=6, devices=6),
+    "churn": _fleet("churn", seconds=20, devices=8, session_s=5),
+    "thin-line": _fleet("wifi", seconds=12, devices=6),
     "disjoint-adamw": _digits("adamw"),
     "disjoint-sgd": _sgd(),
     "crashes": _digits("adamw", _ON_OFF),
@@ -169,10 +169,10 @@ USUAL: dict[str, Case] = {
     "table": _table,
 }
 RARE: dict[str, Case] = {
-    "spread-16": _race("spread", seconds=8),
-    "churn-16": _race("churn", seconds=30),
-    "lan": _race("lan", seconds=3),
-    "heavy-ball": _race("heavy-ball", seconds=5, devices=6),
+    "spread-16": _fleet("spread", seconds=8),
+    "churn-16": _fleet("churn", seconds=30),
+    "lan": _fleet("lan", seconds=3),
+    "heavy-ball": _fleet("heavy-ball", seconds=5, devices=6),
     "short-schedule": _short_schedule,
     "sleep": _digits("sgd", _ON_OFF, "churn.state=kept"),
     "slow-nodes": _digits("adamw", "compute={distribution='factors', factors=[1, 10]}"),
