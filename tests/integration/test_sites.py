@@ -9,6 +9,7 @@ import io
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import INVITATION_FILE
 from p2pfl.lan.credentials.keys import SwarmKey
+from p2pfl.results.rules.pace import SETTLING_STEPS
 from tests.integration.internet import PROXY, Internet, needs_nat
 from tests.integration.nodes import alive, mixed, p2pfl, until_together
 from tests.tables.made_up import patients, write
@@ -71,6 +72,9 @@ async def test_sites_behind_nats_and_a_proxy_learn_though_a_host_is_killed(
         await until_together(
             sites, lambda found: all(mixed(n) >= b + 30 for n, b in zip(found, before, strict=True))
         )
+        # exchanges say little of the learning, since a busy machine takes fewer steps for each
+        steps = sites[1].last["own_steps"] + SETTLING_STEPS
+        await until_together(sites, lambda found: found[1]["own_steps"] >= steps)
         assert (await survivor.status())["own_steps"] == 0
         await asyncio.gather(*(node.stop() for node in (*sites, survivor)))
 
