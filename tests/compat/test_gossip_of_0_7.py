@@ -15,7 +15,9 @@ STATE = Path("gossip/north")
 RATES = 0.005, 0.01
 TERMS = "momentum", "previous", "correction"
 
-pytestmark = pytest.mark.parametrize("release", ["0.7", "0.8", "0.9", "0.10"], indirect=True)
+pytestmark = pytest.mark.parametrize(
+    "release", ["0.7", "0.8", "0.9", "0.10", "0.11"], indirect=True
+)
 
 
 def test_its_checkpoint_is_read_with_every_vector_and_its_rates(release):
