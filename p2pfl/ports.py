@@ -209,7 +209,7 @@ class Learner(Protocol):
         cues: let it end a cycle when a peer calls, and take flows in between two steps. Without
             them, both have to wait for the end of `step`.
         moments: shares the second moments of its optimizer, if that has some.
-        optimizer_watch: measures the steps of a task in a run by epochs.
+        optimizer_watch: follows the optimizer of a task in a run by epochs.
         schedule: is told its learning rates, if its updates do not state their true mean.
         plan: its epochs, if the run is to end with them.
         examiner: of models that are sealed; without one they are only evaluated.

@@ -67,6 +67,11 @@ class TrainConfig(WithAuto):
         True,
         description="average Adam's second moments with peers, for 6 to 13 % more bytes",
     )
+    guard: bool = Field(
+        True,
+        description="in a run by epochs, drop own steps that are so large beside the weights that "
+        "they would destroy the model",
+    )
     evaluate_every_s: Positive = Field(
         2.0,
         description="shortest pause between evaluations; slow ones wait longer, up to an hour",

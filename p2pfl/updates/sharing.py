@@ -12,7 +12,6 @@ script; it only gives the node a copy now and then.
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
@@ -20,22 +19,23 @@ from typing import Protocol
 
 import numpy as np
 
+from p2pfl.core.cycle.pace import SHARE
 from p2pfl.core.exchange.shares import POWERS, Rule
-from p2pfl.core.parameters import Vector, is_finite, squared
+from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.core.update.moments import SharedMoments
+from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.errors import LearnerError
 from p2pfl.node.components import Components
 from p2pfl.ports import Clock
 from p2pfl.support.text import printable
-from p2pfl.updates.guard import Guard
+from p2pfl.updates.guard import Guard, WildStepsError
 from p2pfl.updates.guests import Guests
 from p2pfl.updates.member import Draft, Member
-from p2pfl.updates.meter import Meter
 from p2pfl.updates.rules.author import Author, statistics_of
 from p2pfl.updates.rules.coding import pack_moments
 from p2pfl.updates.rules.common import Move
 from p2pfl.updates.rules.deferral import STALE, Deferral
-from p2pfl.updates.rules.notes import Health, Note
+from p2pfl.updates.rules.notes import Note
 from p2pfl.updates.rules.pieces import Trained
 from p2pfl.updates.rules.products import matrices_of
 from p2pfl.updates.rules.progress import Work, shares_of
@@ -57,7 +57,7 @@ class Weights(Protocol):
 
     @property
     def is_direct(self) -> bool:
-        """Whether `lend` costs no pass over them."""
+        """Whether `lend` needs no copy of them."""
         ...
 
     def lend(self, *, with_statistics: bool) -> AbstractContextManager[tuple[Trained, Vector]]:
@@ -92,7 +92,7 @@ class Sharing:
         guests: Guests,
         weights: Weights,
         *,
-        meter: Meter,
+        watch: OptimizerWatch | None,
         rng: np.random.Generator,
         cpu_clock: Clock,
         post: Callable[[Callable[[], None]], None],
@@ -106,12 +106,12 @@ class Sharing:
         self._author = Author(rng, matrices_of(node.layout))
         self._deferral = Deferral(node.layout.size)
         self._moments = node.learner.moments if node.config.shares_moments else None
-        self._meter = meter
-        self._guard = Guard(member, meter, post, self._warn)
-        self._weighing = Weighing(member, meter, self._warn)
+        self._watch = watch
+        self.guard = Guard(member, post, self._warn, is_on=node.config.train.guard)
+        self._weighing = Weighing(member, watch, self._warn)
         self._generation = member.inbox.generation
         self._is_torn = False
-        self._stepped_at = node.clock()
+        self._stepped_at = self._sent_at = node.clock()
         self._steps = self._updates = 0
         self._unsent = self._nothing_unsent()
         self._step_s = self._cost_s = 0.0
@@ -131,7 +131,8 @@ class Sharing:
         has_time = now >= member.pace.due
         if self.is_outdated or (has_time and not member.is_under_way):
             return True
-        return not member.inbox.is_empty and (has_time or self._weights.is_direct)
+        is_cheap = self._weights.is_direct or self._cost_s <= SHARE * (now - self._sent_at)
+        return not member.inbox.is_empty and (has_time or is_cheap)
 
     def share(
         self,
@@ -160,16 +161,14 @@ class Sharing:
         is_sending = must_send or (
             may_send and self._node.clock() >= member.pace.due and not member.is_under_way
         )
-        self._meter.before_writing()
-        if is_sending:
-            is_sending = self._guard.clears(can_wait=not must_send)
         draft = None
         if not (member.is_alone and member.inbox.is_empty):
             is_updating = is_sending and not member.is_alone
-            draft = self._add_and_draft(is_updating, is_closing=is_closing, is_last=is_last)
+            draft = self._add_and_draft(
+                is_updating, can_wait=not must_send, is_closing=is_closing, is_last=is_last
+            )
         if is_sending and draft is None and member.is_alone:
             draft = self._copy(is_last=is_last)
-        self._meter.after_writing()
         if is_sending and self._guests.wants_weights:
             self._guests.wants_weights = False
             self._post(partial(self._guests.meet, self._weights.read()))
@@ -184,11 +183,6 @@ class Sharing:
         changes = list(self._member.inbox.changes)
         held = (one for one in changes if one.entry.number <= counts.get(one.entry.stream, 0))
         return [self._author.last_move, *self._deferral.moves, *(one.move for one in held)]
-
-    def on_edit(self) -> None:
-        """Take note that the script has changed z on purpose, and by no step."""
-        z = self._weights.read()[: self._node.layout.trained_size]
-        self._guard.on_edit(math.sqrt(squared(z) / z.size))
 
     def reload(self) -> None:
         """Set z to the common model; the steps that no update has are lost."""
@@ -205,7 +199,6 @@ class Sharing:
         self._author.forget()
         self._deferral.release()
         member.progress.drop()
-        self._guard.restart()
         if self._moments is not None:
             self._moments.take_means()  # they may be those of the lost steps
 
@@ -214,11 +207,11 @@ class Sharing:
             warnings.append(text)
             log.warning("%s", text)
 
-    def _note(self, health: Health) -> None:
+    def _note(self) -> None:
         """Runs in the node's thread, just before the update that carries it."""
         member = self._member
         counting = member.countings.get(member.seat.key)
-        member.next_note = (member.next_note or Note())._replace(health=health, counting=counting)
+        member.next_note = (member.next_note or Note())._replace(counting=counting)
 
     def _nothing_unsent(self) -> Unsent:
         return Unsent(self._member.gossip.replica.weights[: self._node.layout.trained_size])
@@ -233,7 +226,9 @@ class Sharing:
             raise LearnerError("the weights are not finite")
         return self._draft(is_last=is_last)._replace(weights=weights)
 
-    def _add_and_draft(self, is_updating: bool, *, is_closing: bool, is_last: bool) -> Draft | None:
+    def _add_and_draft(
+        self, is_updating: bool, *, can_wait: bool, is_closing: bool, is_last: bool
+    ) -> Draft | None:
         """Add the others' updates to z, and return this member's next one if `is_updating`."""
         member, inbox, draft = self._member, self._member.inbox, None
         work = member.progress.work
@@ -253,14 +248,14 @@ class Sharing:
             with self._weights.lend(with_statistics=is_needed) as (z, statistics):
                 self._add_others(changes, z, is_updating=is_updating, is_closing=is_closing)
                 _add_rest(changes, dense, z, statistics)
-                if is_updating:
+                if is_updating and self._may_send(z, can_wait=can_wait):
                     measured = statistics if is_measuring else statistics[:0]
                     draft = self._update(z, measured, work, shares, is_closing, is_last)
             self._is_torn = False
         finally:
             inbox.lock.release()
         if is_measuring:
-            self._post(partial(self._note, self._guard.health))
+            self._post(self._note)
             self._measures_due = batches + min(_MEASURES_EVERY, batches // 4 + 1)
         if self._moments is None or is_closing:
             return draft
@@ -283,6 +278,18 @@ class Sharing:
             self._author.weigh_last(z, *moves)
         else:
             z.add(*moves)
+
+    def _may_send(self, z: Trained, *, can_wait: bool) -> bool:
+        """Have the guard judge the movement; raises as `Guard.clears`."""
+        with self._deferral.left_out_of(self._member.gossip.replica.weights) as base:
+            try:
+                is_cleared = self.guard.clears(*z.norms(base), can_wait=can_wait)
+            except WildStepsError:
+                if self._watch is not None:  # or their momentum would repeat the steps
+                    self._watch.reset()
+                raise
+            self._weighing.inspect(partial(self._author.sample, z, base))
+        return is_cleared
 
     @property
     def _statistics_size(self) -> int:
@@ -308,7 +315,6 @@ class Sharing:
             content, move = self._author.take(z, base, count, weight)
         if member.is_far and member.unconfirmed >= STALE:
             self._author.weigh_half(z)
-        self._guard.check_update((squared(move.values) / z.size) ** 0.5 / weight)
         self._weighing.record(me, move)
         # the statistics of an absent member would be those of an earlier model
         present = sum(shares[key] for key in shares if key == me or key in member.present)
@@ -344,7 +350,7 @@ class Sharing:
     def _pace(self, draft: Draft) -> None:
         member, now = self._member, self._node.clock()
         (cpu_s, received), self._node_before = self._node_before, (member.cpu_s, member.received)
-        cost_s, self._cost_s = self._cost_s, 0.0
+        cost_s, self._cost_s, self._sent_at = self._cost_s, 0.0, now
         if draft.weights is not None:
             member.pace.on_copy(now, cost_s)
             return

@@ -8,13 +8,11 @@ from contextlib import contextmanager
 import numpy as np
 
 from p2pfl.core.parameters import Vector, read_only
-from p2pfl.core.update.optimizer_watch import sample_of_arrays
 from p2pfl.errors import LearnerError
 from p2pfl.node.components import Components
 from p2pfl.ports import Update
 from p2pfl.updates.guests import Guests
 from p2pfl.updates.member import Member
-from p2pfl.updates.meter import Meter
 from p2pfl.updates.rules.pieces import Pieces
 from p2pfl.updates.sharing import Sharing
 
@@ -30,19 +28,13 @@ class TaskWeights:
         self._node = node
         self._member = member
         self._z = node.state.x.copy()
-        views = node.layout.views(self._z)
-        meter = Meter(
-            node.layout,
-            lambda names: sample_of_arrays(views[name] for name in names),
-            node.learner.optimizer_watch,
-        )
         # the node's own clock has this thread's time already
         self.sharing = Sharing(
             node,
             member,
             guests,
             self,
-            meter=meter,
+            watch=node.learner.optimizer_watch,
             rng=rng,
             cpu_clock=lambda: 0.0,
             post=lambda call: call(),
@@ -61,6 +53,7 @@ class TaskWeights:
     def after_steps(self, update: Update) -> None:
         """See `TaskByEpochs`."""
         self._z += update.delta
+        self.sharing.guard.on_steps(update.steps, update.learning_rate)
         self._member.count_steps(update.steps)
         self._member.progress.count(update.steps)
         if self._member.is_alone:  # each cycle, so that a checkpoint has all steps

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from p2pfl.core.parameters import Vector
+from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.updates.member import Member
-from p2pfl.updates.meter import Meter
 from p2pfl.updates.rules.common import Move
-from p2pfl.updates.rules.gain import AdamGain, weight_of
+from p2pfl.updates.rules.gain import AdamGain, looks_adaptive, weight_of
 from p2pfl.updates.rules.notes import Counting
 from p2pfl.updates.rules.progress import Work
 
@@ -19,9 +20,12 @@ class Weighing:
         warn: tells the user once.
     """
 
-    def __init__(self, member: Member, meter: Meter, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, member: Member, watch: OptimizerWatch | None, warn: Callable[[str], None]
+    ) -> None:
         self._member = member
-        self._meter = meter
+        self._watch = watch
+        self._looks_adaptive: bool | None = None
         self._warn = warn
         self._gain = AdamGain()
         self._batches = 0
@@ -29,9 +33,16 @@ class Weighing:
     @property
     def _is_adaptive(self) -> bool:
         """A member that cannot tell, as after a restart with arrays, goes by the others."""
-        if (known := self._meter.is_adaptive) is not None:
-            return known
-        return any(one.is_adaptive for one in self._member.countings.copy().values())
+        if self._watch is not None and self._watch.is_adaptive is not None:
+            return self._watch.is_adaptive
+        others = self._member.countings.copy().values()
+        return self._looks_adaptive or any(one.is_adaptive for one in others)
+
+    def inspect(self, sample: Callable[[], Vector]) -> None:
+        """Tell an unknown optimizer's kind from a sample of its first movement."""
+        is_stated = self._watch is not None and self._watch.is_adaptive is not None
+        if not is_stated and self._looks_adaptive is None and (moved := sample()).size:
+            self._looks_adaptive = looks_adaptive(moved)
 
     def record(self, author: str, move: Move) -> None:
         """Take any member's update."""
@@ -43,7 +54,7 @@ class Weighing:
         me, batches = self._member.seat.key, {key: one.batches for key, one in work.items()}
         gain = self._gain.next_gain(shares) if self._is_adaptive else 1.0
         weight = weight_of(me, shares, batches, gain)
-        if (watch := self._meter.watch) is not None:
+        if (watch := self._watch) is not None:
             # All members decay the same weights alike, so their mean needs no gain.
             watch.decay_factor = min(weight_of(me, shares, batches, 1.0) / weight, 1.0)
             if watch.unshared:

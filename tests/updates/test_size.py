@@ -29,7 +29,7 @@ def arrived(bytes_per_s):
     def member():
         weights, left = np.zeros_like(moved), [moved]
         jitter = cycle([moved.T / 4, -moved.T / 4])
-        with join(weights) as swarm:
+        with join(weights, train={"guard": False}) as swarm:  # the movement dwarfs the weights
             for epoch in swarm.epochs(1, range(200), wait_for=2):
                 for _ in epoch:
                     is_due = left and swarm.progress > 0.985

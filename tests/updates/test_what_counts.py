@@ -55,6 +55,25 @@ def test_a_model_in_half_precision_does_not_undo_updates_that_it_rounds_away():
     assert 128 * (result.item() - 8) == pytest.approx(STEPS / 5, abs=2)
 
 
+def test_a_module_in_16_bits_takes_in_updates_between_its_own(monkeypatch):
+    torch = pytest.importorskip("torch")
+    monkeypatch.setattr("p2pfl.updates.sharing.SHARE", -1)  # no time for copies of the model
+
+    def program(name):
+        model, seen = torch.nn.Linear(2, 1, bias=False, dtype=torch.bfloat16), set()
+        values = model.weight.detach().zero_()[0]
+        with join(model, name=name) as swarm:
+            for step in swarm.steps(STEPS, wait_for=2):
+                values["ab".index(name)] += 1 / 8
+                swarm.step()
+                seen.add(float(values[0]))
+                if name == "b" and step:
+                    swarm._session.loop.run.member.pace.due = np.inf
+        return len(seen)
+
+    assert Loops().together(a=partial(program, "a"), b=partial(program, "b"))[1] > STEPS / 4
+
+
 def test_a_member_gets_all_updates_that_have_piled_up_while_it_validated(monkeypatch):
     monkeypatch.setattr("p2pfl.updates.inbox._LEAST_BYTES", 0)  # sum them, as for a large model
     size, steps, seen = 4, 30, []

@@ -24,14 +24,11 @@ TOLD = "b has taken wild steps"
 class Script:
     """Learns digits; `habit` is called with it before each step."""
 
-    def __init__(
-        self, name, habit=lambda script: None, kind=SGD, norm=nn.Identity, steps=60, **options
-    ):
+    def __init__(self, name, habit=lambda script: None, kind=SGD, steps=60, **options):
         torch.manual_seed(0)
-        width, bias = options.get("width", 32), options.get("bias", True)
-        self.model = nn.Sequential(
-            nn.Linear(64, width, bias), norm(width), nn.ReLU(), nn.Linear(width, 10, bias)
-        )
+        width = options.get("width", 32)
+        self.model = nn.Sequential(nn.Linear(64, width), nn.ReLU(), nn.Linear(width, 10))
+        self.train = options.get("train", {})
         self.options, self.target = options, 1.0
         self.optimizer = kind(self.model.parameters())
         self.name, self.habit, self.step, self.scale = name, habit, 0, 1
@@ -39,11 +36,13 @@ class Script:
         self.batches = list(torch.randint(len(Y), (steps, 32), generator=draws))
 
     def __call__(self):
-        with join(self.model, self.optimizer, name=self.name, samples=100) as swarm:
+        with join(
+            self.model, self.optimizer, name=self.name, samples=100, train=self.train
+        ) as swarm:
             for epoch in swarm.epochs(1, self.batches, wait_for=self.options.get("wait_for", 2)):
                 for rows in epoch:
                     self.habit(self)
-                    self.model.zero_grad(self.options.get("set_to_none", True))
+                    self.model.zero_grad()
                     outputs = self.model(self.scale * X[rows])
                     targets = self.target * nn.functional.one_hot(Y[rows], 10)
                     loss = self.options.get("loss", nn.functional.cross_entropy)
@@ -80,32 +79,15 @@ def targets(steps, scale):
     return lambda script: setattr(script, "target", scale if script.step in steps else 1.0)
 
 
-def late(script):
-    rates(lambda step: 0.1 * max(1 - step / 60, 0))(script)
-    unscaled(50, 53, 60)(script)
-
-
-QUICK = "sgd", "adam, again and again", "targets", "batch norm", "one value", "first steps"
+QUICK = "sgd", "one value", "first steps"
 WILD = {
     "sgd": (unscaled(40, 43), {}),
-    "at a low rate": (late, {}),
-    "adam, again and again": (
-        lambda script: setattr(script, "scale", 255 if script.step % 10 == 5 else 1),
-        {"kind": ADAM},
-    ),
-    "targets": (targets({10, 11, 30}, 100.0), {"kind": ADAM, "loss": nn.functional.mse_loss}),
-    "no bias": (unscaled(20, 23), {"kind": ADAM, "bias": False}),
-    "a large head": (unscaled(20, 23), {"kind": partial(ADAM, lr=0.001), "width": 3400}),
     "moderate": (unscaled(40, 43, 30), {}),
     "first steps": (unscaled(0, 3), {}),
     "last steps": (unscaled(56, 99), {}),
     "a long stretch": (unscaled(20, 35), {}),
-    "adam": (unscaled(20, 23), {"kind": ADAM}),
-    "adam's first steps": (unscaled(0, 3), {"kind": ADAM}),
-    "one value": (at(40, lambda script: script.model[3].bias[:1].fill_(1e4)), {"kind": ADAM}),
-    "adagrad": (unscaled(20, 23), {"kind": partial(torch.optim.Adagrad, lr=0.05)}),
-    "batch norm": (unscaled(54, 57, 16), {"norm": nn.BatchNorm1d}),
-    "a rate": (rates(lambda step: 3.0 if step == 40 else 0.01), {"kind": ADAM}),
+    "a matrix that travels as factors": (unscaled(10, 13), {"width": 600, "steps": 30}),
+    "one value": (at(40, lambda script: script.model[2].bias[:1].fill_(1e4)), {"kind": ADAM}),
     "an edit": (at(40, lambda script: script.model[0].weight.normal_(0, 5)), {"kind": ADAM}),
 }
 
@@ -148,21 +130,40 @@ def test_huge_moments_of_one_member_do_not_freeze_another():
     a, b = Script("a", targets(range(999), 1e-3), kind=ADAM), Script("b", kind=ADAM)
     Loops().together(a=a, b=b)
     assert all(state["exp_avg_sq"].max() < 1e-6 for state in a.optimizer.state.values())
-    assert "the gradients of b are over 30 times" in a.warnings
 
 
-@pytest.mark.parametrize("set_to_none", [True, False])
-def test_one_wild_step_among_many_of_an_update_is_found(set_to_none):
-    def hidden(script):
-        for scale in [1, 1, 255, *[1] * 40] if script.step == 10 else []:
-            script.model.zero_grad(set_to_none)
-            nn.functional.cross_entropy(script.model(scale * X[:99]), Y[:99]).backward()
-            script.optimizer.step()
+def test_a_key_switches_the_guard_off():
+    a = Script("a", steps=20)
+    b = Script("b", unscaled(15, 18), steps=20, train={"guard": False})
+    Loops().together(a=a, b=b)
+    assert "wild" not in a.warnings
+    assert a.accuracy < 0.5
 
-    options = {"kind": partial(ADAM, lr=0.001), "steps": 20, "set_to_none": set_to_none}
-    a = Script("a", **options)
-    Loops().together(a=a, b=Script("b", hidden, **options))
-    assert TOLD in a.warnings
+
+def test_a_drop_resets_the_moments_in_their_own_memory():
+    seen = []
+
+    def habit(script):
+        at(10, lambda _: script.model[0].weight.fill_(9))(script)
+        if state := script.optimizer.state.get(script.model[0].weight):
+            seen.append((state["exp_avg"], int(state["step"])))
+
+    Loops().together(a=Script("a", kind=ADAM, steps=20), b=Script("b", habit, ADAM, steps=20))
+    assert all(moment is seen[0][0] for moment, _ in seen)
+    assert 0 in [step for _, step in seen]
+
+
+def test_a_regression_from_small_weights_to_large_targets_loses_no_step(caplog):
+    def program(name):
+        weights = np.ones(8, np.float32)
+        with join(weights, name=name) as swarm:
+            for _ in swarm.steps(30, wait_for=3):
+                weights = swarm.mix(weights + 0.3 * (500 - weights))
+        return swarm.result()[0]
+
+    results = Loops().together(**{name: partial(program, name) for name in "abc"})
+    assert results[0] == pytest.approx(500, abs=5)
+    assert "wild" not in caplog.text
 
 
 @slow
@@ -196,28 +197,20 @@ def test_gross_first_steps_wait_for_those_of_a_slower_member():
     assert TOLD in a.warnings
 
 
-def test_a_latecomer_is_told_of_wild_steps_that_the_first_member_took_alone():
-    a, b = Script("a", wait_for=1), Script("b", unscaled(30, 31), steps=200, wait_for=1)
-
-    def latecomer():
-        list(polling(lambda: b.step > 50))
-        a()
-
-    Loops().together(b=b, a=latecomer)
-    assert all("b took wild steps before another member came" in one.warnings for one in (a, b))
-
-
 @slow
-def test_wild_steps_are_dropped_while_the_other_member_is_away():
-    a, b = Script("a", at(10, lambda _: 1 / 0)), Script("b", unscaled(80, 83))
+@pytest.mark.parametrize("is_wild", [True, False])
+def test_while_the_other_is_away_bad_batches_are_dropped_but_no_jump_of_the_rate(is_wild):
+    a = Script("a", at(10, lambda _: 1 / 0))
+    jump = rates(lambda step: 0.003 if step < 60 else 0.3)
+    b = Script("b", unscaled(80, 83)) if is_wild else Script("b", jump, ADAM)
 
     def crashes():
         with pytest.raises(ZeroDivisionError):
             a()
 
     Loops().together(a=crashes, b=b)
-    assert TOLD in b.warnings
-    assert b.accuracy > 0.8
+    assert (TOLD in b.warnings) == is_wild
+    assert b.accuracy > 0.8 or not is_wild
 
 
 @slow
@@ -248,7 +241,7 @@ def test_a_rare_class_with_huge_gradients_is_learnt(kind, caplog):
 
     recall, _ = Loops().together(a=partial(program, "a"), b=partial(program, "b"))
     assert recall > 0.7
-    assert kind is not ADAM or "dropped" not in caplog.text
+    assert "dropped" not in caplog.text
 
 
 def test_a_weighted_class_of_one_member_gets_through_although_the_activations_have_grown():
@@ -265,45 +258,6 @@ def test_a_weighted_class_of_one_member_gets_through_although_the_activations_ha
     assert a.step + b.step < 200 + 10  # dropped steps are taken again
 
 
-@pytest.mark.parametrize("is_wild", [False, pytest.param(True, marks=slow)])
-def test_a_step_that_a_grad_scaler_has_fused_adam_skip_is_not_judged(is_wild):
-    scaler = torch.amp.GradScaler("cpu")
-
-    def scaled_step(script):
-        script.model.zero_grad()
-        inputs = X[:32] * (255 if is_wild and script.step == 15 else 1)
-        scaler.scale(nn.functional.cross_entropy(script.model(inputs), Y[:32])).backward()
-        if script.step == 10:
-            script.model[0].bias.grad[0] = torch.inf
-        scaler.step(script.optimizer)
-        scaler.update()
-
-    options = {"kind": partial(ADAM, fused=True), "steps": 20}
-    a = Script("a", **options)
-    Loops().together(a=a, b=Script("b", scaled_step, **options))
-    assert scaler.get_scale() == 2**15
-    assert (TOLD in a.warnings) == is_wild
-
-
-@slow
-def test_small_batches_among_very_many_classes_are_not_wild(caplog):
-    def program(name):
-        torch.manual_seed(0)
-        model, draws = nn.Linear(32, 10_000), torch.Generator().manual_seed(ord(name))
-        optimizer = torch.optim.SGD(model.parameters(), 0.01)
-        with join(model, optimizer, name=name, samples=100) as swarm:
-            for _ in swarm.steps(30, wait_for=2):
-                inputs = 2 * torch.randn(2, 32, generator=draws)
-                labels = torch.randint(10_000, (2,), generator=draws)
-                optimizer.zero_grad()
-                nn.functional.cross_entropy(model(inputs), labels).backward()
-                optimizer.step()
-                swarm.step()
-
-    Loops().together(a=partial(program, "a"), b=partial(program, "b"))
-    assert "dropped" not in caplog.text
-
-
 def reloads(script):
     if script.step == 5:
         script.best = copy.deepcopy(script.model.state_dict())
@@ -318,7 +272,7 @@ def prunes(script):
 
 MEANT = {
     "prunes": at(30, prunes),
-    "new head": at(30, lambda script: script.model[3].reset_parameters()),
+    "new head": at(30, lambda script: script.model[2].reset_parameters()),
     "warm-up": rates(lambda step: 0.1 * min(step / 20 + 1e-8, 1)),
     "sudden warm-up": rates(lambda step: 1e-4 if step < 20 else 0.1),
     "restarts": rates(lambda step: 0.1 if step % 30 < 15 else 1e-4),
@@ -339,9 +293,10 @@ def test_what_scripts_do_on_purpose_is_not_wild(habit, caplog):
 
 @slow
 def test_a_change_that_all_members_make_is_accepted():
-    a, b = (Script(name, unscaled(20, 999), kind=ADAM) for name in "ab")
+    a, b = (Script(name, unscaled(20, 999)) for name in "ab")
     Loops().together(a=a, b=b)
     assert a.step + b.step < 120 + 30  # each drops ten updates first
+    assert "count as intended" in a.warnings
     assert not a.is_partial
 
 

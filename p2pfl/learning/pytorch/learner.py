@@ -268,7 +268,6 @@ class TorchLearner(Learner):
             self._renew_optimizer()
             raise
         self._weights.after_training()
-        self._watch.collect()
         if self.moments is not None:
             self.moments.merge()
             self.moments.publish()

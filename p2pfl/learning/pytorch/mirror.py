@@ -113,6 +113,13 @@ class Mirrored:
         for index, part in enumerate(self._uploaded(values)):
             self._write(index, self._read(index).add_(part))
 
+    def norms(self, common: Vector) -> tuple[float, float]:
+        """See `Trained`."""
+        norm, mirror = torch.linalg.vector_norm, self._mirror_of(common)
+        moved = [norm(self._read(index) - theirs) for index, theirs in enumerate(mirror)]
+        movement, weights = download([norm(torch.stack(x)) for x in (moved, [*map(norm, mirror)])])
+        return float(movement), float(weights)
+
     def sample(self, common: Vector, spans: Sequence[slice], stride: int, offset: int) -> Vector:
         """See `Trained`."""
         mirror, parts = self._mirror_of(common), []

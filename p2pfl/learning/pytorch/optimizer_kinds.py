@@ -13,6 +13,7 @@ _OF_ADAPTIVE = {"betas", "beta1", "beta2", "ns_steps", "use_muon", "etas", "eps"
 """An `eps` guards a division by the size of the gradients."""
 _OF_DECOUPLED = "decoupled_weight_decay", "weight_decouple", "decoupled_decay", "decouple"
 _DECOUPLED = "adamw", "adafactor", "lion", "muon"
+_FROM_ZERO = "step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "square_avg", "momentum_buffer"
 
 
 def is_adaptive(optimizer: Any) -> bool | None:
@@ -33,9 +34,17 @@ def has_decoupled_decay(optimizer: Any, group: Mapping[str, Any]) -> bool:
 
 
 def forget_gradients(optimizer: Any) -> None:
-    """Put an optimizer's state back to that before its first step."""
+    """Put an optimizer's state back to that before its first step.
+
+    Known moments are reset in place, since a checkpoint may keep the old ones in memory.
+    """
+    states = getattr(optimizer, "state", {})
+    entries = [entry for one in states.values() if isinstance(one, dict) for entry in one.items()]
     if isinstance(optimizer, torch.optim.Adagrad):  # it makes its state only once
-        for state in optimizer.state.values():
+        for state in states.values():
             state["sum"].fill_(optimizer.defaults["initial_accumulator_value"])
+    elif all(key in _FROM_ZERO and type(one) is torch.Tensor for key, one in entries):
+        for _, moment in entries:
+            moment.zero_()
     else:
-        getattr(optimizer, "state", {}).clear()
+        states.clear()

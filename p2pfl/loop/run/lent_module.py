@@ -19,6 +19,7 @@ import torch
 from p2pfl.core.parameters import Vector
 from p2pfl.learning.pytorch.device_copy import DeviceCopy, correct, differences
 from p2pfl.learning.pytorch.mirror import Mirrored, add_product, can_mirror, lacking_bytes
+from p2pfl.learning.pytorch.optimizer_watch import TorchOptimizerWatch
 from p2pfl.learning.pytorch.statistics import read_statistics, write_statistics
 from p2pfl.learning.pytorch.tensors import placement
 from p2pfl.learning.pytorch.weights import ModuleWeights
@@ -40,11 +41,14 @@ class LentModule:
         self._copied = LentWeights(learner, common)
         self._mirrored: Mirrored | None = None
         self._placed: object = None
+        assert learner.contract is not None
+        self.watch = TorchOptimizerWatch(learner.contract.optimizers, learner.contract.parameters)
+        learner.contract.steps.listeners.append(self.watch)
 
     @property
     def is_direct(self) -> bool:
         """See `Weights`."""
-        return self._weights.is_flat
+        return self._mirrored is not None or self._weights.is_flat
 
     @contextmanager
     def lend(self, *, with_statistics: bool) -> Iterator[tuple[Trained, Vector]]:
@@ -65,9 +69,9 @@ class LentModule:
         parameters = self._weights.parameters()
         if self._placed != (placed := placement(parameters)):
             self._placed, self._mirrored = placed, None
-            if not self.is_direct and self._has_room():
+            if not self._weights.is_flat and self._has_room():
                 self._mirrored = Mirrored(parameters, self._copied.take_rest())
-        if self._mirrored is None and self.is_direct:
+        if self._mirrored is None and self._weights.is_flat:
             self._copied.take_rest()
             return Pieces([one.detach().numpy().reshape(-1) for one in parameters], add_product)
         return self._mirrored
@@ -95,9 +99,9 @@ class LentModule:
 
     def load(self, weights: Vector) -> None:
         """See `Weights`."""
+        was_mirrored, self._mirrored = self._mirrored is not None, None  # frees its memory first
         self._copied.load(weights)
-        if self._mirrored is not None:
-            self._mirrored = None  # its memory first
+        if was_mirrored:
             with torch.inference_mode(False):
                 self._mirrored = Mirrored(self._weights.parameters(), self._copied.take_rest())
 

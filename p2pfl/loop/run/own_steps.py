@@ -17,10 +17,9 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.run.lent_weights import LentWeights
 from p2pfl.loop.run.met_models import MetModels
-from p2pfl.loop.run.metering import meter_for
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
-from p2pfl.updates.guard import CURE, WildStepsError
+from p2pfl.updates.guard import CURE, LASTING, WildStepsError
 from p2pfl.updates.rules.snapshot import History, Snapshot
 from p2pfl.updates.run import PlannedRun
 from p2pfl.updates.sharing import Sharing
@@ -31,10 +30,9 @@ if TYPE_CHECKING:
 
 _CYCLE_S = 0.25
 """So often does the node get the counts, the private values and the moments."""
-_FAILURES_MAX = 10
-"""Steps that diverge are not counted, so without a limit the run would never end."""
 _WILD_MAX = 100
-"""Wild steps get more tries, in which a far member can report that it takes the same."""
+"""Dropped steps are not counted, so without a limit the run would never end. Within so many
+updates, a far member can report that it takes the same."""
 _LOAD_S = 120.0
 _NORM_BATCHES = "num_batches_tracked"
 
@@ -74,7 +72,7 @@ class OwnSteps:
             run.member,
             run.guests,
             self._module or LentWeights(learner, common),
-            meter=meter_for(learner),
+            watch=self._module.watch if self._module else None,
             rng=run.rng,
             cpu_clock=learner.cpu_clock,
             post=thread.post,
@@ -104,7 +102,8 @@ class OwnSteps:
         self._on_steps(steps)
         self.put_back()
         self._last_shown = self._at_meeting = None
-        return self._learner.count(steps, loss)
+        self._sharing.guard.on_steps(steps, rate := self._learner.count(steps, loss))
+        return rate
 
     def share(self) -> None:
         """Share what is due, once the step's batches are counted."""
@@ -122,8 +121,8 @@ class OwnSteps:
         self._guarded(share, at_end=True)
 
     def on_edit(self) -> None:
-        """See `Sharing`."""
-        self._sharing.on_edit()
+        """Take note that the script has changed the weights on purpose, and by no step."""
+        self._sharing.guard.allow_next()
 
     def follow_replacement(self) -> None:
         """Load the common model if it is another by now; a program's arrays get it with `mix`."""
@@ -164,9 +163,9 @@ class OwnSteps:
                 raise RunError(
                     f"{error}, in {_WILD_MAX} updates in a row, so it leaves the run; {CURE}"
                 ) from error
-            if not is_wild and self._failures >= _FAILURES_MAX:
+            if not is_wild and self._failures >= LASTING:
                 raise RunError(
-                    f"this member's weights were not finite {_FAILURES_MAX} times in a row, so it "
+                    f"this member's weights were not finite {LASTING} times in a row, so it "
                     "leaves the run; lower the learning rate, or look for NaN in its data"
                 ) from error
 

@@ -48,6 +48,7 @@ class LoopOptimizers:
         """Mend the moments after the weights were rolled back."""
         for optimizer in self._in_use():
             Moments.clear_non_finite(optimizer)
+        self.capture(must_copy=False)  # which frees those that an optimizer has given up
 
 
 def _restore_again_if_moved(optimizer: Any, saved: State) -> None:

@@ -87,6 +87,12 @@ class Author:
         self._in_full = move, weight
         return content._replace(factors=pack_products(products)), move
 
+    def sample(self, z: Trained, common: Vector) -> Vector:
+        """Return the movement of some of the values that have moved by more than a rounding."""
+        spans = [slice(0, z.size)]
+        moved = z.sample(common, spans, *self._stride(spans, _SAMPLE))
+        return moved[np.abs(moved) > UNIT]
+
     def _without_embeddings(self, z: Trained, common: Vector) -> Sequence[Matrix]:
         tall = list(filter(budget.may_be_embedding, self._matrices))
         if not tall:

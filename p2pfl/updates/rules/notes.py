@@ -122,39 +122,15 @@ class Rates(NamedTuple):
     high: Real
 
 
-class Sizes(NamedTuple):
-    """What `wild.py` judges by; 0 where there is none.
+class Wild(NamedTuple):
+    """Its author's movement was above the limit of `updates/guard.py`.
 
     Attributes:
-        gradients, errors, steps: see `optimizer_watch.Steps`.
-        statistics: the root mean square of the first norm layer's running deviations.
-        weights: that of a sample of the weights.
+        is_dropped, is_kept: what it has done with it, if users are to be warned of that.
     """
 
-    gradients: Real = 0.0
-    errors: Real = 0.0
-    steps: Real = 0.0
-    statistics: Real = 0.0
-    weights: Real = 0.0
-
-    def or_larger(self, other: Sizes) -> Sizes:
-        """Return the larger of each."""
-        return Sizes._make(map(max, self, other))
-
-
-class Health(NamedTuple):
-    """How large a member's steps are.
-
-    Attributes:
-        is_sound: it has compared them with the others', and has sent them.
-        has_dropped: it has dropped wild steps since it started.
-        has_kept: it has taken some before any other member came, and the model has them.
-    """
-
-    sizes: Annotated[Sizes, parsed(Sizes)]
-    is_sound: Annotated[bool, flag]
-    has_dropped: Annotated[bool, flag]
-    has_kept: Annotated[bool, flag] = False
+    is_dropped: Annotated[bool, flag] = False
+    is_kept: Annotated[bool, flag] = False
 
 
 class Counting(NamedTuple):
@@ -172,5 +148,5 @@ class Note(NamedTuple):
     answer: Annotated[Answer | None, optional(parsed(Answer))] = None
     rates: Annotated[tuple[Rates, ...], many(parsed(Rates), SPANS)] = ()
     first_step: Annotated[tuple[float, ...], many(number, SKETCH_SIZE)] = ()
-    health: Annotated[Health | None, optional(parsed(Health))] = None
+    wild: Annotated[Wild | None, optional(parsed(Wild))] = None
     counting: Annotated[Counting | None, optional(parsed(Counting))] = None

@@ -13,7 +13,7 @@ from typing import Protocol
 
 import numpy as np
 
-from p2pfl.core.parameters import CHUNK, Vector, chunks
+from p2pfl.core.parameters import CHUNK, Vector, chunks, squared
 from p2pfl.updates.rules.common import NO_MOVE, Move
 from p2pfl.updates.rules.factors import Sketch
 from p2pfl.updates.rules.products import Factor, Matrix, Product, matmul, merged
@@ -30,6 +30,10 @@ class Trained(Protocol):
 
     def add_dense(self, values: Vector) -> None:
         """Add the beginning of (d,) float32."""
+        ...
+
+    def norms(self, common: Vector) -> tuple[float, float]:
+        """Return the norm of the movement, and that of the common model's trained values."""
         ...
 
     def sample(self, common: Vector, spans: Sequence[slice], stride: int, offset: int) -> Vector:
@@ -73,6 +77,17 @@ class Pieces:
         """See `Trained`."""
         for array, start in zip(self._arrays, self._starts, strict=False):
             array += values[start : start + array.size]
+
+    def norms(self, common: Vector) -> tuple[float, float]:
+        """See `Trained`."""
+        work = np.empty(min(self.size, CHUNK), np.float32)
+        movement = weights = 0.0
+        for span, array in self._within([slice(0, self.size)]):
+            for at in chunks(array.size):
+                theirs = common[span][at]
+                movement += squared(np.subtract(array[at], theirs, out=work[: theirs.size]))
+                weights += squared(theirs)
+        return movement**0.5, weights**0.5
 
     def sample(self, common: Vector, spans: Sequence[slice], stride: int, offset: int) -> Vector:
         """See `Trained`."""
