@@ -6,6 +6,7 @@ import gc
 import os
 import re
 import signal
+import socket
 import sys
 from pathlib import Path
 
@@ -48,6 +49,22 @@ if sys.platform == "win32":  # which has no sweeps, no engine of real processes 
             "platformdirs.user_state_dir",
             lambda name: str(Path(os.environ.get("XDG_STATE_HOME", home), name)),
         )
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _unreachable_from_the_network():
+    """A few tests must listen on every address; on Linux, only loopback gets through to them."""
+    create_server = socket.create_server
+
+    def on_loopback(address, **options):
+        server = create_server(address, **options)
+        if sys.platform == "linux" and address[0] in ("", "::", "0.0.0.0"):
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+        return server
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(socket, "create_server", on_loopback)
+        yield
 
 
 _TESTS = Path(__file__).parent

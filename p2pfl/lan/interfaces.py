@@ -9,6 +9,7 @@ can bind to it; a new IPv6 address cannot be bound during duplicate address dete
 
 from __future__ import annotations
 
+import re
 import socket
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -34,6 +35,8 @@ Address: TypeAlias = IPv4Interface | IPv6Interface
 Network: TypeAlias = IPv4Network | IPv6Network
 
 _ALWAYS_LOCAL = tuple(map(ip_network, ("127.0.0.0/8", "::1/128", "169.254.0.0/16", "fe80::/10")))
+_LOOPBACK_NAME = re.compile(r"lo0?|(software )?loopback (pseudo-)?interface 1", re.IGNORECASE)
+"""On Linux, macOS and Windows."""
 _SYSFS = Path("/sys/class/net")
 _UP, _POINT_TO_POINT, _TAP = 0x1, 0x10, 0x2
 
@@ -224,6 +227,19 @@ def survey(wanted: Sequence[str] = (), *, needs_all: bool = True) -> tuple[Inter
         result = verdict(name, bindable, kernel)
         found.append(Interface(name, index, bindable, result, Verdict.DOWN not in kernel, driver))
     return select(found, wanted, needs_all=needs_all)
+
+
+def loopback_host(wanted: Sequence[str]) -> str:
+    """The address to listen on if `--interface` names nothing but loopback; otherwise empty."""
+    hosts = []
+    for want in wanted:
+        try:
+            hosts.append(ip_address("127.0.0.1" if _LOOPBACK_NAME.fullmatch(want) else want))
+        except ValueError:
+            return ""
+    if not (hosts and all(host.is_loopback for host in hosts)):
+        return ""
+    return str(min(hosts, key=lambda host: host.version))
 
 
 def local_networks() -> list[Network]:

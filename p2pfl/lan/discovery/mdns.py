@@ -16,6 +16,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import socket
+import sys
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
@@ -43,6 +45,7 @@ from p2pfl.lan.interfaces import (
     Interface,
     announced_addresses,
     best_first,
+    loopback_host,
     multicast_addresses,
     scoped,
     survey,
@@ -165,8 +168,11 @@ class Mdns:
                     failure = error  # the other family may work
                     continue
                 stack.push_async_callback(_say_goodbye, responder)
+                # a cancelled wait would cancel zeroconf's own future, and its sockets never close
+                await asyncio.shield(responder.zeroconf.async_wait_for_start())
                 await stack.enter_async_context(self._browser(responder))
-                await responder.zeroconf.async_wait_for_start()
+                if loopback_host(sources):
+                    _hear_only_loopback(responder.zeroconf)
                 if responder.zeroconf.engine.senders:
                     responders.append(responder)
             if not responders:
@@ -310,6 +316,14 @@ def by_family(addresses: Sequence[str]) -> list[list[str]]:
     ipv4 = [address for address in addresses if ":" not in address]
     ipv6 = [address for address in addresses if ":" in address]
     return [family for family in (ipv4, ipv6) if family]
+
+
+def _hear_only_loopback(zeroconf: Zeroconf) -> None:
+    """Ignore packets from the network, which reach a multicast socket on its wildcard address."""
+    if sys.platform == "linux":
+        for reader in zeroconf.engine.readers:
+            with suppress(OSError):  # before Linux 5.7, only root may do this
+                reader.sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
 
 
 async def _request_record(name: str, zeroconfs: Sequence[Zeroconf]) -> bool:
