@@ -32,6 +32,7 @@ from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.discovery import advertising, host_names
+from p2pfl.lan.interfaces import loopback_host
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints, may_be_of_0_1
 from p2pfl.lan.storage.documents_file import load_documents, save_documents
@@ -41,7 +42,7 @@ from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.lan.storage.kept_models import ModelDirectory
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
-from p2pfl.lan.worker import Worker, background
+from p2pfl.lan.worker import StartGate, Worker, background
 from p2pfl.node import Node
 from p2pfl.node.model_change import convert_checkpoint
 from p2pfl.node.peers.documents import keep_documents
@@ -149,6 +150,7 @@ async def assemble(
         evidence = EvidenceFiles(path / EVIDENCE, config.swarm)
         if config.throttle.data_plan and lasting.plan is None:
             lasting.plan = state_files.load_plan(path, config.throttle.data_plan)
+        learner_thread = stack.enter_context(closing(Worker(threads=1)))
         node = Node(
             node_id=state.node,
             incarnation=state.incarnation,
@@ -160,7 +162,7 @@ async def assemble(
             store=disk.checkpoints if role.keeps_models else None,
             clock=time.monotonic,
             executor=stack.enter_context(closing(Worker())),
-            learner_executor=stack.enter_context(closing(Worker(threads=1))),
+            learner_executor=StartGate.of_this_loop().guard(learner_thread),
             scratch=disk.scratch,
             memory_estimate_bytes=None if hides_size else memory_estimate_bytes,
             rng=np.random.default_rng([ready.seed, state.incarnation]),
@@ -362,12 +364,13 @@ def _open_transport(
     Open dashboards and peers then find the node again after a restart.
     """
     arguments = config.limits, config.advertise, credentials, [page.mount]
+    bind = config.bind or loopback_host(config.interfaces)
     if config.port == 0:
         with suppress(OSError, ValueError, NetworkError):
             port = int(port_file.read_text(encoding="ascii"))
             if 1024 <= port < 65536:
-                return HttpTransport(config.bind, port, *arguments)
-    return HttpTransport(config.bind, config.port, *arguments)
+                return HttpTransport(bind, port, *arguments)
+    return HttpTransport(bind, config.port, *arguments)
 
 
 async def _renew_certificate(credentials: Credentials) -> None:

@@ -29,6 +29,7 @@ from p2pfl.lan.storage.checkpoint_file import newest
 from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
+from p2pfl.learning.task.task_loader import task_in_memory
 from p2pfl.node import check_config
 from p2pfl.node.config_checks import overruled, unused_by
 from p2pfl.node.training.kept_models import KeptModels
@@ -87,6 +88,7 @@ def prepare(
     allow_code: bool = False,
     make_learner: MakeLearner | None = None,
     make_site: Callable[[DeviceConfig, Access, Path], Role] | None = None,
+    in_memory: object = None,
 ) -> Prepared:
     """Validate the configuration and load the task and its data; blocks, and Ctrl-C interrupts.
 
@@ -97,6 +99,7 @@ def prepare(
         allow_code: whether the task may be a Python file, which is then executed.
         make_learner: is used in place of a task.
         make_site: makes the role in a roster, in place of `RosterSite`; a study has its own.
+        in_memory: an object with the names of a task file; `config.task` is then only its name.
 
     Raises:
         CodeError: the task is a Python file and `allow_code` is False.
@@ -116,7 +119,7 @@ def prepare(
     _check_study(config)
     seed = secrets.randbits(63) if config.seed is None else config.seed
     if config.roster is None:
-        role = _role(config, seed, invitation, make_learner, allow_code=allow_code)
+        role = _role(config, seed, invitation, make_learner, in_memory, allow_code=allow_code)
     elif make_learner is not None:
         raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
     else:
@@ -203,6 +206,7 @@ def _role(
     seed: int,
     invitation: Invitation | None,
     make_learner: MakeLearner | None,
+    in_memory: object,
     *,
     allow_code: bool,
 ) -> Role:
@@ -218,7 +222,7 @@ def _role(
         raise ConfigError(f"--{option} is for a table (csv, tsv, xlsx, parquet), not {config.task}")
     if make_learner is not None:
         return Role(config, make_learner)
-    return _from_task(config, seed, allow_code=allow_code)
+    return _from_task(config, seed, in_memory, allow_code=allow_code)
 
 
 def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:
@@ -231,9 +235,11 @@ def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:
     return Role(config, follower.first_learner, follower=follower)
 
 
-def _from_task(config: DeviceConfig, seed: int, *, allow_code: bool) -> Role:
-    task, shard = load_task(config, allow_code=allow_code)
-    located = config.model_copy(update={"task": str(task.path or task.name)})
+def _from_task(config: DeviceConfig, seed: int, in_memory: object, *, allow_code: bool) -> Role:
+    task, shard = load_task(config, allow_code=allow_code, in_memory=in_memory)
+    # `export` must never run the program that an object came from, as if it were a task file
+    source = str(task.path or task.name) if in_memory is None else config.task
+    located = config.model_copy(update={"task": source})
     recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
     label = task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
     if task.swarm_scaling:
@@ -261,7 +267,9 @@ def _likely_state_path(config: DeviceConfig) -> Path:
     return state_path(config)
 
 
-def load_task(config: DeviceConfig, *, allow_code: bool) -> tuple[Task, Shard | None]:
+def load_task(
+    config: DeviceConfig, *, allow_code: bool, in_memory: object = None
+) -> tuple[Task, Shard | None]:
     """Load the task of a configuration, and say which part of its data is this node's.
 
     Raises:
@@ -273,5 +281,8 @@ def load_task(config: DeviceConfig, *, allow_code: bool) -> tuple[Task, Shard | 
     settings = config.model_dump(include={"learning_rate", "batch_size", "device", "precision"})
     settings["is_private"] = config.privacy.is_on
     settings["is_precision_given"] = "precision" in config.model_fields_set
-    task = find_task(config.task, allow_code=allow_code, seed=config.data_seed)
+    if in_memory is None:
+        task = find_task(config.task, allow_code=allow_code, seed=config.data_seed)
+    else:
+        task = task_in_memory(in_memory, seed=config.data_seed)
     return with_hyperparameters(task, **settings), shard

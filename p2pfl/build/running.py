@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import os
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +16,8 @@ from p2pfl.build.lasting import Lasting
 from p2pfl.build.options import config_from_options
 from p2pfl.build.preparation import Prepared, prepare
 from p2pfl.errors import ConfigError, lack_of_memory, memory_errors
-from p2pfl.lan.worker import background
+from p2pfl.lan.worker import StartGate, background
+from p2pfl.learning.task.task_loader import name_in_memory
 from p2pfl.node import Node
 from p2pfl.node.model_change import run_following
 from p2pfl.node.status import describe
@@ -24,11 +26,16 @@ from p2pfl.support.pinned import pin_package
 from p2pfl.support.spool import spool_unconfigured_logging
 
 if TYPE_CHECKING:
+    from p2pfl.build.event_feed import EventFeed
+    from p2pfl.events import Event, Peer
     from p2pfl.products import Sums
+
+_BY_PROGRAM = "stopped by the program"
+_LEAVING_POLL_S = 0.05
 
 
 class RunningNode:
-    """Handle to a node that runs in a background task.
+    """Handle to a node that runs in a background task; use it only on that task's event loop.
 
     Attributes:
         node: the underlying `Node`; a new one after the swarm has agreed on another model.
@@ -38,6 +45,9 @@ class RunningNode:
         self.node = node
         self._sums = sums
         self._task = task
+        self._is_cancelled = False
+        self._resources = AsyncExitStack()
+        self._feed: EventFeed | None = None
 
     @property
     def id(self) -> str:
@@ -48,6 +58,28 @@ class RunningNode:
     def address(self) -> str:
         """The listening address, as `host:port`."""
         return self.node.transport.address
+
+    @property
+    def peers(self) -> list[Peer]:
+        """The other members of the swarm, sorted by name; empty once this node has stopped.
+
+        One that has crashed stays until the failure detector gives it up, after some seconds.
+        """
+        return self._open_feed().peers()
+
+    def events(self, *, buffer: int = 1024) -> AsyncIterator[Event]:
+        """Subscribe to what happens from now on; see `p2pfl.events`.
+
+        Each call returns a stream of its own. It begins with a `PeerJoined` for each present
+        member, and ends with `Stopped`.
+
+        Args:
+            buffer: how many events may wait for the reader. Beyond that the oldest are dropped,
+                and `Missed` counts them.
+        """
+        if buffer < 1:
+            raise ConfigError(f"events: buffer is {buffer}, must be >= 1")
+        return self._open_feed().subscribe(buffer)
 
     def status(self) -> dict[str, Any]:
         """The content of `/v1/status`: plain values, each with its unit in its name."""
@@ -83,15 +115,75 @@ class RunningNode:
         return await self._sums.sum(name, array)
 
     async def stopped(self) -> str:
-        """Wait for a stop condition (`cycles`, `minutes`, `target_accuracy`); return the reason."""
-        return await self._task
+        """Wait until the node has ended, and return the reason; if it has failed, raise its error.
+
+        It ends by a stop condition (`cycles`, `minutes`, `target_accuracy`), by `stop`, or with its
+        block. Any number of tasks may wait, and cancelling one leaves the node running.
+        """
+        await asyncio.wait([self._task])
+        reason, error = _end_of(self._task)
+        if error is not None:
+            raise error
+        return reason
+
+    async def stop(self) -> str:
+        """Save a checkpoint, leave the swarm, and free the port and the state directory.
+
+        It returns and raises as `stopped` does, and may be called again. If the call is cancelled,
+        the node still saves and leaves. `status` and `weights` can be read afterwards.
+        """
+        try:
+            if self._sums is not None:
+                await self._sums.hand_over()
+        finally:
+            self._cancel_once()
+        reason = await self.stopped()
+        await self._resources.aclose()
+        return reason
+
+    def _open_feed(self) -> EventFeed:
+        if self._feed is None:
+            from p2pfl.build.event_feed import EventFeed  # most nodes have no reader
+
+            self._feed = feed = EventFeed(self.node)
+            if self._task.done():
+                feed.end(*_end_of(self._task))
+            else:
+                self._task.add_done_callback(lambda task: feed.end(*_end_of(task)))
+        return self._feed
+
+    def _cancel_once(self) -> None:
+        """Cancel the node, but not in a clean shutdown, which would lose the last checkpoint."""
+        if self._is_cancelled or self._task.done():
+            return
+        if self.node.is_ending_cleanly:  # it may be replaced next, so look again
+            asyncio.get_running_loop().call_later(_LEAVING_POLL_S, self._cancel_once)
+        else:
+            self._is_cancelled = self._task.cancel()
+
+
+def _end_of(task: asyncio.Task[str]) -> tuple[str, BaseException | None]:
+    """Return why a node has ended, and its error if it has failed."""
+    if task.cancelled():
+        return _BY_PROGRAM, None
+    if (error := task.exception()) is None:
+        return task.result(), None
+    error = ungrouped(error)
+    return f"failed: {error}", error
+
+
+def ungrouped(error: BaseException) -> BaseException:
+    """Take a single error out of the exception groups of the task groups that it has passed."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return lack_of_memory(error) or error
 
 
 @asynccontextmanager
 async def start_node(
     swarm: str | None = None,
     *,
-    task: str | None = None,
+    task: str | os.PathLike[str] | object = None,
     key: str | None = None,
     join: str | None = None,
     **options: Any,
@@ -101,10 +193,13 @@ async def start_node(
         async with p2pfl.start_node("kitchen", task="my_task.py", cycles=100) as node:
             print(await node.stopped(), node.status()["accuracy"])
 
+    If the node fails, the block is cancelled and raises the node's error, as in a `TaskGroup`.
+
     Args:
         swarm: nodes of one swarm find each other and mix; "default" if None.
         task: a built-in name, the path of a table (with `label=`), or that of a Python task
-            file, which is executed; not needed with `no_data=True`, or with a `roster` for `sum`.
+            file, which is executed. Or an object or a module with the names of a task file.
+            It is not needed with `no_data=True`, or with a `roster` for `sum`.
         key: the swarm key as text; use `key_file` for a file.
         join: the output of `p2pfl invite` on another device; supplies swarm, key and peers.
         options: those of `p2pfl node`, with `_` for `-` (`shard="1/3"`, `codec="int8"`), and all
@@ -116,13 +211,30 @@ async def start_node(
         StateError: the state directory cannot be used, or another node runs in it.
         NetworkError: the port is taken.
     """
-    given = {"swarm": swarm, "task": task, **options}
+    given = {"swarm": swarm, "task": task, "key": key, "join": join, **options}
+    async with node_from_options(given) as node:
+        yield node
+
+
+@asynccontextmanager
+async def node_from_options(
+    options: Mapping[str, Any], wrap_transport: TransportWrapper | None = None
+) -> AsyncIterator[RunningNode]:
+    """Do what `start_node` does with these arguments; see `assemble` for `wrap_transport`."""
+    given = dict(options)
+    key, join, in_memory = given.pop("key", None), given.pop("join", None), None
+    if not isinstance(given["task"], str | os.PathLike | None):
+        in_memory, given["task"] = given["task"], name_in_memory(given["task"])
     config = config_from_options(given, where="start_node")
     if config.nice:
         raise ConfigError(f"start_node: nice affects a whole program; call os.nice({config.nice})")
-    with memory_errors():
-        ready = await asyncio.to_thread(prepare, config, key, join=join, allow_code=True)
-    async with run_node(ready) as node:
+    async with AsyncExitStack() as stack:
+        async with StartGate.of_this_loop().closed():
+            with memory_errors():
+                ready = await asyncio.to_thread(
+                    prepare, config, key, join=join, allow_code=True, in_memory=in_memory
+                )
+            node = await stack.enter_async_context(run_node(ready, wrap_transport))
         yield node
 
 
@@ -146,24 +258,30 @@ async def run_node(
         ready = ready.with_learner(learner)
         parts = await stack.enter_async_context(assemble(ready, wrap_transport, lasting))
         handle.node = parts.node
+        if handle._feed is not None:
+            handle._feed.follow(parts.node)
         return parts
 
     pin_package()
     spool_unconfigured_logging()
-    async with AsyncExitStack() as outer, AsyncExitStack() as stack:
+    async with AsyncExitStack() as outer:
         lasting = Lasting(outer.enter_context(ExitStack()))
+        stack = await outer.enter_async_context(AsyncExitStack())
         with memory_errors():
             first = await stack.enter_async_context(assemble(ready, wrap_transport, lasting))
         running = run_following(first, ready.role.follower, reopen, asyncio.to_thread)
         try:
             async with background(node=running) as (task,):
                 handle = RunningNode(first.node, task, ready.role.sums)
+                handle._resources = outer
                 del first  # or it would outlive its replacement
-                yield handle
-                if ready.role.sums is not None:
-                    await ready.role.sums.hand_over()
+                try:
+                    yield handle
+                    if ready.role.sums is not None:
+                        await ready.role.sums.hand_over()
+                finally:
+                    handle._cancel_once()
+                    await asyncio.wait([task])
         except BaseExceptionGroup as group:
-            error: BaseException = group  # that of a service lies in two groups
-            while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-                error = error.exceptions[0]
-            raise lack_of_memory(error) or error from None
+            error = ungrouped(group)
+            raise error from error.__cause__

@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
+
+from p2pfl.ports import Executor
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+_PATIENCE_S = 30.0
+"""A step may block for good, as on a stream without data, and must not prevent every start."""
+_gates: WeakValueDictionary[asyncio.AbstractEventLoop, StartGate] = WeakValueDictionary()
 
 
 @asynccontextmanager
@@ -48,3 +58,46 @@ class Worker:
     def close(self) -> None:
         """Cancel queued work and reject new work, without waiting for running calls."""
         self._pool.shutdown(wait=False, cancel_futures=True)
+
+
+class StartGate:
+    """Lets the nodes of one event loop start one at a time, while none of them trains.
+
+    A task draws its initial weights, and often its split into training and test data, from the
+    global random generators, which are seeded alike on all nodes. If another node's thread drew
+    from them meanwhile, this node would get another model, and train on its peers' test rows.
+    """
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._calls: set[asyncio.Future[None]] = set()
+
+    @staticmethod
+    def of_this_loop() -> StartGate:
+        """Return the gate that all nodes of the running event loop share."""
+        return _gates.setdefault(asyncio.get_running_loop(), StartGate())
+
+    @asynccontextmanager
+    async def closed(self) -> AsyncIterator[None]:
+        """Wait for the learners' running calls, and hold back new ones during the block."""
+        async with self._lock:
+            if self._calls and (await asyncio.wait(self._calls, timeout=_PATIENCE_S))[1]:
+                log.warning(
+                    "another node of this program is in a long step; if that draws random numbers, "
+                    "this node's initial weights and data split may differ from its peers'"
+                )
+            yield
+
+    def guard(self, worker: Worker) -> Executor:
+        """Return an executor for a learner, whose calls wait while the gate is closed."""
+
+        async def run(function: Callable[..., T], /, *args: Any) -> T:
+            async with self._lock:
+                self._calls.add(call := asyncio.get_running_loop().create_future())
+            try:
+                return await worker(function, *args)
+            finally:
+                self._calls.remove(call)
+                call.set_result(None)
+
+        return run

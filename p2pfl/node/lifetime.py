@@ -103,6 +103,8 @@ class Lifetime:
 
     Attributes:
         is_resumed: the node starts from a checkpoint.
+        is_crashing: skip the shutdown, for tests of crashes.
+        is_ending_cleanly: the shutdown has begun, and no error has caused it.
     """
 
     node: Components
@@ -115,6 +117,8 @@ class Lifetime:
     monitor: DeviceMonitor | None
     revocations: RevocationList | None
     is_resumed: bool
+    is_crashing: bool = False
+    is_ending_cleanly: bool = False
 
     async def run(self) -> str:
         """See `Node.run`."""
@@ -155,6 +159,7 @@ class Lifetime:
                 del reserve
                 self.tasks.group = None
                 has_failed = isinstance(sys.exception(), Exception)
+                self.is_ending_cleanly = not has_failed
                 _drop_overtaken_cancellation()
                 try:
                     await self._shut_down(reason)
@@ -243,6 +248,8 @@ class Lifetime:
     async def _shut_down(self, reason: str) -> None:
         node = self.node
         node.responder.is_leaving = True
+        if self.is_crashing:
+            return
         if node.calls.end_cycle():  # no steps will come
             await asyncio.sleep(0)  # so that these exchanges begin before the last checkpoint
         with suppress(TimeoutError):

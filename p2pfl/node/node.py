@@ -589,6 +589,15 @@ class Node:
         """
         return await self._lifetime.run()
 
+    @property
+    def is_ending_cleanly(self) -> bool:
+        """Whether a regular shutdown has begun, which a cancellation would cut short."""
+        return self._lifetime.is_ending_cleanly
+
+    def skip_shutdown(self) -> None:
+        """Make the node's end a crash, for tests: it saves no last checkpoint, and tells nobody."""
+        self._lifetime.is_crashing = True
+
     def begin_planned_run(
         self, stop: StopConfig, lock: features.Lock | None = None
     ) -> features.PlannedRun:

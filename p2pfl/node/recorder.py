@@ -113,6 +113,11 @@ class Recorder:
         """Write an event to the journal."""
         self._journal.record(event)
 
+    def redirect(self, journal: Journal) -> Journal:
+        """Write to this journal from now on; return the previous one, for it to pass events on."""
+        previous, self._journal = self._journal, journal
+        return previous
+
     def notice(self, kind: str, detail: str, peer: str | None = None) -> None:
         """Record a noteworthy change that is not an error of this node."""
         self._journal.record(events.Notice(self._clock(), kind, detail, peer))

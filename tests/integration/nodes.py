@@ -309,7 +309,7 @@ class Nodes:
         program: Sequence[str] = PROGRAM,
     ) -> NodeProcess:
         """A node on loopback or on a host of the LAN, not yet started; `options` are its own."""
-        where = () if lan is not None else ("--bind", "127.0.0.1", "--interface", "lo")
+        where = () if lan is not None else ("--interface", "lo")
         who = ("--swarm", swarm or self.swarm, "--name", name)
         state = ("--state-dir", str(self._folder / name))
         command = [*program, "-v", "node", task, *who, *state, *where, *options]

@@ -1,4 +1,4 @@
-"""Finds a task by its name, or loads it from the user's Python file.
+"""Finds a task by its name, or loads it from the user's Python file or object.
 
 A file runs only if the caller allows it, because its path may come from a file that somebody else
 wrote.
@@ -12,6 +12,7 @@ import logging
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import fields
 from functools import cache
 from pathlib import Path
@@ -21,6 +22,7 @@ from typing import Any
 from p2pfl.errors import CodeError, TaskError
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
+from p2pfl.learning.task.factory import is_module
 from p2pfl.learning.task_type import REQUIRED, Task, source_digest
 from p2pfl.learning.user_code import user_errors
 
@@ -38,6 +40,8 @@ _NOT_IN_FILES = {
     "is_private",
     "is_precision_given",
 }
+_NAMES = {field.name for field in fields(Task)} - _NOT_IN_FILES
+_IN_MEMORY = " (in memory)"
 
 
 def find_task(text: str, *, allow_code: bool = False, seed: int = 0) -> Task:
@@ -58,6 +62,8 @@ def find_task(text: str, *, allow_code: bool = False, seed: int = 0) -> Task:
     if path is not None:
         check_code(text, allow_code=allow_code)
         return _load(path, seed)
+    if text.endswith(_IN_MEMORY):
+        raise TaskError(f"the task was {text}; give --task FILE with the same model and data")
     path = Path(text)
     if path.suffix == ".py":
         raise TaskError(f"{text}: no such file; 'p2pfl init {text}' writes a template")
@@ -98,22 +104,63 @@ def _load(path: Path, seed: int) -> Task:
         digest = source_digest(source)
         found = vars(run_file(path))
         _warn_of_unseeded(path, source)
+    return _from_names(found, path.name, path, digest, generators)
+
+
+def name_in_memory(source: object) -> str:
+    """What stands for a task object or module in a node's configuration."""
+    return _name_of(source) + _IN_MEMORY
+
+
+def task_in_memory(source: object, seed: int = 0) -> Task:
+    """The task of an object or a module whose attributes have the names of a task file.
+
+    The model and the data may be given themselves, in place of functions. Such a model is copied,
+    since the node's thread must not write into one that the program or another node uses.
+
+    Raises:
+        TaskError: a name is missing, or its value cannot be used.
+    """
+    if isinstance(source, Mapping):
+        raise TaskError("task is a dict, expected attributes; give types.SimpleNamespace(**task)")
+    found = dict(getattr(source, "__dict__", {}))
+    with user_errors(_name_of(source)):  # a property may raise
+        found |= {name: getattr(source, name) for name in _NAMES & set(dir(source))}
+    codes = [getattr(found.get(name), "__code__", None) for name in REQUIRED]
+    file = next((code.co_filename for code in codes if code), _name_of(source))  # for errors' lines
+    if (model := found.get("model")) is not None and (is_module(model) or not callable(model)):
+        found["model"] = lambda: deepcopy(model)
+    for name in found.keys() & {"train_data", "test_data"}:
+        if not callable(found[name]):
+            found[name] = lambda data=found[name]: data
+    return _from_names(found, _name_of(source), Path(file), "", Generators(seed))
+
+
+def _name_of(source: object) -> str:
+    """A module has the name of its file, and so the same privacy budget."""
+    if file := getattr(source, "__file__", None):
+        return Path(file).name
+    return getattr(source, "__name__", type(source).__name__)
+
+
+def _from_names(
+    found: Mapping[str, Any], title: str, path: Path, digest: str, generators: Generators
+) -> Task:
     for required in REQUIRED:
         if required not in found:
             near = difflib.get_close_matches(required, found, n=1)
             hint = f", did you mean '{near[0]}'?" if near else f"; define {required}()"
-            raise TaskError(f"{path.name}: has no function '{required}'{hint}")
-    known = {field.name for field in fields(Task)} - _NOT_IN_FILES
-    given = {key: found[key] for key in known if key in found}
+            raise TaskError(f"{title}: has no function '{required}'{hint}")
+    given = {key: found[key] for key in _NAMES if key in found}
     for name in ("step", "classes", "preprocessing", "metrics"):
         if isinstance(given.get(name), int | ModuleType):  # a counter or an import of that name
             del given[name]
     epochs = given.get("epochs")
     if not (epochs is None or (isinstance(epochs, int) and epochs >= 1)):
         del given["epochs"]  # such as a counter, or the epochs of an EEG recording
-        log.warning("%s: epochs is no int >= 1, so it does not end the run", path.name)
+        log.warning("%s: epochs is no int >= 1, so it does not end the run", title)
     given.setdefault("classes", lambda: _encoded_classes(found))
-    return Task(name=path.name, path=path, digest=digest, generators=generators, **given)
+    return Task(name=title, path=path, digest=digest, generators=generators, **given)
 
 
 @cache
