@@ -3,6 +3,8 @@
 What scripts use is here, imported when it is asked for, so that `import p2pfl` costs nothing:
 `join` and the `Swarm` that it returns, `start_node` and its `RunningNode`, `load`, `Node`,
 `NodeConfig`, `DeviceConfig`, `Layout` and `P2pflError`.
+
+PYTEST_DONT_REWRITE keeps pytest from warning if a program has imported this before the plugin.
 """
 
 from __future__ import annotations

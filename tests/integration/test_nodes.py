@@ -151,41 +151,31 @@ async def freeze(victim: NodeProcess, others: list[NodeProcess]) -> None:
 # --- incompatible nodes --------------------------------------------------------------------------
 
 
-async def test_other_models_and_other_swarms_are_left_out_and_named_by_both_sides(
-    nodes: Nodes,
-) -> None:
+async def test_other_models_and_other_swarms_are_left_out_and_named_by_both_sides(live_swarm):
     """A torch model has another layout than the same in numpy."""
-    anna, boris = start(nodes, 2)
-    torch = nodes.start("torch", task="digits")
-    swarm = nodes.start("swarm", swarm=f"{nodes.swarm}-other")
-    await nodes.ready()
-    silent = nodes.start("silent", "--no-mdns", "--peer", anna.address, task="breast-cancer")
-    await silent.until(lambda now: anna.address in now["incompatible"])
-    strangers = (torch, swarm, silent)
-    now = await anna.until(
-        lambda now: mixed(now) > 5 and all(s.address in now["incompatible"] for s in strangers)
-    )
-    for one, other in ((silent, anna), (anna, torch), (anna, silent)):
-        await one.until(lambda now, at=other.address: "only you share" in now["incompatible"][at])
-    assert now["incompatible"][swarm.address].startswith(f"other swarm '{nodes.swarm}-other'")
-    assert {belief(now, stranger.id) for stranger in strangers} == {"unknown"}
-    await anna.until(lambda now: belief(now, boris.id) == "alive")
-    assert not alive(await torch.status())
+
+    def why(node, other):
+        return node.status()["incompatible"].get(other.address, "")
+
+    async with live_swarm(TASK, nodes=2) as nodes:
+        anna, name = nodes["n1"], f"other-{os.getpid()}"
+        torch = await nodes.start("torch", task="digits")
+        swarm = await nodes.start("swarm", swarm=name)
+        silent = await nodes.start("silent", mdns=False, peer=anna.address, task="breast-cancer")
+        pairs = (silent, anna), (anna, torch), (anna, silent)
+        await nodes.until(lambda: all("only you share" in why(*pair) for pair in pairs))
+        await nodes.until(lambda: why(anna, swarm).startswith(f"other swarm '{name}'"))
+        await nodes.until(lambda: mixed(anna.status()) > 5 and anna.peers)
+        assert {belief(anna.status(), one.id) for one in (torch, swarm, silent)} == {"unknown"}
+        assert not alive(torch.status())
 
 
 @pytest.mark.smoke
-async def test_static_peers_in_a_chain_learn_of_each_other(nodes: Nodes) -> None:
-    anna = nodes.start("anna", "--no-mdns")
-    await anna.ready()
-    boris = nodes.start("boris", "--no-mdns", "--peer", anna.address)
-    await boris.ready()
-    chloe = nodes.start("chloe", "--no-mdns", "--peer", boris.address)
-    await chloe.ready()
-    everybody = {anna.id, boris.id, chloe.id}
-    for node in (anna, boris, chloe):
-        await node.until(
-            lambda now, node=node: alive(now) == everybody - {node.id} and mixed(now) > 0
-        )
+async def test_static_peers_in_a_chain_learn_of_each_other(live_swarm):
+    async with live_swarm(TASK, nodes=1, mdns=False) as nodes:
+        await nodes.start("n2", peer=nodes["n1"].address)
+        await nodes.start("n3", peer=nodes["n2"].address)
+        await nodes.until(lambda: all(len(one.peers) == 2 and mixed(one.status()) for one in nodes))
 
 
 # --- leaving -------------------------------------------------------------------------------------

@@ -1,6 +1,4 @@
-"""A pytest fixture that runs your task or program on a simulated swarm, with injected faults.
-
-    pytest_plugins = ["p2pfl.testing"]  # gives the fixture `swarm`
+"""Runs your task or program on a simulated swarm, with injected faults.
 
     def test_my_task_is_learnt_though_a_node_crashes(swarm):
         nodes = swarm("my_task.py", nodes=5)
@@ -19,12 +17,10 @@ import logging
 import warnings
 import weakref
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from copy import deepcopy
 from functools import partial
-from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 
@@ -44,20 +40,13 @@ from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import STALENESS_EDGES, Trace
 
-if TYPE_CHECKING:
-    import pytest
-
-log = logging.getLogger(__name__)
+log = logging.getLogger(__package__)
 
 _Work: TypeAlias = str | Path | Mapping[str, Any] | Callable[..., Any]
 
 _PLANNED = {"churn": Churn, "faults": Faults}
 """The tables to which actions add events."""
 _UNREAD = "nothing was simulated, since no figure was read"
-_unchecked: dict[str, list[Swarm]] = {}
-"""The swarms of the fixture, by the id of their test."""
-_WARNING = "p2pfl_warning"
-"""The name of a test's properties that hold their warnings."""
 
 
 class Swarm:
@@ -333,58 +322,10 @@ def _task_keys(task: _Work) -> dict[str, Any]:
     return deepcopy(dict(task)) if isinstance(task, Mapping) else {"name": str(task)}
 
 
-def swarm(request: pytest.FixtureRequest) -> Callable[..., Swarm]:
-    """Return a factory of `Swarm`s that looks for files beside the test first."""
-
-    def create(task: _Work, *arguments: Any, **named: Any) -> Swarm:
-        kind, work = ("program", task) if _is_program(task) else ("task", _task_keys(task))
-        values = {key: one if key == "arguments" else deepcopy(one) for key, one in named.items()}
-        values[kind] = work
-        resolve_paths(values, request.path.parent)
-        nodes = Swarm(values.pop(kind), *arguments, **values)
-        _unchecked.setdefault(test, []).append(nodes)
-        request.addfinalizer(partial(finish, nodes))
-        return nodes
-
-    def finish(nodes: Swarm) -> None:
-        try:
-            if nodes in _unchecked.get(test, ()):  # the fixture was imported without the hooks
-                _unchecked[test].remove(nodes)
-                nodes._check_unread()
-        finally:
-            nodes._close()
-            request.node.user_properties += [(_WARNING, text) for text in nodes._warnings()]
-
-    test = request.node.nodeid
-    return create
-
-
-def pytest_runtest_call(item: pytest.Item) -> None:
-    """Fail the test itself, and not its teardown, by what it has left unread."""
-    for nodes in _unchecked.pop(item.nodeid, []):
-        nodes._check_unread()
-
-
-def pytest_runtest_teardown(item: pytest.Item) -> None:
-    """Do not check the swarms of a test that has failed or was skipped."""
-    _unchecked.pop(item.nodeid, None)
-
-
-def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Show the warnings of all swarms, since pytest hides the log of a test that passes."""
-    by_test = {
-        report.nodeid: texts
-        for report in terminalreporter.getreports("")  # the setups and teardowns that have passed
-        if (texts := [text for name, text in report.user_properties if name == _WARNING])
-    }
-    if by_test:
-        terminalreporter.section("warnings of simulated swarms", yellow=True)
-    for test, texts in by_test.items():
-        terminalreporter.write_line("\n  ".join([test, *dict.fromkeys(texts)]))
-
-
-with suppress(ModuleNotFoundError):  # `Swarm` itself needs no pytest
-    swarm = import_module("pytest").fixture(swarm)
-    # no wrapper: pluggy 1.0 has only the old kind, in which later versions warn of an exception
-    import_module("pytest").hookimpl(trylast=True)(pytest_runtest_call)
-    import_module("pytest").hookimpl(tryfirst=True)(pytest_runtest_teardown)
+def swarm_beside(folder: Path, /, task: _Work, *arguments: Any, **named: Any) -> Swarm:
+    """Make a `Swarm` whose files are looked for in this folder first."""
+    kind, work = ("program", task) if _is_program(task) else ("task", _task_keys(task))
+    values = {key: one if key == "arguments" else deepcopy(one) for key, one in named.items()}
+    values[kind] = work
+    resolve_paths(values, folder)
+    return Swarm(values.pop(kind), *arguments, **values)

@@ -1,0 +1,266 @@
+"""Real nodes for an async test, in its own event loop, with sockets and mDNS on loopback.
+
+Each swarm has a random name, free ports and a folder of its own, so tests can run in parallel.
+Partitions are made in the nodes' transports, and so need no root.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import os
+import secrets
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+from typing import Any, TypeVar
+
+from p2pfl.build.running import RunningNode, node_from_options, ungrouped
+from p2pfl.core.wire.messages import Packet
+from p2pfl.errors import ConfigError, P2pflError, PeerTimeout, PeerUnreachable
+from p2pfl.events import Event, Exchanged, Scored
+from p2pfl.lan.transport.http import HttpTransport
+from p2pfl.learning.task import BUILT_IN
+
+T = TypeVar("T")
+
+_POLL_S = 0.05
+_EVENTS_SHOWN = 12
+_FIXED_OPTIONS = {"name", "state_dir", "bind", "interface", "interfaces", "advertise"}
+
+
+class LiveSwarm:
+    """The nodes of the fixture `live_swarm`; they are called n1, n2, ...
+
+    `nodes["n1"]` is the `RunningNode` of that node's latest start, and iterating gives those of the
+    nodes that are up.
+
+    Attributes:
+        folder: holds each node's state directory, under its name.
+    """
+
+    def __init__(
+        self, tasks: asyncio.TaskGroup, options: Mapping[str, Any], folder: Path, beside: Path
+    ) -> None:
+        self.folder = folder
+        self._tasks = tasks
+        self._beside = beside
+        self._common = {"swarm": f"test-{secrets.token_hex(6)}", **options}
+        self._options: dict[str, dict[str, Any]] = {}
+        self._nodes: dict[str, RunningNode] = {}
+        self._runs: dict[str, asyncio.Task[None]] = {}
+        self._seen: dict[str, list[tuple[float, Event | str]]] = {}
+        self._names_by_port: dict[str, str] = {}
+        self._islands: list[set[str]] = []
+        self._killed: set[str] = set()
+        self._began = time.monotonic()
+
+    def __getitem__(self, name: str) -> RunningNode:
+        self._check(name)
+        return self._nodes[name]
+
+    def __iter__(self) -> Iterator[RunningNode]:
+        return iter([self._nodes[name] for name in self._up()])
+
+    async def start(self, name: str, **options: Any) -> RunningNode:
+        """Start a new node, or one that is down, which then resumes from its checkpoint.
+
+        Args:
+            options: those of `start_node`, in place of the swarm's; they hold for later starts too.
+        """
+        if name in self._up():
+            raise ConfigError(f"{name} is running; stop or kill it first, or call restart")
+        options = self._options.get(name, self._common) | options
+        started: asyncio.Future[RunningNode] = asyncio.get_running_loop().create_future()
+        run = self._tasks.create_task(self._run(name, self._isolated(name, options), started))
+        try:
+            self._nodes[name] = await started
+        except asyncio.CancelledError:
+            run.cancel()
+            raise
+        self._options[name], self._runs[name] = options, run
+        self._killed.discard(name)
+        return self._nodes[name]
+
+    async def stop(self, *names: str) -> None:
+        """Shut nodes down gracefully: they save a checkpoint, and tell their peers."""
+        self._check(*names)
+        await asyncio.gather(*(self._nodes[name].stop() for name in names))
+        await asyncio.wait([self._runs[name] for name in names])
+
+    async def kill(self, *names: str) -> None:
+        """Crash nodes: they lose what came after their last checkpoint, and tell no peer."""
+        self._check(*names)
+        for name in names:
+            self._nodes[name].node.skip_shutdown()
+            self._note(name, "killed")
+        self._killed.update(names)
+        await self.stop(*names)
+
+    async def restart(self, name: str, **options: Any) -> RunningNode:
+        """Stop a node if it is up, and `start` it again."""
+        await self.stop(name)
+        return await self.start(name, **options)
+
+    async def cut(self, *names: str) -> None:
+        """Partition these nodes from all others; they stay connected to each other."""
+        self._check(*names)
+        self._islands.append(set(names))
+        for name in names:
+            self._note(name, f"cut off, in the group {', '.join(names)}")
+
+    async def heal(self) -> None:
+        """End all partitions, and restart the killed nodes."""
+        for name in {name for island in self._islands for name in island}:
+            self._note(name, "reconnected")
+        self._islands.clear()
+        for name in sorted(self._killed):
+            await self.start(name)
+
+    async def until(self, condition: Callable[[], T], timeout: float = 60.0) -> T:
+        """Wait until `condition()` is true, and return its value.
+
+        Raises:
+            AssertionError: it is still false after `timeout` seconds.
+        """
+        __tracebackhide__ = True
+        if not callable(condition):
+            raise ConfigError("until needs a function, as in until(lambda: nodes.accuracy > 0.9)")
+        deadline = time.monotonic() + timeout
+        while not (value := condition()):
+            if time.monotonic() >= deadline:
+                raise AssertionError(f"the condition is still false after {timeout:g} s")
+            await asyncio.sleep(_POLL_S)
+        if inspect.iscoroutine(value) or inspect.isgenerator(value):
+            value.close()
+            raise ConfigError(f"the condition gives a {type(value).__name__}, which is always true")
+        return value
+
+    @property
+    def peers(self) -> dict[str, int]:
+        """How many peers each node has; without the nodes that are down."""
+        return {name: len(self._nodes[name].peers) for name in self._up()}
+
+    @property
+    def accuracy(self) -> float:
+        """The mean test accuracy of the nodes that are up; NaN until each of them has one."""
+        scores = [node.status()["accuracy"] for node in self]
+        return fmean(scores) if scores and None not in scores else math.nan
+
+    def events(self, name: str, kind: type[T]) -> list[T]:
+        """The events of one class of `p2pfl.events` that a node has had, over all its starts."""
+        self._check(name)
+        return [event for _, event in self._seen[name] if isinstance(event, kind)]
+
+    def report(self) -> str:
+        """Describe what each node has seen; this is added to the error of a test that fails."""
+        lines = [f"What each node saw (state directories in {self.folder}):"]
+        for name, node in self._nodes.items():
+            status = node.status()
+            state = status["state"] if name in self._up() else "down"
+            accuracy = "none" if status["accuracy"] is None else f"{status['accuracy']:.3f}"
+            peers = ", ".join(peer.name for peer in node.peers) or "none"
+            counts = Counter(event.peer.name for event in self.events(name, Exchanged))
+            lines.append(
+                f"{name}: {state}, {status['cycles']} cycles, accuracy {accuracy}; "
+                f"peers: {peers}; exchanges: {dict(counts)}"
+            )
+            lines += [f"  {key}: {status[key]}" for key in ("warnings", "faults") if status[key]]
+            rare = [one for one in self._seen[name] if not isinstance(one[1], Exchanged | Scored)]
+            lines += [f"{at:7.1f} s  {event}" for at, event in rare[-_EVENTS_SHOWN:]]
+        return "\n".join(lines)
+
+    def _up(self) -> list[str]:
+        return [name for name, run in self._runs.items() if not run.done()]
+
+    def _check(self, *names: str) -> None:
+        if not names or not self._nodes.keys() >= set(names):
+            raise ConfigError(f"expected names among {list(self._nodes)}, got {list(names)}")
+
+    def _note(self, name: str, event: Event | str) -> None:
+        self._seen.setdefault(name, []).append((time.monotonic() - self._began, event))
+
+    def _isolated(self, name: str, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Keep a node from the network, and from the user's own state and privacy budgets."""
+        if fixed := _FIXED_OPTIONS & options.keys():
+            raise ConfigError(f"live_swarm sets {min(fixed)} itself; leave it out")
+        own = {**options, "name": name, "state_dir": self.folder / name, "interface": "lo"}
+        if own.get("epsilon") or own.get("privacy") or own.get("roster"):
+            budgets = str(self.folder / f"{name}-privacy")
+            own["privacy"] = {"directory": budgets, **own.get("privacy", {})}
+        task = own["task"]
+        if isinstance(task, str | os.PathLike) and task not in BUILT_IN:
+            own["task"] = self._beside / task if (self._beside / task).exists() else task
+        return own
+
+    async def _run(
+        self, name: str, options: Mapping[str, Any], started: asyncio.Future[RunningNode]
+    ) -> None:
+        try:
+            async with node_from_options(options, partial(self._with_partitions, name)) as node:
+                self._note(name, f"started at {node.address}")
+                started.set_result(node)
+                async for event in node.events():
+                    self._note(name, event)
+        except P2pflError as error:
+            if started.done():
+                error.add_note(f"This is the error of node {name}.")
+                raise
+            started.set_exception(error)
+
+    def _with_partitions(self, name: str, transport: HttpTransport) -> HttpTransport:
+        """Make a node's requests fail across a partition; also those that it relays."""
+        self._names_by_port[str(transport.port)] = name
+        send = transport.request
+
+        def is_cut(address: str) -> bool:
+            other = self._names_by_port.get(address.rpartition(":")[2])
+            return any((name in island) != (other in island) for island in self._islands)
+
+        async def request(address: str, *arguments: Any, **named: Any) -> Packet:
+            if is_cut(address):
+                await asyncio.sleep(_POLL_S)  # a real failure takes time too, so no retry spins
+                raise PeerUnreachable(f"the test has cut off {address}")
+            reply = await send(address, *arguments, **named)
+            if is_cut(address):
+                raise PeerTimeout(f"the test has cut off {address}")
+            return reply
+
+        transport.request = transport.relay_request = request  # type: ignore[method-assign]
+        return transport
+
+
+@asynccontextmanager
+async def running_swarm(
+    nodes: int, options: Mapping[str, Any], folder: Path, beside: Path
+) -> AsyncIterator[LiveSwarm]:
+    """Run so many nodes during the block, each on its shard of the data.
+
+    Args:
+        options: those of `start_node`, for all nodes.
+        folder: for their state directories.
+        beside: the folder in which a task's file is looked for first.
+    """
+    __tracebackhide__ = True
+    report = ""
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            swarm = LiveSwarm(tasks, options, folder, beside)
+            try:
+                for number in range(1, nodes + 1):
+                    await swarm.start(f"n{number}", shard=options.get("shard", f"{number}/{nodes}"))
+                yield swarm
+            finally:
+                report = swarm.report()
+                for run in swarm._runs.values():
+                    if not run.cancelling():
+                        run.cancel()
+    except BaseException as raised:  # also the cancellation by a test's own timeout
+        error = ungrouped(raised)
+        error.add_note(report)
+        raise error from error.__cause__

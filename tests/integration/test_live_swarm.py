@@ -1,0 +1,84 @@
+"""The fixture `live_swarm`, and what real nodes do under its faults."""
+
+import pytest
+
+from p2pfl.errors import ConfigError, TaskError
+from p2pfl.events import Exchanged, PeerLeft
+from p2pfl.lan.storage.checkpoint_file import newest
+from tests.build.test_service import Failing, points
+
+TASK = "digits-numpy"
+QUICK = {"membership": {"suspicion_max_mult": 1}}
+WHOLE = {"n1": 2, "n2": 2, "n3": 2}
+
+
+async def test_a_killed_node_saves_nothing_and_a_stopped_one_resumes(live_swarm):
+    async with live_swarm(TASK, nodes=2, checkpoint_every_s=1e6, **QUICK) as nodes:
+        await nodes.until(lambda: nodes.events("n1", Exchanged) and nodes["n2"].status()["age"])
+        old = nodes["n2"]
+        await nodes.kill("n2")
+        assert newest(nodes.folder / "n2") is None
+        await nodes.until(lambda: nodes.peers == {"n1": 0} and nodes.events("n1", PeerLeft))
+        assert not nodes.events("n1", PeerLeft)[-1].is_graceful
+        await nodes.heal()
+        await nodes.until(lambda: nodes.peers == {"n1": 1, "n2": 1})
+        assert nodes["n2"].id == old.id
+        cycles = await nodes.until(lambda: nodes["n2"].status()["cycles"])
+        assert (await nodes.restart("n2")).status()["cycles"] >= cycles
+
+
+async def test_nothing_crosses_a_partition_until_it_is_healed(live_swarm):
+    def exchanges(name):
+        return len(nodes.events(name, Exchanged))
+
+    async with live_swarm(TASK, **QUICK) as nodes:
+        await nodes.until(lambda: nodes.peers == WHOLE)
+        await nodes.cut("n3")
+        await nodes.until(lambda: nodes.peers == {"n1": 1, "n2": 1, "n3": 0})
+        inside, across = exchanges("n1"), exchanges("n3")
+        await nodes.until(lambda: exchanges("n1") > inside + 5)
+        assert exchanges("n3") == across
+        await nodes.heal()
+        await nodes.until(lambda: nodes.peers == WHOLE and exchanges("n3") > across)
+
+
+async def test_a_missed_deadline_shows_what_each_node_saw(live_swarm):
+    with pytest.raises(AssertionError, match="still false after 0 s") as caught:
+        async with live_swarm(TASK, nodes=2) as nodes:
+            await nodes.until(lambda: nodes.events("n1", Exchanged))
+            await nodes.kill("n2")
+            await nodes.until(lambda: False, timeout=0)
+    (report,) = caught.value.__notes__
+    for text in ("exchanges: {'n2': ", "PeerJoined(peer=Peer(name='n2'", "n2: down", "killed"):
+        assert text in report
+    assert not list(nodes)
+
+
+async def test_a_node_that_fails_ends_the_test_at_once(live_swarm):
+    with pytest.raises(TaskError, match=r"sensor is gone\n.* node broken"):
+        async with live_swarm(points(), nodes=1) as nodes:
+            await nodes.start("broken", task=points(model=Failing(2, 4, 2)))
+            await nodes.until(lambda: False)
+
+
+async def test_mistakes_in_a_test_are_named_and_harm_no_node(live_swarm):
+    async with live_swarm(TASK, nodes=1) as nodes:
+        for call, message in [
+            (nodes.kill("n1", "n7"), "n7"),
+            (nodes.cut(), "expected names"),
+            (nodes.start("n1"), "is running"),
+            (nodes.start("n2", state_dir="mine"), "sets state_dir itself"),
+            (nodes.start("n2", cod_ec="int8"), "unknown key"),
+            (nodes.until(True), "needs a function"),
+            (nodes.until(lambda: (node.peers for node in nodes)), "always true"),
+        ]:
+            with pytest.raises(ConfigError, match=message):
+                await call
+        assert nodes.peers == {"n1": 0}
+
+
+async def test_a_private_node_spends_no_budget_of_the_user(live_swarm, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    async with live_swarm("digits-linear", nodes=1, epsilon=3) as nodes:
+        assert list(nodes.folder.glob("*/*.ledger"))
+    assert not list(tmp_path.iterdir())
