@@ -115,9 +115,14 @@ class GossipConfig(WithAuto):
         description="exchanges started after each cycle of full length. auto: 2, or 1 where the "
         "pace affords no more or there is only one neighbour. `random-S` has S",
     )
+    staleness_rule: str = Field(
+        "catch-up",
+        description="how much a stale model counts: catch-up, plain (in full), FedAsync's "
+        "polynomial or hinge, or a function that you register",
+    )
     fresh_cycles: Positive = Field(
         1.0,
-        description="a node that has missed at most 4 (1 + this) cycles is never stale",
+        description="a node that has missed at most 4 (1 + this) cycles does not catch up in part",
     )
     staleness_exponent: NonNegative = Field(
         0.5,
@@ -130,7 +135,7 @@ class GossipConfig(WithAuto):
         ge=0,
         lt=1,
         description="a model whose age is below this fraction of the other's is replaced by it; "
-        "with 0 all are averaged in full",
+        "with 0 all are averaged in full. Other staleness rules use it only if it is given",
     )
     dedup_window_s: Positive = Field(
         120.0,

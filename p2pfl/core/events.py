@@ -146,7 +146,8 @@ class Exchanged:
         role: "initiator" or "responder".
         outcome: the value of an `Outcome`, or a `Refusal`.
         weight: the mixing weight that was applied, 0 where nothing was mixed.
-        staleness: tau in cycles, as the responder measured it.
+        staleness: tau in cycles, as the responder measured it. If the own model has caught up in
+            part, the cycles that it had missed; it has then kept the share 1 - `weight`.
         distance: l2 distance of the two models: the flow's norm divided by its weight, or the
             measured distance of a rejected model.
         bytes_in, bytes_out: of payloads.

@@ -139,6 +139,11 @@ def describe_exchange(event: Exchanged) -> str:
             f"cycle{'' if f'{event.staleness:.1f}' == '1.0' else 's'} old, "
             f"{event.distance:.3g} away"
         )
+    if event.weight and event.outcome in (Outcome.CATCH_UP, Outcome.CAUGHT_UP):
+        return (
+            f"caught up: our model had missed {event.staleness:.0f} cycles, and counted "
+            f"{1 - event.weight:.2g} times"
+        )
     known = _OUTCOMES.get((event.outcome, event.role))
     if known is not None:
         return known

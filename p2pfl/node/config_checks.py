@@ -9,8 +9,8 @@ from p2pfl.compat.notice import deprecated
 from p2pfl.config import GossipConfig, NodeConfig
 from p2pfl.core import aggregation
 from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
-from p2pfl.core.exchange import weighting
-from p2pfl.core.exchange.staleness import STALE_AGE
+from p2pfl.core.exchange import staleness_rules, weighting
+from p2pfl.core.exchange.staleness_rules import STALE_AGE
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.plan import obstacle
@@ -32,6 +32,12 @@ def check_config(config: NodeConfig) -> None:
     standalone(config.gossip.codec)
     parse_rule(config.topology)
     aggregation.check(config)
+    staleness = staleness_rules.RULES.find(config.gossip.staleness_rule)
+    if config.fault_model == "byzantine" and staleness.function is not staleness_rules.catch_up:
+        raise ConfigError(
+            'gossip.staleness_rule does nothing with fault_model = "byzantine", where a peer may '
+            "lie about its training; remove one of them"
+        )
     rule = weighting.RULES.find(config.gossip.mixing_rule)
     is_aggregated = config.fault_model == "byzantine" and config.robust.rule != "clip"
     if is_aggregated and rule.function is not weighting.by_staleness:
@@ -128,7 +134,14 @@ def _idle_keys(config: NodeConfig) -> Iterator[tuple[str, str]]:
         yield "gossip.mixing_weight gossip.fresh_cycles gossip.staleness_exponent", with_rule
     if gossip.missed_cycles:
         yield "gossip.missed_cycles", "any more; see gossip.staleness_exponent"
-    if gossip.mixing_rule == "staleness" and config.robust.rule == aggregation.CLIP:
+    with_staleness = f'with gossip.staleness_rule = "{gossip.staleness_rule}"'
+    if gossip.mixing_rule != "staleness":
+        pass  # a user's function may read any key
+    elif gossip.staleness_rule == "plain":
+        yield "gossip.staleness_exponent gossip.fresh_cycles", with_staleness
+    elif gossip.staleness_rule == "hinge":
+        yield "gossip.staleness_exponent", with_staleness
+    elif gossip.staleness_rule == "catch-up" and config.robust.rule == aggregation.CLIP:
         keys = "gossip.staleness_exponent gossip.fresh_cycles"
         if not gossip.staleness_exponent:
             yield "gossip.fresh_cycles", "with gossip.staleness_exponent = 0"

@@ -248,9 +248,12 @@ class Node:
         first_seq: int,
     ) -> None:
         config, learner, clock = self.config, self.learner, self.clock
+        gossip = config.gossip
+        if not learner.has_data:  # it needs a first model; a ratio that is set holds for any rule
+            gossip = gossip.model_copy(update={"catch_up_ratio": gossip.catch_up_ratio})
         self.state = GossipState(
             saved.weights,
-            config.gossip,
+            gossip,
             config.limits,
             choose_rule(config, learner, saved),
             self._rng,

@@ -18,7 +18,7 @@ from p2pfl.core.events import ACCEPTED, STALENESS_EDGES, Outcome
 from p2pfl.core.exchange.mixing import MixResult
 from p2pfl.core.limits import smoothed
 from p2pfl.core.wire.messages import Body, payload_of
-from p2pfl.errors import OutOfMemoryError, lack_of_memory
+from p2pfl.errors import ConfigError, OutOfMemoryError, lack_of_memory
 from p2pfl.ports import Clock, Journal
 
 log = logging.getLogger(__name__)
@@ -134,7 +134,12 @@ class Recorder:
         if lack := lack_of_memory(error, "an exchange"):
             self.lack_of_memory = lack
             return
-        log.error("unexpected exception in %s; please report this p2pfl bug", where, exc_info=error)
+        if isinstance(error, ConfigError):  # a rule that the user has registered
+            log.error("%s", error)
+        else:
+            log.error(
+                "unexpected exception in %s; please report this p2pfl bug", where, exc_info=error
+            )
         self.fault(BUG, f"{where}: {type(error).__name__}: {error}"[:_BUG_SHOWN])
 
     def members(self, changes: Iterable[events.MemberChanged]) -> None:
@@ -156,7 +161,8 @@ class Recorder:
         """Record one end of an exchange after its mixing has finished."""
         distance = mixed.norm.norm / mixed.weight if mixed.norm and mixed.weight else None
         outcome = str(mixed.outcome)
-        self.counters.exchange(role, outcome, mixed.staleness, distance)
+        delay = mixed.staleness if outcome == Outcome.FLOW else 0.0
+        self.counters.exchange(role, outcome, delay, distance)
         now = self._clock()
         self._failing_since = math.inf if outcome in ACCEPTED else min(self._failing_since, now)
         self.failing_s = max(now - self._failing_since, 0.0)

@@ -77,7 +77,7 @@ NODE_CHANGES = {
     """,
     RESTART: "checkpoint_every_s=0.1",
     f"{RESTART} checkpoint_every_s=0.1": "checkpoint_bytes_per_day=1e3",
-    SLEEPER: "gossip.staleness_exponent=0 gossip.fresh_cycles=99",
+    SLEEPER: "gossip.staleness_exponent=0 gossip.fresh_cycles=99 gossip.staleness_rule=plain",
     "task.size=20000": "throttle.rate_bytes_per_s=65536 gossip.part=0.5",
     "status.enabled=true": "status.reports_per_message=0",
     "network.latency_s=0.1 duration.seconds=1.5": """
@@ -111,7 +111,7 @@ NODE_TOLD = {
     """,
     ROBUST: """
         robust.window=3 robust.byzantine_fraction=0.1 gossip.staleness_exponent=1
-        train.drift_correction=true
+        train.drift_correction=true gossip.staleness_rule=hinge
     """,
     MEDIAN: """
         robust.max_distance=0.001 robust.quantile=0.9 robust.rescue_after=1 gossip.mixing_weight=0.3
@@ -119,6 +119,8 @@ NODE_TOLD = {
     """,
     PRIVATE: "train.steps_max=3 train.cycle_target_s=0.01 train.weighting=sqrt privacy.data=a",
     "gossip.catch_up_ratio=0": "gossip.staleness_exponent=1 gossip.fresh_cycles=9",
+    "gossip.staleness_rule=plain": "gossip.staleness_exponent=1 gossip.fresh_cycles=9",
+    "gossip.staleness_rule=hinge": "gossip.staleness_exponent=1",
     "gossip.staleness_exponent=0": "gossip.fresh_cycles=9",
     DATA: "train.share_moments=true",
     "train.steps_max=1": "train.cycle_target_s=0.5",
@@ -131,6 +133,7 @@ NODE_UNTRIED = {
     "study": "a digest that `p2pfl join` sets",
     "gossip.last_mix_s": "deprecated, with a warning of its own",
     "train.share_schedule": "waits for a learning rate that falls",
+    "train.guard": "waits for a diverging step in a run by epochs",
     "checkpoint_share": "waits for a slow disk",
     "train.backoff_max_s": "waits for training that is non-finite many times in a row",
     "limits.header_bytes": "waits for documents of several kilobytes",

@@ -261,7 +261,7 @@ class GossipState(Replica):
                 return MixResult(Outcome.REPLACED), None
             case CatchUp():
                 if self.should_catch_up(reply.age) or self._is_found_stale(exchange, reply.age):
-                    return MixResult(Outcome.CATCH_UP), self._catch_up(reply.payload, reply.age)
+                    return self._catch_up(Outcome.CATCH_UP, reply.payload, reply.age)
                 return MixResult(Outcome.CATCH_UP), None
             case CaughtUp():
                 return MixResult(Outcome.CAUGHT_UP), None
@@ -281,7 +281,8 @@ class GossipState(Replica):
 
     def _is_found_stale(self, exchange: OpenExchange, others_age: int) -> bool:
         """Whether a peer has declined our model as a sleeper's, and not as a newcomer's."""
-        return self.staleness.weight(exchange.age, others_age) > 0 and self._counts_less(others_age)
+        was_new = generations.is_behind(exchange.age, others_age, self.staleness.catch_up_ratio)
+        return not was_new and self._counts_less(others_age)
 
     def _subtract(
         self, exchange: OpenExchange, flow: Flow, norm: FlowNorm, peers_pace: float
@@ -426,12 +427,12 @@ class GossipState(Replica):
             return self._put_off(peer, incarnation, request, _NO_HISTORY_RETRY_S, now)
         # after a restart, only peers know whether this node has slept, so it calls one first
         cannot_judge = self._is_resumed and not (self.mixes or self.staleness.knows(peer))
-        has_slept = (
-            self.staleness.on_request(peer, ours, theirs)
-            and self._has_learnt  # steps that move nothing cannot be missed
-            and self.surroundings.is_outweighed(peer if request.age < self.age else None)
-        )
-        ratio = 1 if has_slept else self._config.catch_up_ratio
+        has_slept = self.staleness.on_request(peer, ours, theirs, request.lag_cycles)
+        if has_slept and self.staleness.is_for_sleepers:
+            sleeper = peer if request.age < self.age else None
+            # steps that move nothing cannot be missed
+            has_slept = self._has_learnt and self.surroundings.is_outweighed(sleeper)
+        ratio = 1 if has_slept else self.staleness.catch_up_ratio
         is_ahead = generations.is_behind(request.age, self.age, ratio)
         is_behind = self.should_catch_up(request.age)
         if not (is_ahead or is_behind or has_slept):
@@ -455,7 +456,7 @@ class GossipState(Replica):
             return offer, MixResult(Outcome.CATCH_UP), self._encoding(request.payload)
         caught_up = CaughtUp(request.seq)
         cache.keep(peer, incarnation, caught_up, now)
-        return caught_up, MixResult(Outcome.CAUGHT_UP), self._catch_up(request.payload, request.age)
+        return caught_up, *self._catch_up(Outcome.CAUGHT_UP, request.payload, request.age)
 
     def _put_off(
         self, peer: str, incarnation: int, request: Exchange, retry_s: float, now: float
@@ -467,8 +468,11 @@ class GossipState(Replica):
         """Whether this model is to catch up with one of that age, if it has slept."""
         return self.staleness.weight(self.age, others_age) < 1
 
-    def _catch_up(self, model: Encoded, age: int) -> Mixing:
-        return self._replace(model, age, self.kept_share(age, has_slept=True))
+    def _catch_up(self, outcome: Outcome, model: Encoded, age: int) -> tuple[MixResult, Mixing]:
+        kept = self.kept_share(age, has_slept=True)
+        missed = self.staleness.lag(self.age, age).missed
+        result = MixResult(outcome, 1 - kept, missed) if kept else MixResult(outcome)
+        return result, self._replace(model, age, kept)
 
     def _mix(
         self,
@@ -488,6 +492,7 @@ class GossipState(Replica):
         meeting = self._meeting(peer, request, newest_steps)
         delay = meeting.staleness
         weight = min(self._mixing_rule.weight(meeting), self._config.mixing_weight)
+        weight *= self.staleness.mixing_factor(self.age, request.age, delay)
         if self.open_exchanges.is_asking(peer, request.payload.part):
             weight /= 2  # both flows take effect; at full weight they would swap the models
         carried = _carried(request.payload)

@@ -83,8 +83,8 @@ class Replica:
         self.lineage = 0
         self.mean = SwarmMean()
         self.rule = rule
-        self.catching_up = CatchUpState(config.catch_up_ratio)
         self.staleness = Staleness(config, limits.max_peers, trusts_one_peer=robust is None)
+        self.catching_up = CatchUpState(self.staleness.catch_up_ratio)
         self.snapshots = Snapshots(rng)
         self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
         self.robust = None if robust is None else ByzantineFilter(robust, self.distances)
@@ -207,6 +207,7 @@ class Replica:
         self.own_steps += steps
         self._has_learnt |= update_norm > 0
         self.cycle_steps = max(cycle_steps or 0, steps)
+        self.staleness.on_cycle(self.cycle_steps)
         if self.filter.has_scale:
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
             of_x = 0.0

@@ -23,7 +23,7 @@ from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged
+from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Outcome
 from p2pfl.errors import ConfigError
 from p2pfl.ports import Journal
 
@@ -120,7 +120,7 @@ class Scalars:
                 if grown >= 0:  # a node that takes another model counts anew
                     self._add(f"node/{key}_per_second", grown / (now - self._since))
         self._since, self._exchanges = now, []
-        if mixed := [event for event in ended if event.weight]:
+        if mixed := [event for event in ended if event.outcome == Outcome.FLOW]:
             for name, values in (
                 ("staleness_cycles", [event.staleness for event in mixed]),
                 ("distance", [event.distance for event in mixed]),

@@ -7,13 +7,14 @@ import numpy as np
 import pytest
 
 from p2pfl.config import GossipConfig, RobustConfig
-from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange import GossipState, staleness_rules
 from p2pfl.core.exchange.catch_up import Transfer
 from p2pfl.core.exchange.staleness import Staleness, Steps
 from p2pfl.core.exchange.weighting import Pair
 from p2pfl.core.generations import age_of
 from p2pfl.core.parameters.parts import BLOCK, bitmap_of
 from p2pfl.core.wire.messages import Busy, Cancelled, CatchUp, Flow
+from p2pfl.errors import ConfigError
 from tests.core.world import gossip_state, initiate, respond, run_all, settle
 
 SIZE = 2 * BLOCK
@@ -78,6 +79,7 @@ def test_a_sleeper_keeps_its_share_and_its_peer_does_not_move(order, exponent, k
     [
         {"staleness_exponent": 0},
         {"catch_up_ratio": 0},
+        {"staleness_rule": "plain"},
         {"fresh_cycles": 13},
         {"surroundings": Pair},
         {"update": 0},
@@ -105,8 +107,9 @@ def test_a_peer_that_has_just_met_the_faster_side_of_a_split_makes_nobody_stale(
     assert isinstance(exchange(*pair[::order]), Flow)
 
 
-def test_a_sleeper_that_ignores_the_offer_is_averaged_the_next_time():
-    young, old = parted()
+@pytest.mark.parametrize("rule", ["catch-up", "hinge"])
+def test_a_sleeper_that_ignores_the_offer_is_averaged_the_next_time(rule):
+    young, old = parted(staleness_rule=rule)
     _, request = initiate(young, "bb", 0.0)
     assert isinstance(respond(old, request)[0], CatchUp)
     assert isinstance(respond(old, replace(request, seq=request.seq + 1))[0], Flow)
@@ -156,3 +159,56 @@ def test_a_device_with_long_steps_is_stale_only_if_it_has_slept(order, trained_s
     rule.on_request("j", *[Steps(1000, 0, 1, 2.0), Steps(1000, 0, 4, 40.0)][::order])
     slow, fast = Steps(1000 + 2 * trained_s, 2 * trained_s, 1), Steps(3400, 2400, 4)
     assert rule.on_request("j", *[slow, fast][::order]) == has_slept
+
+
+@pytest.fixture
+def own_rule():
+    yield staleness_rules.rule("own")
+    del staleness_rules.RULES["own"]
+
+
+@either_calls
+@pytest.mark.parametrize(
+    ("rule", "kept"), [("polynomial", 56**-0.5), ("hinge", 1 / 511), ("own", 0)]
+)
+def test_another_rule_weights_by_the_55_missed_cycles_even_in_a_pair(order, rule, kept, own_rule):
+    own_rule(lambda lag: float(lag.missed < 55))
+    young, old = pair = parted(staleness_rule=rule, surroundings=Pair)
+    exchange(*pair[::order])
+    assert young.x == pytest.approx(1 - kept)
+    assert (old.x == 1).all()
+
+
+def test_a_function_is_told_the_missed_training_and_the_delay_and_scales_the_mixing(own_rule):
+    told = []
+    own_rule(lambda lag: told.append(lag[:3]) or 0.5)
+    young, old = (gossip_state(np.zeros(SIZE), staleness_rule="own") for _ in range(2))
+    train(young, 5)
+    train(old, 10)
+    _, request = initiate(young, "bb", 0.0)
+    assert respond(old, replace(request, lag_cycles=2.0))[0].weight == 0.25
+    assert told == [(3, 2, 1050 / 1100)]
+
+
+@pytest.mark.parametrize("weight", [None, -0.1, 2, np.nan])
+def test_a_function_that_returns_no_weight_is_named(own_rule, weight):
+    own_rule(lambda lag: weight)
+    with pytest.raises(ConfigError, match="staleness rule 'own' returned"):
+        parted(staleness_rule="own")
+
+
+@either_calls
+@pytest.mark.parametrize(("keys", "after"), [({}, 0.5), ({"catch_up_ratio": 0.1}, 1)])
+def test_plain_averaging_replaces_a_newcomer_only_if_that_is_asked_for(order, keys, after):
+    pair = [
+        gossip_state(np.full(SIZE, value), age=age, staleness_rule="plain", **keys)
+        for value, age in ((0, 1), (1, 1000))
+    ]
+    exchange(*pair[::order])
+    assert pair[0].x[0] == pair[1].x[0] == after
+
+
+def test_the_record_of_a_catch_up_has_the_missed_cycles_and_the_weight():
+    young, old = parted()
+    _, mixed = respond(young, initiate(old, "bb", 0.0)[1])
+    assert (mixed.staleness, mixed.weight) == pytest.approx((55, 15 / 16))
