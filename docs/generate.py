@@ -150,7 +150,9 @@ def scenario_rows(model: type[BaseModel]) -> list[str]:
         who = "*who*: " if means_nodes(field) else ""
         lines.append(f"| `{key}` | {default} | {who}{described(field, what)} |")
     if model is spec.FaultEvent:
-        lines += [f"| `{key}` | `none` | *who*: {kind.about} |" for key, kind in FAULTS.items()]
+        for key, kind in FAULTS.items():
+            takes = "" if kind.who == "graph" else "*who*: "
+            lines.append(f"| `{key}` | `none` | {takes}{kind.about} |")
     return lines
 
 

@@ -2,7 +2,7 @@
 
 What scripts use is here, imported when it is asked for, so that `import p2pfl` costs nothing:
 `join` and the `Swarm` that it returns, `start_node` and its `RunningNode`, `load`, `Node`,
-`NodeConfig`, `DeviceConfig`, `Layout` and `P2pflError`.
+`NodeConfig`, `DeviceConfig`, `Layout`, `Scenario` and `P2pflError`.
 
 PYTEST_DONT_REWRITE keeps pytest from warning if a program has imported this before the plugin.
 """
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from p2pfl.errors import P2pflError
     from p2pfl.loop import Swarm, join
     from p2pfl.node import Node
+    from p2pfl.scenario.spec import Scenario
     from p2pfl.tables.model.predictor import load
 
 __version__ = "0.11.0"
@@ -32,6 +33,7 @@ __all__ = [
     "NodeConfig",
     "P2pflError",
     "RunningNode",
+    "Scenario",
     "Swarm",
     "join",
     "load",
@@ -45,6 +47,7 @@ _HOMES = {
     "NodeConfig": "p2pfl.config",
     "P2pflError": "p2pfl.errors",
     "RunningNode": "p2pfl.build",
+    "Scenario": "p2pfl.scenario.spec",
     "Swarm": "p2pfl.loop",
     "join": "p2pfl.loop",
     "load": "p2pfl.tables.model.predictor",

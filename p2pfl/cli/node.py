@@ -313,6 +313,7 @@ async def _run(
     with suppress(asyncio.CancelledError):
         wrap_transport = None
         if network is not None:
+            from p2pfl.scenario.process_engine import rewiring
             from p2pfl.scenario.process_engine.faulty_transport import on_faulty_network
 
             wrap_transport = on_faulty_network(network, ready.seed)
@@ -320,6 +321,8 @@ async def _run(
             if attend is not None:
                 return await attend(started, ready), 0
             jobs = {} if quiet else {"progress": _print_progress(started, ready, verbose=verbose)}
+            if network is not None:
+                jobs["topology"] = rewiring.follow(network, lambda: started.node)
             async with background(**jobs):
                 reason = await started.stopped()
                 return _with_next_step(reason, started.status(), ready.config)

@@ -22,14 +22,15 @@ across devices and processes.
 from __future__ import annotations
 
 import hashlib
+import inspect
 import math
 import re
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, wraps
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from p2pfl.errors import ConfigError
 from p2pfl.support.registry import Registry
@@ -38,6 +39,8 @@ from p2pfl.support.text import nfc
 Members: TypeAlias = tuple[str, ...]
 Links: TypeAlias = Callable[[int, Members, int], Iterable[int]]
 """(own index, sorted members, parameter) -> neighbour indices; the own index is ignored."""
+
+F = TypeVar("F", bound=Callable[..., Iterable[int]])
 
 EDGES = "edges:"
 _VERTEX = re.compile(r"(?!.*--)[^,\s]([^,]*[^,\s])?")
@@ -68,15 +71,36 @@ class Kind:
 RULES: Registry[Kind] = Registry("neighbour rule", "links")
 
 
-def rule(name: str, **attributes: Any) -> Callable[[Links], Links]:
-    """Register a function as the topology rule `name`; see `Kind` for the attributes."""
+def rule(name: str, **attributes: Any) -> Callable[[F], F]:
+    """Register a function as the topology rule `name`; see `Kind` for the attributes.
 
-    def register(links: Links) -> Links:
-        about = " ".join((links.__doc__ or "").partition("\n\n")[0].split())
+    It takes a node's index and the sorted members, and then the rule's parameter if there is one.
+
+    Raises:
+        ConfigError: the function takes other arguments.
+    """
+
+    def register(function: F) -> F:
+        links: Links = function
+        if not _takes(function, 3):
+            parameter = attributes.get("parameter")
+            if parameter or not _takes(function, 2):
+                wanted = f"place, members, {parameter}" if parameter else "place, members"
+                raise ConfigError(f"the function of the topology '{name}' must take ({wanted})")
+            links = wraps(function)(lambda place, members, _: function(place, members))
+        about = " ".join((function.__doc__ or "").partition("\n\n")[0].split())
         RULES.add(name, Kind(links=links, about=about, **attributes))
-        return links
+        return function
 
     return register
+
+
+def _takes(function: Callable[..., object], arguments: int) -> bool:
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(*range(arguments))
+    except TypeError:
+        return False
+    return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +158,7 @@ class Rule:
 
         Raises:
             ValueError: `me` is not among the members.
+            ConfigError: a registered function has failed.
         """
         members = tuple(members)
         place = bisect_left(members, me)
@@ -144,9 +169,14 @@ class Rule:
         links = RULES[self.name].links
         if links in (full, random):
             return members[:place] + members[place + 1 :]
-        near = set(links(place, members, self.parameter))
-        near.discard(place)
-        return tuple([members[i] for i in sorted(near)])
+        try:
+            near = set(links(place, members, self.parameter)) - {place}
+            return tuple([members[i] for i in sorted(near)])
+        except Exception as error:  # of a user's function, so it is no bug of the node
+            raise ConfigError(
+                f"the topology '{self.name}' must return indices of members, but failed for place "
+                f"{place} of {len(members)}: {type(error).__name__}: {error}"
+            ) from error
 
 
 def parse_rule(text: str) -> Rule:
@@ -319,7 +349,7 @@ def small_world(place: int, members: Members, nearest: int) -> Iterable[int]:
 
 @rule("random-regular", parameter="degree", default=4, least=2, most=64)
 def random_regular(place: int, members: Members, degree: int) -> Iterable[int]:
-    """DEGREE links per node, from rings ordered by hash.
+    """About DEGREE links per node, from rings ordered by hash; fewer where rings overlap.
 
     A union of random cycles behaves like a random regular graph (Law & Siu, INFOCOM 2003). Unlike
     choosing the best-ranked partners, it costs O(n) and is always connected.

@@ -6,12 +6,13 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from p2pfl.scenario.result import Result
     from p2pfl.scenario.spec import Scenario
     from p2pfl.scenario.trace import Trace
 
-__all__ = ["Scenario", "Trace"]
+__all__ = ["Result", "Scenario", "Trace"]
 
-_MODULES = {"Scenario": "spec", "Trace": "trace"}
+_MODULES = {"Result": "result", "Scenario": "spec", "Trace": "trace"}
 
 
 def __getattr__(name: str) -> Any:

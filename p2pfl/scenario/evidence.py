@@ -102,7 +102,7 @@ def _components(names: Iterable[str], pairs: Iterable[tuple[str, str]]) -> dict[
 def _parts(trace: Trace) -> list[tuple[str, ...]]:
     """The groups of nodes that the faults have left time to mix."""
     names = trace.names
-    links = trace.links or tuple(combinations(range(len(names)), 2))
+    links = trace.planned_links or tuple(combinations(range(len(names)), 2))
     usable = [(names[a], names[b]) for a, b in links if not _is_kept_apart(trace, a, b)]
     if len(usable) == len(links):
         return [names]

@@ -16,7 +16,7 @@ from typing import Any
 
 from p2pfl.config import NodeConfig, configuring
 from p2pfl.config.device import MEDIA_KEYS
-from p2pfl.core.topology import Rule, edges
+from p2pfl.core.topology import EDGES, Rule, edges
 from p2pfl.errors import ConfigError
 from p2pfl.lan.topology_files import load_rule
 from p2pfl.learning.seeding import Generators
@@ -106,15 +106,15 @@ def dump(scenario: Scenario) -> dict[str, Any]:
     return values
 
 
-def topology_rule(scenario: Scenario) -> Rule:
-    """Return the scenario's topology rule; an edge list must cover exactly its nodes.
+def topology_rule(scenario: Scenario, text: str | None = None) -> Rule:
+    """Return the scenario's topology, or that of `text`; an edge list must cover its nodes.
 
     An edge list with as many vertices under other names is mapped to n1, n2, ... in sorted order.
 
     Raises:
         ConfigError: the rule or its file cannot be used, or names others than n1 .. n`nodes`.
     """
-    text = scenario.topology
+    text = scenario.topology if text is None else text
     rule = with_names_of(scenario.task.name, lambda: load_rule(text))
     if not rule.links:
         return rule
@@ -129,11 +129,17 @@ def topology_rule(scenario: Scenario) -> Rule:
     if others or missing:
         what = f"names {others[0]}, which is none of them" if others else f"lacks {missing[0]}"
         count = "" if ours else f", and links {len(listed)} nodes"
+        shown = f"{text[:40]}..." if text.startswith(EDGES) and len(text) > 60 else text
         raise ConfigError(
-            f"topology {text} must link the scenario's nodes, {scenario.names[0]} to "
+            f"topology {shown} must link the scenario's nodes, {scenario.names[0]} to "
             f"{scenario.names[-1]}: it {what}{count}"
         )
     return edges([(ours[a], ours[b]) for a, b in rule.links])
+
+
+def topology_rules(scenario: Scenario) -> list[Rule]:
+    """Return the rules of `Scenario.topologies`; raises as `topology_rule`."""
+    return [topology_rule(scenario, text) for text in scenario.topologies]
 
 
 def _vertex_order(vertex: str) -> list[tuple[int, str]]:
@@ -223,6 +229,9 @@ def resolve_paths(values: dict[str, Any], folder: Path) -> None:
         values["task"] = {"name": values["task"]}
     tables = [(values.get("task"), "name"), (values, "topology"), (values, "code")]
     tables += [(values.get(table), "trace") for table in ("compute", "churn")]
+    faults = values.get("faults")
+    if isinstance(faults, dict) and isinstance(faults.get("events"), list):
+        tables += [(event, "topology") for event in faults["events"]]
     for table, key in tables:
         name = table.get(key) if isinstance(table, dict) else None
         if isinstance(table, dict) and isinstance(name, str) and name.lower().endswith(_FILES):

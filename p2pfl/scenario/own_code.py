@@ -7,6 +7,7 @@ faults, so every process that plays the scenario has to run it.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from os.path import isfile
 from pathlib import Path
 from typing import Any, TypeVar
@@ -14,7 +15,7 @@ from typing import Any, TypeVar
 from p2pfl.config.configuring import from_mapping
 from p2pfl.core import aggregation, topology
 from p2pfl.core.codecs import CODECS
-from p2pfl.core.exchange import weighting
+from p2pfl.core.exchange import staleness_rules, weighting
 from p2pfl.errors import CodeError, ConfigError
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task import check_code, find_task, task_file
@@ -25,6 +26,8 @@ from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.sim.attacks import ATTACKS
 
 T = TypeVar("T")
+
+_IS_RUNNING = ContextVar("is_running_code", default=False)
 
 
 def validated(
@@ -71,8 +74,17 @@ def run_code(file: str | None) -> None:
         return
     if (path := task_file(file)) is None:
         raise ConfigError(f"code is '{file}': no such file")
-    with set_by(path), Generators(0).loading():
-        run_file(path)
+    token = _IS_RUNNING.set(True)
+    try:
+        with set_by(path), Generators(0).loading():
+            run_file(path)
+    finally:
+        _IS_RUNNING.reset(token)
+
+
+def is_running_code() -> bool:
+    """Whether the caller was called by a scenario's `code`."""
+    return _IS_RUNNING.get()
 
 
 def with_names_of(task: str, check: Callable[[], T], allow_code: bool = True) -> T:
@@ -95,4 +107,4 @@ def has_code(scenario: Scenario) -> bool:
 def registered() -> list[dict[str, Any]]:
     """Copies of all registries, by which to tell whether a script adds to them."""
     registries = aggregation.RULES, topology.RULES, weighting.RULES, CODECS, ATTACKS, FAULTS
-    return [dict(registry) for registry in registries]
+    return [dict(registry) for registry in (*registries, staleness_rules.RULES)]

@@ -3,25 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from p2pfl.errors import ProgramError
+from p2pfl.errors import ConfigError, ProgramError
 from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.learning.task.modules import late_imports
 from p2pfl.scenario.engine.alone import with_runs_alone
 from p2pfl.scenario.engine.director import Director
 from p2pfl.scenario.engine.injectors import fault
 from p2pfl.scenario.engine.run import Run, Show, expected_s
-from p2pfl.scenario.own_code import run_code
+from p2pfl.scenario.own_code import is_running_code, run_code
+from p2pfl.scenario.result import Result
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
 from p2pfl.support.system import require_posix
 
 __all__ = ["Director", "Run", "Show", "expected_s", "fault", "play"]
+
+log = logging.getLogger(__name__)
 
 
 @one_thread()
@@ -41,7 +46,8 @@ def play(
         show: progress callback.
         engine: the simulator, or real node processes on this device.
         folder: for the state directories and logs of real nodes; `run` if None. Simulated
-            programs print into files there, if it is given.
+            programs print into files there, if it is given. A further run of real nodes in the same
+            folder gets a numbered subfolder.
         events: file for the simulator's event log; None writes none.
 
     Raises:
@@ -49,11 +55,44 @@ def play(
         NetworkError: real nodes did not find each other.
         ProgramError: the program raised.
     """
+    if scenario.code is not None and is_running_code():
+        raise ConfigError(
+            "the scenario's code starts the scenario again; put that call under "
+            '`if __name__ == "__main__":`'
+        )
     run_code(scenario.code)
     if engine != "virtual":
         require_posix("a run with real processes")
-        folder = folder or Path("run")
+        from p2pfl.scenario.process_engine.state_dirs import unused_folder
+
+        folder = unused_folder(folder or Path("run"))
     return with_comparisons(_run(scenario, engine, folder, show, events), folder)
+
+
+def run_for_script(
+    scenario: Scenario,
+    engine: Literal["virtual", "processes"],
+    folder: str | os.PathLike[str] | None,
+    progress: bool | None,
+) -> Result:
+    """See `Scenario.run`. It logs failures and notes, since a script may read only the figures."""
+    from rich.console import Console
+
+    from p2pfl.scenario.output.progress import progress_display
+
+    if engine not in ("virtual", "processes"):
+        raise ConfigError(f"engine is {engine!r}, expected 'virtual' or 'processes'")
+    is_shown = engine == "processes" if progress is None else progress
+    path = None if folder is None else Path(folder)
+    title = f"{scenario.name}, {scenario.nodes} nodes, seed {scenario.seed}"
+    with progress_display(Console(stderr=True, quiet=not is_shown), title) as show:
+        result = Result(play(scenario, show if is_shown else None, engine=engine, folder=path))
+    for text in result.trace.notes if result.passed else [repr(result)]:
+        log.warning("%s", text)
+    if scenario.nodes > 1 and not result.trace.links:
+        logs = f"; see their logs in {result.trace.folder}" if result.trace.folder else ""
+        log.warning("no two nodes have exchanged anything%s", logs)
+    return result
 
 
 def with_comparisons(trace: Trace, folder: Path | None = None) -> Trace:
@@ -90,8 +129,10 @@ def _run(
         return simulate(scenario, show, events=events, folder=folder, is_alone=is_alone)
     from p2pfl.scenario.process_engine.config import has_epochs
     from p2pfl.scenario.process_engine.epochs import EpochProcesses
+    from p2pfl.scenario.process_engine.own_rules import own_rules_checked
     from p2pfl.scenario.process_engine.programs import ProgramProcesses
     from p2pfl.scenario.process_engine.stage import ProcessStage, run_processes
+    from p2pfl.scenario.sim_engine.stage_sim import run_outside_loop
 
     assert folder is not None
     notes: list[str] = []
@@ -100,5 +141,6 @@ def _run(
         stage = partial(ProgramProcesses, is_alone=is_alone)
     elif has_epochs(scenario, notes):
         stage = EpochProcesses
-    trace = asyncio.run(run_processes(scenario, folder, show, stage))
+    with own_rules_checked(scenario):
+        trace = run_outside_loop(lambda: asyncio.run(run_processes(scenario, folder, show, stage)))
     return replace(trace, notes=(*notes, *trace.notes))

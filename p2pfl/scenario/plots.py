@@ -56,8 +56,8 @@ def _escape(text: str, most: int) -> str:
 # --- a run --------------------------------------------------------------------------------------
 
 
-def plot_run(trace: Trace, path: Path) -> None:
-    """Write a PNG of accuracy, loss, metrics, consensus distance and nodes up, over time.
+def plot_run(trace: Trace, path: Path | None) -> Figure:
+    """Plot accuracy, loss, metrics, consensus distance and nodes up over time, and save that.
 
     Raises:
         OSError: it cannot be written.
@@ -93,7 +93,9 @@ def plot_run(trace: Trace, path: Path) -> None:
     about = f"{scenario.nodes:,} nodes, {rule}, {trace.engine}, seed {scenario.seed}"
     title = _escape(f"{scenario.name} ({about}): {verdict}", 120)
     figure.suptitle(title, x=0.01, ha="left", fontsize=11)
-    figure.savefig(path, facecolor="white")
+    if path is not None:
+        figure.savefig(path, facecolor="white")
+    return figure
 
 
 def _accuracy(trace: Trace, columns: dict[str, Floats], axes: Axes) -> None:

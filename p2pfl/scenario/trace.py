@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -120,7 +121,10 @@ class Trace:
         outcomes: initiated exchanges by outcome.
         stalls: (n,) longest pause between two cycles while up, in seconds.
         steps: local steps taken by all nodes together.
-        links: pairs of indices that are neighbours under the scenario's topology, all present.
+        exchanges: (k, 3) the time at which each exchange ended, and the indices of its caller and
+            of its peer. By epochs and in lockstep, each answered call for updates is one.
+        links: the pairs of indices among these; a sample of 4,000 if there are more.
+        planned_links: the pairs that are neighbours in one of the topologies, if all are present.
         marks: scheduled events and faults, in time order.
         done: how often nodes were killed, started again and so on, by all causes.
         deaths: exit reports of nodes that exited unexpectedly, by name.
@@ -144,6 +148,7 @@ class Trace:
         warnings: those of the nodes, each once.
         wall_s: real seconds that the run took.
         notes: deviations from the scenario.
+        folder: has the logs and state directories of real nodes.
     """
 
     scenario: Scenario
@@ -196,6 +201,9 @@ class Trace:
     members: Mapping[str, Member] = field(default_factory=dict)
     shared_bytes: float = 0.0
     warnings: tuple[str, ...] = ()
+    exchanges: Floats = field(default_factory=lambda: np.zeros((0, 3)))
+    planned_links: tuple[tuple[int, int], ...] = ()
+    folder: Path | None = None
 
     @property
     def names(self) -> tuple[str, ...]:

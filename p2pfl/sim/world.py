@@ -99,6 +99,7 @@ class World:
         deaths: host name -> error, for nodes that ended unexpectedly.
         on_finished: is told of each host whose node has stopped by itself, without an error.
         wrap_transport: optionally wraps the transport of each new process; see `byzantine.py`.
+        on_node: is called with each new node before it runs.
     """
 
     def __init__(
@@ -125,6 +126,7 @@ class World:
         for place, name in enumerate(names):
             self.add_host(name, float(step_s[place]))
         self.deaths: dict[str, str] = {}
+        self.on_node: Callable[[Host, Node], None] = lambda host, node: None
         self.wrap_transport: Callable[[Host, MemoryTransport], Transport] | None = None
         self._signs = signs
         self._is_lean = is_lean
@@ -311,6 +313,7 @@ class World:
             signer=self.signer(disk.node) if self._signs else None,
         )
         host.starts += 1
+        self.on_node(host, node)
         services = dict(program.services)
         if not self._is_lean:
             store = node.documents.store

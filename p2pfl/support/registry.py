@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import inspect
 from collections.abc import Callable, Iterable
 from os.path import realpath
 from typing import TypeVar
@@ -37,6 +38,11 @@ class Registry(dict[str, T]):
                 raise ValueError(f"there is a {self.what} '{name}' already")
         self[name] = entry
 
+    def file_of(self, name: str) -> str | None:
+        """The file that defines an entry's function, if there is such an entry."""
+        found = _definition(getattr(self.get(name), self._function, None))
+        return found[0] if found else None
+
     def find(self, name: str, *, where: str = "", written: Iterable[str] = ()) -> T:
         """Look up an entry.
 
@@ -59,5 +65,5 @@ class Registry(dict[str, T]):
 
 def _definition(function: Callable[..., object] | None) -> tuple[str, str] | None:
     """The file and the name under which a function was defined."""
-    code = getattr(function, "__code__", None)
+    code = getattr(function and inspect.unwrap(function), "__code__", None)
     return None if code is None else (realpath(code.co_filename), code.co_qualname)

@@ -101,7 +101,7 @@ def test_a_fault_excuses_only_nodes_that_it_kept_apart_for_most_of_their_run():
         return Mark(since, until, "", (), "partition", sides=sides)
 
     def fails(*marks):
-        return bool(failures(replace(trace, marks=marks, links=())))
+        return bool(failures(replace(trace, marks=marks, planned_links=())))
 
     kill = Mark(0, None, "", (0,), "kill")
     assert fails(cut(0, 0, third), cut(0, 0, third))

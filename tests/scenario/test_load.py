@@ -209,8 +209,9 @@ EVERYTHING = {
         "events": [
             {"at": 1.5, "until": 2.5, kind: [0.5, 2] if what.who in ("two", "islands") else 0.25}
             for kind, what in FAULTS.items()
-            if what.until != "never"
+            if what.until != "never" and what.who != "graph"
         ]
+        + [{"at": 1, "topology": "ring"}]
         + [{"at": 1, "clock_jump": ["n1"], "by_s": 9}, {"at": 1, "torn": 1}],
     },
     "adversary": {"attack": "alie", "who": 2, "strength": 0.5},

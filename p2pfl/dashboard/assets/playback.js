@@ -108,7 +108,8 @@ export class Playback {
     });
     swarm.nodes = new Map(nodes.map((one) => [one.node, one]));
     // neighbours are joined while both are up
-    const joined = run.links.filter((ends) => ends.every((place) => run.states[sample]?.[place] === UP));
+    const links = run.links_since?.findLast(([since]) => since <= at)?.[1] ?? run.links;
+    const joined = links.filter((ends) => ends.every((place) => run.states[sample]?.[place] === UP));
     swarm.links = new Map(joined.map(([a, b]) => [`${a} ${b}`, { a: idOf(a), b: idOf(b), at }]));
     const [, , , sent] = run.rates.findLast(([time]) => time <= at) ?? [];
     swarm.view = { ...run.view, at, epoch: run.epochs?.[sample], rates: { bytes_out_per_s: sent } };

@@ -29,6 +29,7 @@ class Partners:
 
     Attributes:
         backoff_until: the peers that have refused or failed, and when they may be picked again.
+        topology: the text of `rule`, for the status.
     """
 
     rule: Rule
@@ -41,6 +42,15 @@ class Partners:
     _neighbours: tuple[str, ...] = ()
     _free_version: int = -1
     _free: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        self.topology = self.rpc.config.topology
+        self._repairs = self.rpc.config.repair_topology
+
+    def follow(self, rule: Rule, *, repairs: bool) -> None:
+        """Choose neighbours by this rule from now on; `repairs` replaces `repair_topology`."""
+        self.rule, self._repairs, self.topology = rule, repairs, rule.text
+        self._neighbours_version = self._free_version = -1
 
     def neighbours(self) -> tuple[str, ...]:
         """Return the neighbours among verified members; suspects stay, to avoid rewiring."""
@@ -55,13 +65,13 @@ class Partners:
 
     def is_linked(self, peer: str) -> bool:
         """Whether the topology lets this node take a peer's model to catch up."""
-        return self.rpc.config.repair_topology or not self.rule.links or peer in self.neighbours()
+        return self._repairs or not self.rule.links or peer in self.neighbours()
 
     def _by_edge_list(self, members: Sequence[str]) -> tuple[str, ...]:
         names = self.rpc.members.names() | {self.rpc.me: self.rpc.config.name}
         self._warn_of_shared_names(names)
         listed = self.rule.listed_neighbours(self.rpc.me, members, names)
-        if not self.rpc.config.repair_topology:
+        if not self._repairs:
             return listed
         repaired = self.rule.neighbours(self.rpc.me, members, names)
         if new := set(repaired).difference(listed, self._neighbours):

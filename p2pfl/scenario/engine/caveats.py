@@ -12,7 +12,7 @@ import numpy as np
 from p2pfl.core.parameters.parts import BLOCK
 from p2pfl.node.config_checks import idle_warnings, overruled
 from p2pfl.scenario.engine.traces import read_changes
-from p2pfl.scenario.load import common_config, dump, topology_rule
+from p2pfl.scenario.load import common_config, dump, topology_rule, topology_rules
 from p2pfl.scenario.spec import CLINICS, MODELLED, Faults, Scenario
 from p2pfl.scenario.trace import Trace
 
@@ -88,7 +88,8 @@ def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
         yield "adversary", "adaptive", "except against the rule clip"
     if not (churn.events or scenario.faults.events or scenario.byzantine):
         yield "measure", "recovered_within", "without a scripted fault"
-    if scenario.node.repair_topology and not topology_rule(scenario).links:  # else see `overruled`
+    has_list = any(rule.links for rule in topology_rules(scenario))
+    if scenario.node.repair_topology and not has_list:  # else see `overruled`
         yield "node", "repair_topology", "unless the topology lists its links"
     if scenario.lean and scenario.node.seal:
         yield "node", "seal", "in a lean simulation"
@@ -124,7 +125,13 @@ def _of_events(scenario: Scenario) -> Iterator[str]:
 
 def _of_topology(scenario: Scenario) -> Iterator[str]:
     rule, gossip = topology_rule(scenario), scenario.node.gossip
-    exchanges = gossip.exchanges_per_cycle
+    exchanges = common_config(scenario).gossip.exchanges_per_cycle
+    for later in topology_rules(scenario)[1:]:
+        if (later.draws or 0) > exchanges:
+            yield (
+                f"after the change to {later.text}, a node still mixes with {exchanges} neighbours "
+                "a cycle; gossip.exchanges_per_cycle sets how many"
+            )
     if not gossip.is_auto("exchanges_per_cycle"):
         if (rule.draws or 0) > exchanges:
             yield f"{rule.text} and gossip.exchanges_per_cycle = {exchanges}: the lower holds"

@@ -15,9 +15,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from p2pfl.core.topology import Rule
 from p2pfl.scenario.engine.churn import ChurnAction, initially_absent, schedule, select_nodes
-from p2pfl.scenario.engine.injectors import INJECTORS
+from p2pfl.scenario.engine.injectors import INJECTORS, is_users
 from p2pfl.scenario.engine.stage import Stage, Undo
+from p2pfl.scenario.load import topology_rule
 from p2pfl.scenario.spec import FAULTS, ChurnEvent, FaultEvent, Scenario, Who
 from p2pfl.scenario.trace import Mark
 from p2pfl.sim.faults import Link
@@ -59,6 +61,8 @@ class Director:
         self._starts_left = sum(event.start is not None for event in scenario.churn.events)
         self._pauses_left = self._unplanned_left = 0
         self._lasting: list[tuple[int, Undo]] = []  # unplanned faults, by their place in `marks`
+        self._topologies: list[FaultEvent] = []  # the changes in force, of which the last holds
+        self._rules = {text: topology_rule(scenario, text) for text in scenario.topologies}
 
     def connect(self) -> None:
         """Apply the scenario's per-node and per-link network settings."""
@@ -201,6 +205,8 @@ class Director:
 
     def _inject(self, event: FaultEvent) -> Undo:
         """Inject a fault, and schedule its repair if it has an end."""
+        if event.new_topology is not None:
+            return self._change_topology(event)
         kind = FAULTS[event.kind]
         stage = self._stage
         among = self._all_nodes if kind.who in ("two", "islands") else self._alive()
@@ -222,6 +228,7 @@ class Director:
         if event.kind == "pause":
             self.done["frozen"] += len(affected)
         undo = INJECTORS[event.kind](stage, event, *groups)
+        self._after_fault(event)
         between = tuple(map(frozenset, groups))
         mark = Mark(event.at, event.until, text, tuple(affected), event.kind, sides=between)
         self._mark(self._with_miss(mark, missed, is_void=is_void))
@@ -233,7 +240,34 @@ class Director:
     def _repair(self, event: FaultEvent, undo: Undo, text: str) -> None:
         self._pauses_left -= event.kind == "pause"
         undo()
+        self._after_fault(event)
         self._announce(f"over: {text}")
+
+    def _after_fault(self, event: FaultEvent) -> None:
+        if is_users(event.kind):  # it may have changed what a user's topology rule returns
+            self._rewire()
+
+    def _change_topology(self, event: FaultEvent) -> Undo:
+        def undo() -> None:
+            self._topologies = [one for one in self._topologies if one is not event]
+            self._rewire()
+
+        self._topologies.append(event)
+        rule = self._rewire()
+        name = f"of {len(rule.links)} listed links" if rule.links else rule.text
+        text = FAULTS[event.kind].message.format(name)
+        self._mark(Mark(event.at, event.until, text, kind=event.kind))
+        if event.until is not None:
+            self._stage.at(event.until, partial(self._repair, event, undo, text))
+        return undo
+
+    def _rewire(self) -> Rule:
+        """Make the nodes choose their neighbours anew, by the topology that holds now."""
+        text = self._topologies[-1].new_topology if self._topologies else None
+        rule, node = self._rules[text or self._scenario.topology], self._scenario.node
+        repairs = node.repair_topology and "repair_topology" in node.model_fields_set
+        self._stage.rewire(rule, repairs=repairs)
+        return rule
 
     def _mark_attack(self) -> None:
         """Mark the start of the attack; the byzantine nodes time it themselves."""

@@ -32,6 +32,11 @@ def fault(key: str, kind: FaultKind | None = None) -> Callable[[Injector], Injec
     return register
 
 
+def is_users(key: str) -> bool:
+    """Whether a user has registered this kind of fault."""
+    return key in INJECTORS and getattr(INJECTORS[key], "__module__", "") != __name__
+
+
 @fault("partition")
 def _partition(stage: Stage, _: FaultEvent, *islands: Sequence[int]) -> Undo:
     return _undo_all([stage.cut(a, b) for a in islands for b in islands if a is not b])

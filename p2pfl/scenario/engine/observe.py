@@ -10,6 +10,7 @@ and keeps only counts.
 from __future__ import annotations
 
 import math
+from array import array
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -110,6 +111,7 @@ class Recorder:
         self._since = [-1] * nodes
         self._partners = [set[str]() for _ in range(nodes if keeps_partners else 0)]
         self._indices: dict[str, int] = {}  # by id; a wiped node has several
+        self._exchanges = array("d")
         self._now_ns, self._log = now_ns, log
 
     def record(self, index: int, event: Event) -> None:
@@ -125,6 +127,8 @@ class Recorder:
                     self.staleness[bisect_right(STALENESS_EDGES, event.staleness) - 1] += 1
             case Exchanged():
                 self.outcomes[event.outcome] += 1
+                if event.outcome in ACCEPTED:
+                    self.on_exchange(index, event.peer)
             case Cycle():
                 self.cycles[index] += 1
                 self.steps[index] += event.steps
@@ -137,6 +141,20 @@ class Recorder:
     def identify(self, index: int, node: str) -> None:
         """Note an id that a node has had."""
         self._indices[node] = index
+
+    def on_exchange(self, index: int, peer: str) -> None:
+        """Note that a node has used its link to the peer with this id."""
+        if peer in self._indices:
+            self._exchanges.extend((self._now_ns() / 1e9, index, self._indices[peer]))
+
+    def add_exchanges(self, rows: Iterable[tuple[float, int, int]]) -> None:
+        """Add rows of `Trace.exchanges` that no event has told."""
+        self._exchanges.extend(value for row in rows for value in row)
+
+    def exchanges(self) -> Floats:
+        """See `Trace`."""
+        rows = np.array(self._exchanges).reshape(-1, 3)
+        return rows[np.argsort(rows[:, 0], kind="stable")]
 
     def partners(self, index: int) -> set[int]:
         """The nodes whose models this one has mixed with."""
@@ -164,6 +182,13 @@ class Recorder:
             # `max` keeps its first argument if the second is NaN
             self.stalls[index] = max((now - since) / 1e9, self.stalls.item(index))
             self._since[index] = now
+
+
+def used_links(exchanges: Floats, rng: np.random.Generator) -> tuple[tuple[int, int], ...]:
+    """Return the index pairs in `Trace.exchanges`; a random subset if they are very many."""
+    pairs = np.unique(np.sort(exchanges[:, 1:].astype(np.int32)), axis=0)
+    kept = np.sort(rng.permutation(len(pairs))[:_LINKS_MAX])
+    return tuple(map(tuple, pairs[kept].tolist()))
 
 
 def topology_links(
@@ -222,7 +247,7 @@ def journal_entries(journal: Path, kind: type[E]) -> Iterator[tuple[int, float, 
 
 
 def from_journals(
-    nodes: Sequence[tuple[Iterable[Path], Iterable[tuple[float, float]]]],
+    nodes: Sequence[tuple[Sequence[Path], Iterable[tuple[float, float]]]],
     begin: float,
     end: float,
 ) -> Recorder:
@@ -233,7 +258,12 @@ def from_journals(
         begin, end: of the run; all times are seconds since 1970.
     """
     now = begin
-    result = Recorder(len(nodes), lambda: int(now * 1e9))
+    result = Recorder(len(nodes), lambda: round(max(now - begin, 0) * 1e9))
+    for index, (journals, _) in enumerate(nodes):
+        for journal in journals:
+            with suppress(StateError):
+                for *_, started in journal_entries(journal, Started):
+                    result.identify(index, started.node)
     for index, (journals, spans) in enumerate(nodes):
         timeline: list[tuple[float, Callable[[], None]]] = []
         for since, until in spans:
@@ -242,8 +272,6 @@ def from_journals(
                 timeline.append((until, partial(result.on_down, index)))
         for journal in journals:
             with suppress(StateError):
-                for _, _, started in journal_entries(journal, Started):
-                    result.identify(index, started.node)
                 for kind in (Cycle, Exchanged):
                     for _, wall, event in journal_entries(journal, kind):
                         if begin < wall < end:

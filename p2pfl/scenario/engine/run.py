@@ -15,10 +15,10 @@ from p2pfl.scenario.checks import known_mean, worst_tenth
 from p2pfl.scenario.engine.caveats import caveats, caveats_of_run
 from p2pfl.scenario.engine.director import Director
 from p2pfl.scenario.engine.members import members
-from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, topology_links
+from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, topology_links, used_links
 from p2pfl.scenario.engine.stage import Stage
 from p2pfl.scenario.evidence import doubts
-from p2pfl.scenario.load import topology_rule
+from p2pfl.scenario.load import topology_rules
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import Floats, NodeProgress, Presence, Progress, Trace
@@ -212,6 +212,10 @@ class Run:
             )
             last = max((one.progress for one in facts["members"].values()), default=0.0)
             facts["progress"][-1:] = np.maximum(facts["progress"][-1:], last)
+        exchanges = recorder.exchanges()
+        planned = (
+            topology_links(one, ids, scenario.names, rng) for one in topology_rules(scenario)
+        )
         trace = Trace(
             final_accuracy=known_mean(facts["accuracy"][-1:]),
             scenario=scenario,
@@ -220,7 +224,9 @@ class Run:
             stalls=stalls,
             steps=int(recorder.steps.sum()),
             node_steps=tuple(recorder.steps.astype(int).tolist()),
-            links=topology_links(topology_rule(scenario), ids, scenario.names, rng),
+            planned_links=tuple(sorted({link for links in planned for link in links})),
+            links=used_links(exchanges, rng),
+            exchanges=exchanges,
             marks=tuple(self.director.marks),
             done=dict(self.director.done),
             byzantine=scenario.byzantine,

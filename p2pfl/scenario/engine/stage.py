@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol, TypeAlias
 
+from p2pfl.core.topology import Rule
 from p2pfl.scenario.engine.members import Status
 from p2pfl.scenario.engine.node_warnings import NodeWarnings
 from p2pfl.scenario.engine.observe import Sample
@@ -95,6 +96,9 @@ class Stage(Protocol):
     def change(self, link: Link) -> Undo:
         """Add a link override; return a function that removes it."""
         ...
+
+    def rewire(self, rule: Rule, *, repairs: bool) -> None:
+        """Give all nodes this topology, also those that start later; see `Partners.follow`."""
 
     def cut(self, sources: Iterable[int], targets: Iterable[int]) -> Undo:
         """Drop all messages from sources to targets; return a function that repairs the cut."""

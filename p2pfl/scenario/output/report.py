@@ -14,8 +14,9 @@ import hashlib
 import json
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from importlib.resources import files
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from numpy.typing import NDArray
 import p2pfl
 from p2pfl.dashboard.view import FIELDS, FORMAT
 from p2pfl.scenario.checks import check_expectations
+from p2pfl.scenario.engine.observe import used_links
 from p2pfl.scenario.evidence import doubts
 from p2pfl.scenario.output.account import account, epochs_by_sample
 from p2pfl.scenario.output.gains import gains
@@ -112,13 +114,27 @@ def _hash(text: str) -> str:
 # --- the embedded data ----------------------------------------------------------------------------
 
 
+def _links_by_period(trace: Trace) -> Iterator[tuple[float, Iterable[tuple[int, int]]]]:
+    """Yield when each topology began, and the links used under it; nothing if it never changed."""
+    changes = (mark for mark in trace.marks if mark.kind == "topology")
+    times = {at for mark in changes for at in (0.0, mark.at, mark.until or 0.0, np.inf)}
+    ended = trace.exchanges[:, 0]
+    for since, until in pairwise(sorted(times)):
+        rows = trace.exchanges[(since <= ended) & (ended < until)]
+        yield since, used_links(rows, np.random.default_rng(0))
+
+
+def _shown_links(pairs: Iterable[tuple[int, int]], known: dict[int, int]) -> list[tuple[int, int]]:
+    links = [(known[a], known[b]) for a, b in pairs if a in known and b in known]
+    return [links[at] for at in _evenly(len(links), LINKS)]
+
+
 def recording(trace: Trace, command: str, folder: Path | None = None) -> dict[str, Any]:
     """Everything that the page shows of a run, as plain JSON values."""
     scenario, names = trace.scenario, trace.names
     indices = _evenly(scenario.nodes, NODES)
     samples = _evenly(len(trace.times), min(SAMPLES, CELLS // max(len(indices), 1)))
     known = {index: at for at, index in enumerate(indices)}
-    links = [(known[a], known[b]) for a, b in trace.links if a in known and b in known]
     shown = f", {len(indices):,} nodes are shown" if len(indices) < scenario.nodes else ""
     columns = {
         "accuracy": trace.accuracy,
@@ -156,7 +172,8 @@ def recording(trace: Trace, command: str, folder: Path | None = None) -> dict[st
             key: [_rounded(row, 4) for row in values[samples][:, indices]]
             for key, values in columns.items()
         },
-        "links": [links[at] for at in _evenly(len(links), LINKS)],
+        "links": _shown_links(trace.planned_links or trace.links, known),
+        "links_since": [(at, _shown_links(links, known)) for at, links in _links_by_period(trace)],
         **_curves(trace),
         "gains": _gains(trace),
         "account": account(trace, folder),

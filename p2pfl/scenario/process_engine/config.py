@@ -16,7 +16,7 @@ from p2pfl.learning.task import BUILT_IN, find_task, read_data
 from p2pfl.node.config_checks import unused_by
 from p2pfl.scenario.engine.churn import initially_absent
 from p2pfl.scenario.engine.epochs import ends_by_epochs
-from p2pfl.scenario.load import common_config, node_settings, topology_rule
+from p2pfl.scenario.load import common_config, node_settings, topology_rules
 from p2pfl.scenario.process_engine.faulty_transport import HOST
 from p2pfl.scenario.sim_engine.learners import NO_CLASSES, Learners
 from p2pfl.scenario.spec import FAULTS, MODELLED, Scenario
@@ -68,7 +68,7 @@ def check_supported(scenario: Scenario) -> None:
                 f"{key} is {value!r}: the engine 'processes' {why}; use --engine virtual"
             )
     initially_absent(scenario)
-    topology_rule(scenario)
+    topology_rules(scenario)
     scenario.task.split()
 
 
@@ -116,7 +116,7 @@ def needs_network(scenario: Scenario) -> bool:
         or faults.duplicate_probability
         or faults.reorder_probability
         or faults.corrupt_probability
-        or any(FAULTS[event.kind].who in ("two", "islands") for event in faults.events)
+        or any(FAULTS[event.kind].who in ("two", "islands", "graph") for event in faults.events)
         or (churn.mode != "none" and churn.state == "kept")
     )
 

@@ -24,7 +24,7 @@ from numpy.lib.format import open_memmap
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.exchange.mixing import Mixing, finish
 from p2pfl.core.wire import wire
-from p2pfl.core.wire.messages import Packet
+from p2pfl.core.wire.messages import Packet, RoundSynced, SharedUpdates
 from p2pfl.errors import NetworkError, PeerError, PeerTimeout, WireError
 from p2pfl.lan.addresses import join
 from p2pfl.lan.transport.http import HttpTransport
@@ -52,7 +52,8 @@ def _layout(nodes: int) -> np.dtype[Any]:
     defaults = [(key, "f8") for key in _GLOBAL]
     medium = [("medium", line), ("medium_bytes", "f8", (nodes,))]  # each counts in its own place
     tables = [("lines", line, (nodes,)), ("links", link, (nodes, nodes))]
-    return np.dtype([*defaults, ("fifo", "?"), *medium, *tables])
+    calls = ("update_calls", "i8", (nodes, nodes))
+    return np.dtype([*defaults, ("fifo", "?"), *medium, *tables, calls])
 
 
 class FaultyNetwork:
@@ -78,6 +79,7 @@ class FaultyNetwork:
         self._addresses = [join(HOST, port) for port in ports]
         self._shared = open_memmap(path, "w+", _layout(len(ports)), (1,))[0]
         self._shared["lines"]["port"] = ports
+        self._update_calls = self._shared["update_calls"].copy()
         self.publish()
 
     def publish_speeds(self, conditions: Conditions) -> None:
@@ -93,6 +95,12 @@ class FaultyNetwork:
         total = float(self._shared["medium_bytes"].sum())
         self._shared["medium_bytes"] = 0.0
         return total
+
+    def take_update_calls(self) -> list[tuple[int, int]]:
+        """Return the caller and the peer of each new call for updates; no journal has these."""
+        new = self._shared["update_calls"] - self._update_calls
+        self._update_calls += new
+        return [(a, b) for a, b in np.argwhere(new).tolist() for _ in range(new[a, b])]
 
     def publish(self) -> None:
         """Write the current conditions to the shared memory."""
@@ -170,6 +178,8 @@ class FaultyTransport:
             self._in_flight.add(delivery)
             delivery.add_done_callback(self._in_flight.discard)
         reply = await result
+        if isinstance(reply.body, SharedUpdates | RoundSynced):
+            self._shared["update_calls"][self._indices[self.address], other] += 1
         finish(begin(reply) if begin is not None else None)
         return reply
 

@@ -19,14 +19,17 @@ from typing import Any
 
 from p2pfl.build import Prepared
 from p2pfl.errors import ConfigError, ProgramError
+from p2pfl.lan.worker import background
 from p2pfl.learning.task.modules import late_imports
 from p2pfl.learning.torch_threads import set_torch_threads
 from p2pfl.loop.background.runtime import RUNTIME, Attend, Runner, Runtime, ThreadRunner
+from p2pfl.node import Node
 from p2pfl.node.status import describe
 from p2pfl.ports import Evaluation
 from p2pfl.scenario.engine.node_warnings import Taker
 from p2pfl.scenario.engine.program import Call, Stopped, figures_of
 from p2pfl.scenario.own_code import run_code
+from p2pfl.scenario.process_engine import rewiring
 from p2pfl.scenario.process_engine.faulty_transport import on_faulty_network
 from p2pfl.scenario.process_engine.processes import TICK_S
 from p2pfl.support.spool import tell
@@ -71,9 +74,14 @@ class Rehearsal:
 
     def _start(self, ready: Prepared, attend: Attend, on_end: Callable[[], None]) -> Runner:
         """Hold the program until the run begins: it could end before others have loaded."""
-        network = self._job["network"]
-        wrap = on_faulty_network(Path(network), ready.seed) if network else None
-        self._runner = ThreadRunner(ready, attend, on_end, wrap)
+        network = Path(self._job["network"])
+
+        async def attend_and_rewire(node: Node) -> None:
+            async with background(attend=attend(node)):
+                await rewiring.follow(network, lambda: node)
+
+        wrap = on_faulty_network(network, ready.seed)
+        self._runner = ThreadRunner(ready, attend_and_rewire, on_end, wrap)
         while not Path(self._job["begun"]).exists():
             _NEVER.wait(TICK_S)
         self._stepped_at = time.monotonic()

@@ -33,6 +33,7 @@ import tomli_w
 from p2pfl import products
 from p2pfl.config import StopConfig
 from p2pfl.core.exchange.mixing import consensus_distance
+from p2pfl.core.topology import Rule
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.storage.kept_models import choose_model
 from p2pfl.ports import Checkpoint, Evaluation
@@ -44,8 +45,8 @@ from p2pfl.scenario.engine.node_warnings import NodeWarnings
 from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, from_journals
 from p2pfl.scenario.engine.run import Run, Show, first_exception
 from p2pfl.scenario.engine.stage import Stage, Undo
-from p2pfl.scenario.load import topology_rule
-from p2pfl.scenario.process_engine import with_code
+from p2pfl.scenario.load import topology_rules
+from p2pfl.scenario.process_engine import rewiring, with_code
 from p2pfl.scenario.process_engine.config import (
     LOOPBACK_S,
     STATUS_S,
@@ -134,6 +135,7 @@ async def run_processes(
         events,
         ids,
         engine="processes",
+        folder=folder,
         wall_s=time.monotonic() - began,
         deaths=stage.deaths,
         unready=unready,
@@ -218,7 +220,8 @@ class ProcessStage(Stage):
         ports = dict(zip(scenario.names, free_ports(scenario.nodes), strict=True))
         self._ports = ports
         self._network: FaultyNetwork | None = None
-        if needs_network(scenario):
+        self._update_calls: list[tuple[float, int, int]] = []
+        if needs_network(scenario) or self.may_end:  # it also counts the calls for updates
             self._network = FaultyNetwork(folder / "network.npy", list(ports.values()))
             for key in ("up_bytes_per_s", "down_bytes_per_s"):
                 self._network.lines[key] = getattr(scenario.network, key) or np.nan
@@ -230,7 +233,7 @@ class ProcessStage(Stage):
             self._create_node(index, port, folder, guard, program)
             for index, port in enumerate(ports.values())
         ]
-        if topology_rule(scenario).follows_ids:
+        if any(rule.follows_ids for rule in topology_rules(scenario)):
             order_ids([node.state_dir for node in self.nodes], self._name)
         self._zero, self._wall_zero, self._end = time.monotonic(), time.time(), 0.0
         self._has_begun = asyncio.Event()
@@ -398,6 +401,11 @@ class ProcessStage(Stage):
 
         return undo
 
+    def rewire(self, rule: Rule, *, repairs: bool) -> None:
+        """See `Stage`. A scenario that changes its topology has a network."""
+        if self._network is not None:
+            rewiring.publish(self._network.path, rule, repairs=repairs)
+
     def _publish(self) -> None:
         if self._network is not None and self._has_begun.is_set():
             self._network.publish()
@@ -417,6 +425,9 @@ class ProcessStage(Stage):
         await self._has_begun.wait()
         while True:
             self._scheduler.run(blocking=False)
+            if self._network is not None:
+                calls = self._network.take_update_calls()
+                self._update_calls += [(self.now(), *ends) for ends in calls]
             await asyncio.sleep(TICK_S)
 
     async def begin(self, first: Sequence[int], announce: Callable[[str], None]) -> None:
@@ -665,7 +676,9 @@ class ProcessStage(Stage):
             (node.journals, [(since + shift, until + shift) for since, until in node.spans])
             for node in self.nodes
         ]
-        return from_journals(nodes, self._wall_zero, self._wall_zero + self._end)
+        events = from_journals(nodes, self._wall_zero, self._wall_zero + self._end)
+        events.add_exchanges(self._update_calls)
+        return events
 
     def device_notes(self, events: Recorder) -> list[str]:
         """Notes on the limits of this device: slow steps, models too large to pull."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import chain, count
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, StateError
@@ -12,6 +13,12 @@ from p2pfl.lan.storage.kept_models import choose_model, list_models
 from p2pfl.ports import State
 from p2pfl.scenario.engine.observe import named_arrays
 from p2pfl.scenario.spec.selectors import ByName
+
+
+def unused_folder(folder: Path) -> Path:
+    """Return the folder, or its subfolder `2`, `3`, ... if nodes of an earlier run have used it."""
+    folders = chain([folder], (folder / str(number) for number in count(2)))
+    return next(one for one in folders if not any(map(Path.is_dir, one.glob("n[0-9]*"))))
 
 
 def order_ids(state_dirs: Sequence[Path], swarm: str) -> None:

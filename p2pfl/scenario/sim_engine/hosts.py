@@ -6,14 +6,17 @@ import asyncio
 import logging
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 import numpy as np
 
 from p2pfl.core.exchange.mixing import consensus_distance
+from p2pfl.core.topology import Rule
+from p2pfl.core.wire.messages import Packet, RoundSynced, SharedUpdates
 from p2pfl.node import Node
 from p2pfl.node.status import describe
-from p2pfl.ports import Checkpoint, Evaluation
+from p2pfl.ports import Checkpoint, Evaluation, Transport
 from p2pfl.scenario.engine.members import Status
 from p2pfl.scenario.engine.node_warnings import NodeWarnings
 from p2pfl.scenario.engine.observe import Recorder, Sample, by_name
@@ -31,6 +34,22 @@ _STATES = {
     Presence.PAUSED: "frozen",
     Presence.DOWN: "away",
 }
+
+
+class _WatchedTransport:
+    """Tells which peer has answered a call for updates, since such calls are in no journal."""
+
+    def __init__(self, transport: Transport, on_answer: Callable[[str], None]) -> None:
+        self._transport, self._on_answer = transport, on_answer
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+    async def request(self, *arguments: Any, **options: Any) -> Packet:
+        reply = await self._transport.request(*arguments, **options)
+        if isinstance(reply.body, SharedUpdates | RoundSynced):
+            self._on_answer(reply.sender)
+        return reply
 
 
 class HostStage(Stage):
@@ -51,6 +70,8 @@ class HostStage(Stage):
         self._silently = scenario.churn.silent
         self._byzantine = frozenset(scenario.byzantine)
         self._final: dict[int, Checkpoint] = {}  # the results of those that have ended
+        self._rewire: Callable[[Node], None] = lambda node: None
+        world.on_node = self._on_node
         sites = scenario.sites
         for host in world.hosts:
             host.site = sites.get(host.place, "")
@@ -124,6 +145,19 @@ class HostStage(Stage):
         links = self._world.network.links
         links.open(link)
         return lambda: links.repair(link)
+
+    def rewire(self, rule: Rule, *, repairs: bool) -> None:
+        """See `Stage`."""
+        self._rewire = lambda node: node.initiator.partners.follow(rule, repairs=repairs)
+        for host in self._world.hosts:
+            if host.node is not None:
+                self._rewire(host.node)
+
+    def _on_node(self, host: Host, node: Node) -> None:
+        self._rewire(node)
+        if self.may_end:
+            on_answer = partial(self._recorder.on_exchange, host.place)
+            node.rpc.transport = cast("Transport", _WatchedTransport(node.rpc.transport, on_answer))
 
     def now(self) -> float:
         """Virtual time."""

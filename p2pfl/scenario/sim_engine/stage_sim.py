@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, c
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -32,7 +32,7 @@ from p2pfl.scenario.engine.churn import scenario_step_times
 from p2pfl.scenario.engine.epochs import partial_seals
 from p2pfl.scenario.engine.observe import Recorder, Sample
 from p2pfl.scenario.engine.run import Run, Show, first_exception
-from p2pfl.scenario.load import common_config, topology_rule
+from p2pfl.scenario.load import common_config, topology_rules
 from p2pfl.scenario.replay import EventLog, LoggedEvent
 from p2pfl.scenario.sim_engine.hosts import HostStage
 from p2pfl.scenario.sim_engine.learners import Learners
@@ -49,6 +49,8 @@ from p2pfl.sim.world import World
 STEPWISE_NODES = 5
 """Up to so many nodes run the cycle of a device's torch learner. That rules batches out, without
 which eight nodes with a small model take four times as long."""
+
+T = TypeVar("T")
 
 
 def simulate(
@@ -110,16 +112,15 @@ def open_simulation(
     return Simulation(scenario, stage, log, show)
 
 
-def run_outside_loop(play: Callable[[], None]) -> None:
+def run_outside_loop(play: Callable[[], T]) -> T:
     """Call `play`, in a separate thread if an event loop is already running (a notebook)."""
     running = None
     with suppress(RuntimeError):
         running = asyncio.get_running_loop()
     if running is None:
-        play()
-    else:
-        with ThreadPoolExecutor(1, "world") as thread:
-            thread.submit(play).result()
+        return play()
+    with ThreadPoolExecutor(1, "world") as thread:
+        return thread.submit(play).result()
 
 
 class Simulation:
@@ -162,7 +163,7 @@ class Simulation:
             recorder=self.recorder,
             signs=scenario.adversary.definition.equivocates,
             is_lean=scenario.lean,
-            has_ordered_ids=topology_rule(scenario).follows_ids,
+            has_ordered_ids=any(rule.follows_ids for rule in topology_rules(scenario)),
             is_stepwise=is_stepwise,
         )
         self.world.network.is_keyed = scenario.adversary.keyed

@@ -16,6 +16,7 @@ from pydantic import (
 
 from p2pfl.config import NonNegative, Positive
 from p2pfl.scenario.spec.base import Probability, Share, Table, check_order, exactly_one
+from p2pfl.scenario.spec.graphs import topology_text
 from p2pfl.scenario.spec.selectors import (
     Who,
 )
@@ -87,13 +88,13 @@ class FaultKind(NamedTuple):
         about: a short description for the reference.
         message: template for its start: {0} and {1} are the affected nodes, {all} all islands.
         who: its targets: `running` nodes, `some` nodes in any state, `two` sides [from, to], or one
-            or more `islands`.
+            or more `islands`; a `graph` is a topology for all nodes.
         until: whether its end `may`, `must` or can `never` be given.
     """
 
     about: str
     message: str
-    who: Literal["running", "some", "two", "islands"] = "running"
+    who: Literal["running", "some", "two", "islands", "graph"] = "running"
     until: Literal["may", "must", "never"] = "may"
 
 
@@ -121,6 +122,9 @@ FAULTS: dict[str, FaultKind] = {
     ),
     "clock_jump": FaultKind(
         "their clock jumps by `by_s`", "clocks of {0} jump by {by_s:g} s", "some", "never"
+    ),
+    "topology": FaultKind(
+        "all nodes change to this topology, given like the scenario's own", "topology {0}", "graph"
     ),
 }
 """Every kind of fault by its key; `play.fault` adds one, with the function that plays it."""
@@ -153,7 +157,7 @@ class FaultEvent(Table):
             who = (who,)  # `partition = 0.5` is short for one island of that share
         try:
             takes = {"two": _TWO, "islands": _ISLANDS}.get(kind.who, _NODES)
-            given[key] = takes.validate_python(who)
+            given[key] = topology_text(who) if kind.who == "graph" else takes.validate_python(who)
         except ValidationError as error:
             what = error.errors()[0]["msg"].removeprefix("Value error, ")
             raise ValueError(f"{key} is {who!r}: {what}") from None
@@ -171,8 +175,15 @@ class FaultEvent(Table):
         return next(iter(self.__pydantic_extra__ or {}))
 
     @property
+    def new_topology(self) -> str | None:
+        """The topology to which it changes, if it is of that kind."""
+        return getattr(self, self.kind) if FAULTS[self.kind].who == "graph" else None
+
+    @property
     def who(self) -> tuple[Who, ...]:
         """Its node selectors: one, or one for each side or island."""
+        if self.new_topology is not None:
+            return ()
         who = (self.__pydantic_extra__ or {})[self.kind]
         return who if FAULTS[self.kind].who in ("two", "islands") else (who,)
 

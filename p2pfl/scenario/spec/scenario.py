@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import inspect
 import math
+import os
 from collections.abc import Callable
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import (
+    BeforeValidator,
     Field,
     field_serializer,
     field_validator,
@@ -23,6 +25,7 @@ from p2pfl.scenario.spec.faults import (
     Churn,
     Faults,
 )
+from p2pfl.scenario.spec.graphs import Topology, topology_text
 from p2pfl.scenario.spec.measures import Expect, Measure
 from p2pfl.scenario.spec.selectors import (
     count_of,
@@ -38,6 +41,9 @@ from p2pfl.scenario.spec.setting import (
     TaskSpec,
 )
 from p2pfl.support.formats import check_format
+
+if TYPE_CHECKING:
+    from p2pfl.scenario.result import Result
 
 FORMAT = 1
 """Version of a scenario file. It may state it as `format`, and recordings do."""
@@ -66,8 +72,10 @@ class Scenario(Table):
     ] = "scenario"
     description: str = ""
     nodes: int = Field(ge=1, le=100_000)
-    topology: str = Field(
-        "random-2", description="neighbour rule, or a file in topologies/; see p2pfl topology list"
+    topology: Annotated[str, BeforeValidator(topology_text)] = Field(
+        "random-2",
+        description="neighbour rule (see p2pfl topology list), file, list of edges, adjacency "
+        "matrix, or networkx graph",
     )
     seed: int = Field(0, ge=0, le=2**62, description="seeds all randomness")
     code: str | None = Field(
@@ -94,6 +102,38 @@ class Scenario(Table):
     adversary: Adversary = Adversary()
     measure: Measure = Measure()
     expect: Expect = Expect()
+
+    if TYPE_CHECKING:  # scripts give graphs and dicts, which validation turns into the types above
+
+        def __init__(self, *, nodes: int, topology: Topology = ..., **keys: Any) -> None:
+            """Validate the keys."""
+
+    def run(
+        self,
+        *,
+        seed: int | None = None,
+        engine: Literal["virtual", "processes"] = "virtual",
+        folder: str | os.PathLike[str] | None = None,
+        progress: bool | None = None,
+    ) -> Result:
+        """Play the scenario. A failed expectation raises nothing; see `Result.passed`.
+
+        Args:
+            seed: replaces the scenario's own.
+            engine: the simulator, or real node processes on this device.
+            folder: for the logs and state directories of real nodes; `run` by default.
+            progress: whether to show it on standard error; by default, for real processes.
+
+        Raises:
+            ConfigError: the task or a file cannot be used, or the engine cannot play all of it.
+            NetworkError: real nodes did not find each other.
+            ProgramError: the program raised.
+        """
+        from p2pfl.scenario.play import run_for_script
+
+        given = {key: getattr(self, key) for key in self.model_fields_set}
+        scenario = self if seed is None else self.model_validate(given | {"seed": seed})
+        return run_for_script(scenario, engine, folder, progress)
 
     @model_validator(mode="before")
     @classmethod
@@ -204,6 +244,12 @@ class Scenario(Table):
         for link in self.network.links:
             found += [link.from_, link.to]
         return found
+
+    @property
+    def topologies(self) -> tuple[str, ...]:
+        """The first topology, and those to which events change it."""
+        later = (event.new_topology for event in self.faults.events)
+        return self.topology, *(text for text in later if text is not None)
 
     @property
     def may_end(self) -> bool:

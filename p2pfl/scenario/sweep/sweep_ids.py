@@ -24,7 +24,7 @@ _SCHEME = "0.2.0"
 
 def scenario_digest(scenario: Scenario) -> str:
     """Hash a scenario and the files that it names, without its seed and description."""
-    named = (scenario.task.name, scenario.topology, scenario.compute.trace, scenario.churn.trace)
+    named = (scenario.task.name, *scenario.topologies, scenario.compute.trace, scenario.churn.trace)
     tables = (*scenario.task.tables, scenario.task.table.spec)
     every = (*named, *tables, scenario.program_file)
     paths = [Path(name) for name in every if name is not None and isfile(name)]

@@ -1,0 +1,69 @@
+"""Turns the topologies that a script can give into text, which is what a scenario stores."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import numpy as np
+
+from p2pfl.core.topology import edges
+from p2pfl.errors import ConfigError
+
+if TYPE_CHECKING:
+    import networkx as nx
+
+log = logging.getLogger(__name__)
+
+Topology: TypeAlias = str | os.PathLike[str] | Iterable[Any]
+"""A rule's name, a file, a networkx graph, a list of edges, or an adjacency matrix."""
+
+_EXPECTED = "expected a rule, a path, a networkx graph, a list of pairs or a square matrix"
+
+
+def topology_text(topology: object) -> str:
+    """Return a rule or a path as it is, and a graph as "edges:A--B,B--C".
+
+    Raises:
+        ValueError: it is no `Topology`, or its graph is not undirected and connected.
+    """
+    if isinstance(topology, str | os.PathLike):
+        return os.fsdecode(topology)
+    import networkx as nx
+
+    graph = topology if isinstance(topology, nx.Graph) else _graph_of(topology)
+    for a, b in graph.edges():
+        if not graph.has_edge(b, a):
+            raise ValueError(f"{a} is linked to {b}, but not {b} to {a}; links must be mutual")
+    graph = nx.Graph(graph)
+    graph.remove_edges_from(list(nx.selfloop_edges(graph)))
+    for vertex in nx.isolates(graph):
+        raise ValueError(f"the vertex {vertex} has no link; the graph must be connected")
+    if any(weight != 1 for *_, weight in graph.edges(data="weight", default=1)):
+        log.warning("topology: the weights of its links are not used; see gossip.mixing_rule")
+    try:  # networkx calls the vertices of a grid "(0, 1)", and a comma separates links
+        return edges([str(end).replace(", ", " ") for end in link] for link in graph.edges()).text
+    except ConfigError as error:
+        raise ValueError(str(error)) from None
+
+
+def _graph_of(table: Any) -> nx.Graph:
+    """Read rows of two as edges; the adjacency matrix of two nodes means the same either way."""
+    import networkx as nx
+
+    if hasattr(table, "toarray"):  # a sparse matrix
+        table = table.toarray()
+    if hasattr(table, "__array__"):
+        table = table.__array__().tolist()
+    if isinstance(table, dict) or not isinstance(table, Iterable):
+        raise ValueError(_EXPECTED)
+    rows = [list(row) if np.iterable(row) and not isinstance(row, str) else [] for row in table]
+    try:
+        if all(len(row) == 2 for row in rows):
+            return nx.from_edgelist(rows)
+        matrix = np.asarray_chkfinite(rows, np.float64)
+        return nx.from_numpy_array(matrix, create_using=nx.DiGraph)
+    except (TypeError, ValueError, nx.NetworkXError):
+        raise ValueError(_EXPECTED) from None
