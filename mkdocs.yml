@@ -17,6 +17,8 @@ nav:
       - How a node works: node.md
       - From one machine to three devices: three-devices.md
       - Your first task file: first-task.md
+      - A node in an async application: service.md
+      - Tests with churn: testing.md
       - Tutorial: tutorial.md
       - Choose a way to train: modes.md
       - Prepare your data: data.md

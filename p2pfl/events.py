@@ -44,10 +44,12 @@ class Exchanged:
     """This node and a peer have exchanged their models by gossip.
 
     Attributes:
-        staleness: the delay of the caller's model, in training cycles.
-        weight: the mixing weight, which is the share of the way to the other model.
+        staleness: the delay of the caller's model, in training cycles. If this node's own model
+            was stale and has caught up in part, the cycles that it had missed.
+        weight: the mixing weight, which is the share of the way to the other model. Both figures
+            are 0 if no models were averaged here, as when a newcomer's is replaced.
         outcome: "flow" if both models were averaged, "swap" in robust mode, and "catch-up" or
-            "caught-up" if the model of the caller or of the responder was far behind and replaced.
+            "caught-up" if the model of the caller or of the responder was far behind.
     """
 
     peer: Peer

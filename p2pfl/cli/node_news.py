@@ -132,7 +132,7 @@ def _result_text(status: Status) -> str:
     result = status["progress"]["result"]
     if result.get("is_partial"):
         return f"partial result: {text}"
-    is_interim = status["progress"]["members"] and not result.get("is_final", True)
+    is_interim = not result.get("is_final", True)
     return f"result so far: {text}" if is_interim else f"result: {text}"
 
 

@@ -107,7 +107,8 @@ def _state(sealer: Sealer) -> tuple[str, str]:
     if roster.missing and own.is_asking:
         return "waiting", f"waiting for {_names(roster.missing)}, to end the run"
     if sealing.phase is Phase.AWAITING:
-        return "waiting", f"training, but sealing nothing until {_names(roster.awaited)} can again"
+        absent = _names(roster.awaited)
+        return "waiting", f"training; the result is not updated until {absent} can train again"
     if len(roster.sites) < sealing.members:  # as when a site has been restarted with --no-seal
         return "waiting", _gathering(sealer)
     if sealing.members:

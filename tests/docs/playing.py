@@ -214,6 +214,7 @@ class Session:
         monkeypatch.setenv("PATH", f"{folder / 'bin'}:{os.environ['PATH']}")
         monkeypatch.delenv("XDG_STATE_HOME", raising=False)
         monkeypatch.setenv("COLUMNS", "80")  # documents show output wrapped as on a terminal
+        monkeypatch.setenv("PYTEST_PLUGINS", "p2pfl.testing")  # also without its entry point
         monkeypatch.chdir(self._here)
 
     def __enter__(self) -> Session:
