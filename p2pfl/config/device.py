@@ -145,7 +145,11 @@ class DeviceConfig(NodeConfig):
         "for sites that cannot reach each other, and never trains",
     )
     table: TableConfig = TableConfig()
-    bind: str = Field("", description="address to listen on; empty means all, IPv4 and IPv6")
+    bind: str = Field(
+        "",
+        description="address to listen on; empty means all, IPv4 and IPv6, unless the only "
+        "interface is lo",
+    )
     port: int = Field(0, ge=0, le=65_535, description="port to listen on; 0 takes any free one")
     advertise: str | None = Field(
         None,
@@ -155,7 +159,9 @@ class DeviceConfig(NodeConfig):
     peers: tuple[str, ...] = Field((), description="HOST:PORT of nodes that mDNS cannot find")
     mdns: bool = Field(True, description="find peers, and be found, by multicast DNS")
     interfaces: tuple[str, ...] = Field(
-        (), description="network interfaces or addresses to use; empty means all real ones"
+        (),
+        description="network interfaces or addresses for mDNS; empty means all real ones. With lo "
+        "alone, the node also listens only on loopback",
     )
     key_file: str | None = Field(
         None,

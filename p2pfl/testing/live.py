@@ -26,6 +26,7 @@ from p2pfl.errors import ConfigError, P2pflError, PeerTimeout, PeerUnreachable
 from p2pfl.events import Event, Exchanged, Scored
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.learning.task import BUILT_IN
+from p2pfl.products import may_be_table
 
 T = TypeVar("T")
 
@@ -58,6 +59,7 @@ class LiveSwarm:
         self._names_by_port: dict[str, str] = {}
         self._islands: list[set[str]] = []
         self._killed: set[str] = set()
+        self._stopped: set[str] = set()
         self._began = time.monotonic()
 
     def __getitem__(self, name: str) -> RunningNode:
@@ -85,11 +87,13 @@ class LiveSwarm:
             raise
         self._options[name], self._runs[name] = options, run
         self._killed.discard(name)
+        self._stopped.discard(name)
         return self._nodes[name]
 
     async def stop(self, *names: str) -> None:
         """Shut nodes down gracefully: they save a checkpoint, and tell their peers."""
         self._check(*names)
+        self._stopped.update(names)
         await asyncio.gather(*(self._nodes[name].stop() for name in names))
         await asyncio.wait([self._runs[name] for name in names])
 
@@ -148,8 +152,12 @@ class LiveSwarm:
 
     @property
     def accuracy(self) -> float:
-        """The mean test accuracy of the nodes that are up; NaN until each of them has one."""
-        scores = [node.status()["accuracy"] for node in self]
+        """The mean test accuracy; NaN until each node has one.
+
+        It leaves out nodes without data, and those that the test has stopped or killed.
+        """
+        nodes = [node for name, node in self._nodes.items() if name not in self._stopped]
+        scores = [node.status()["accuracy"] for node in nodes if node.node.learner.has_data]
         return fmean(scores) if scores and None not in scores else math.nan
 
     def events(self, name: str, kind: type[T]) -> list[T]:
@@ -173,7 +181,7 @@ class LiveSwarm:
             lines += [f"  {key}: {status[key]}" for key in ("warnings", "faults") if status[key]]
             rare = [one for one in self._seen[name] if not isinstance(one[1], Exchanged | Scored)]
             lines += [f"{at:7.1f} s  {event}" for at, event in rare[-_EVENTS_SHOWN:]]
-        return "\n".join(lines)
+        return "\n".join(lines) if self._nodes else "No node has started."
 
     def _up(self) -> list[str]:
         return [name for name, run in self._runs.items() if not run.done()]
@@ -193,10 +201,7 @@ class LiveSwarm:
         if own.get("epsilon") or own.get("privacy") or own.get("roster"):
             budgets = str(self.folder / f"{name}-privacy")
             own["privacy"] = {"directory": budgets, **own.get("privacy", {})}
-        task = own["task"]
-        if isinstance(task, str | os.PathLike) and task not in BUILT_IN:
-            own["task"] = self._beside / task if (self._beside / task).exists() else task
-        return own
+        return own | {"task": _located(own["task"], self._beside)}
 
     async def _run(
         self, name: str, options: Mapping[str, Any], started: asyncio.Future[RunningNode]
@@ -235,11 +240,17 @@ class LiveSwarm:
         return transport
 
 
+def _located(task: Any, folder: Path) -> Any:
+    """Return the path of a task in this folder if it is there, and otherwise the task itself."""
+    is_path = isinstance(task, str | os.PathLike) and task not in BUILT_IN
+    return folder / task if is_path and (folder / task).exists() else task
+
+
 @asynccontextmanager
 async def running_swarm(
     nodes: int, options: Mapping[str, Any], folder: Path, beside: Path
 ) -> AsyncIterator[LiveSwarm]:
-    """Run so many nodes during the block, each on its shard of the data.
+    """Run so many nodes during the block, each on its shard of the data; a table is not split.
 
     Args:
         options: those of `start_node`, for all nodes.
@@ -247,13 +258,15 @@ async def running_swarm(
         beside: the folder in which a task's file is looked for first.
     """
     __tracebackhide__ = True
-    report = ""
+    report, task = "", options["task"]
+    is_table = isinstance(task, str | os.PathLike) and may_be_table(_located(task, beside))
     try:
         async with asyncio.TaskGroup() as tasks:
             swarm = LiveSwarm(tasks, options, folder, beside)
             try:
                 for number in range(1, nodes + 1):
-                    await swarm.start(f"n{number}", shard=options.get("shard", f"{number}/{nodes}"))
+                    shard = None if is_table else f"{number}/{nodes}"
+                    await swarm.start(f"n{number}", shard=options.get("shard", shard))
                 yield swarm
             finally:
                 report = swarm.report()

@@ -5,7 +5,7 @@ import pytest
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.events import Exchanged, PeerLeft
 from p2pfl.lan.storage.checkpoint_file import newest
-from tests.build.test_service import Failing, points
+from tests.build.test_service import Failing, X, points
 
 TASK = "digits-numpy"
 QUICK = {"membership": {"suspicion_max_mult": 1}}
@@ -75,6 +75,15 @@ async def test_mistakes_in_a_test_are_named_and_harm_no_node(live_swarm):
             with pytest.raises(ConfigError, match=message):
                 await call
         assert nodes.peers == {"n1": 0}
+
+
+async def test_nodes_on_a_table_keep_their_score_when_they_have_finished(live_swarm, tmp_path):
+    table = tmp_path / "signs.csv"
+    rows = [f"{x:.2f},{y:.2f},{x > 0}" for x, y in X]
+    table.write_text("\n".join(["x,y,sign", *rows]))
+    async with live_swarm(table, nodes=2, label="sign", target_accuracy=0.8) as nodes:
+        await nodes.until(lambda: not list(nodes))
+        assert nodes.accuracy >= 0.8
 
 
 async def test_a_private_node_spends_no_budget_of_the_user(live_swarm, tmp_path, monkeypatch):
