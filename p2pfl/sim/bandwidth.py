@@ -109,4 +109,6 @@ class Bandwidth:
             if route.timer is not None:
                 route.timer.cancel()
             left_ns = max(0, round((route.transfers[0][0] - route.served) / rate * NS))
-            route.timer = loop.call_at_ns(loop.now_ns + left_ns, self._end, (route, loop), Context())
+            route.timer = loop.call_at_ns(
+                loop.now_ns + left_ns, self._end, (route, loop), Context()
+            )

@@ -13,6 +13,7 @@ Byzantine host, is really encoded and decoded. All randomness comes from one gen
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -38,6 +39,7 @@ from p2pfl.ports import PeerAnnouncement, Relay, Service, Traffic, held
 from p2pfl.sim.bandwidth import Bandwidth
 from p2pfl.sim.faults import Conditions, Links
 from p2pfl.sim.loop import NS, HostContext, VirtualLoop
+from p2pfl.support.inactivity import PROGRESS
 
 T = TypeVar("T")
 
@@ -57,12 +59,17 @@ Done: TypeAlias = Callable[[Packet | PeerError], None]
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """A request in flight; `done` runs at the initiator."""
+    """A request in flight; `done` runs at the initiator.
+
+    Attributes:
+        moved_at: when its bytes last moved on a limited line; infinite while they do.
+    """
 
     source: MemoryTransport
     target: MemoryTransport
     packet: Packet
     done: Done
+    moved_at: float | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -136,14 +143,16 @@ class MemoryTransport:
             else:
                 waiter.set_result(reply)
 
-        self.call(address, packet, done)
+        call, clock = self.call(address, packet, done), self.network.loop.time
+        if (progress := PROGRESS.get()) is not None:
+            progress.read = lambda: call.moved_at and min(call.moved_at, clock())
         reply = await waiter
         if reply.address != address:
             reply = replace(reply, address=address)
         finish(begin(reply) if begin is not None else None)
         return reply
 
-    def call(self, address: str, packet: Packet, done: Done) -> None:
+    def call(self, address: str, packet: Packet, done: Done) -> Call:
         """Send a packet; `done` gets the outcome, or is never called if a message is lost.
 
         Raises:
@@ -152,7 +161,8 @@ class MemoryTransport:
         target = self.network.hosts.get(address)
         if self.is_unplugged or target is None:
             raise PeerUnreachable(f"no route to {address}")
-        self.network.send(Call(self, target, packet, done))
+        self.network.send(call := Call(self, target, packet, done))
+        return call
 
 
 class Network:
@@ -359,7 +369,7 @@ class Network:
         """Apply the network conditions; run `deliver(*args)` on arrival, unless it is lost.
 
         Args:
-            nbytes: size that counts against bandwidth.
+            nbytes: size that counts against bandwidth; if there is any, `args[0]` is the `Call`.
         """
         if target.is_asleep:
             return
@@ -401,9 +411,15 @@ class Network:
                 (f"down {target.address}", target.down_bytes_per_s),
                 ("shared", shared),
             )
-            self._bandwidth.begin(nbytes, lines, partial(self._propagate, *call))
+            moving: Call = args[0]
+            moving.moved_at = math.inf
+            self._bandwidth.begin(nbytes, lines, partial(self._on_sent, moving, call))
         else:
             self._propagate(*call)
+
+    def _on_sent(self, call: Call, delivery: tuple[Any, ...]) -> None:
+        call.moved_at = self.loop.time()
+        self._propagate(*delivery)
 
     def _propagate(
         self,

@@ -26,7 +26,7 @@ def arrivals(*transfers: tuple[float, int, Lines]) -> list[float]:
         for number, (at, nbytes, lines) in enumerate(transfers):
             loop.call_at(at, links.begin, nbytes, lines, partial(ended, number))
         await asyncio.sleep(1e6)
-        assert not any(line.users for line in links._lines.values())
+        assert not any(line.routes for line in links._lines.values())
         return found
 
     return run(main())

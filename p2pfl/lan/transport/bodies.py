@@ -9,8 +9,10 @@ limit, and incoming bytes are charged to it afterwards.
 from __future__ import annotations
 
 import asyncio
+import socket
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import aiohttp
@@ -40,6 +42,9 @@ _ALLOCATOR_HINT_BYTES = 3 << 20
 
 PACED_CHUNK_BYTES = 1 << 16
 """One second of data at the lowest allowed bandwidth limit (`config.ThrottleConfig`)."""
+
+_TCP_BYTE_COUNTS = slice(120, 136)
+"""Where Linux's `struct tcp_info` has the bytes that were acknowledged, and those received."""
 
 _MAX_PAUSE_S = 1.0
 """Longer pauses are split, to account for other traffic and to extend the peer's timeout."""
@@ -109,6 +114,20 @@ class Body(payload.Payload):
             self._chunk_bytes = PACED_CHUNK_BYTES
         self._traffic = traffic
         self._deadline = deadline
+        self._connection: asyncio.Transport | None = None
+
+    def progress(self) -> object:
+        """Return a value that changes while this request's connection moves bytes.
+
+        Only Linux tells what has left the kernel's buffer; elsewhere, that part seems to stand.
+        """
+        if (connection := self._connection) is None or connection.is_closing():
+            return None
+        counts = b""
+        if sys.platform == "linux" and (sock := connection.get_extra_info("socket")) is not None:
+            with suppress(OSError):
+                counts = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_BYTE_COUNTS.stop)
+        return self._sent, connection.get_write_buffer_size(), counts[_TCP_BYTE_COUNTS]
 
     @property
     def size(self) -> int:
@@ -126,6 +145,7 @@ class Body(payload.Payload):
 
     async def write(self, writer: Any) -> None:
         """Send the remainder, then release the payload's buffer."""
+        self._connection = getattr(writer, "transport", None)
         if self._length <= SMALL_BYTES:
             await writer.write(self.whole())
         else:

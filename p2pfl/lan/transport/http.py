@@ -72,6 +72,7 @@ from p2pfl.lan.transport.listener import (
 )
 from p2pfl.lan.transport.outgoing import Outgoing, connection_error, drop_frames
 from p2pfl.ports import Relay, Service, Traffic, held
+from p2pfl.support.inactivity import PROGRESS
 from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
@@ -213,6 +214,8 @@ class HttpTransport:
         headers = {hdrs.CONTENT_TYPE: "application/msgpack", hdrs.CONTENT_LENGTH: str(body.size)}
         url = self._url(address, wire.name_of(packet.body))
         is_connected = False
+        if (progress := PROGRESS.get()) is not None:
+            progress.read = body.progress
         try:
             async with self._session.post(
                 url, data=body, headers=headers, allow_redirects=False
@@ -228,6 +231,8 @@ class HttpTransport:
                         )
                     raise PeerTimeout(f"{address} answered {response.status}: {text}")
                 content, length = response.content, response.content_length
+                if progress is not None:
+                    progress.read = lambda: content.total_bytes
                 head = await read_head(content, length, self.limits, self.traffic)
                 if self.authenticates:
                     self._check_sender(response, packet, head.packet)
