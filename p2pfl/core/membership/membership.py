@@ -237,13 +237,16 @@ class Membership:
 
     # --- rumours
 
-    def rumours_for(self, node: str, limit: int | None = None) -> tuple[Rumour, ...]:
+    def rumours_for(
+        self, node: str, limit: int | None = None, *, is_brief: bool = False
+    ) -> tuple[Rumour, ...]:
         """Return the rumours to piggyback for a member, starting with any that it must refute.
 
         Args:
             node: the recipient; empty if unknown. Each call counts as a transmission.
             limit: maximum number, by default `rumours_per_message`. A joining member gets
                 `JOIN_RUMOURS` once.
+            is_brief: give only news, as for the many small messages of a run by epochs.
         """
         limit = self._config.rumours_per_message if limit is None else limit
         rumours = [self._own_rumour()] if self._leaving else []
@@ -256,7 +259,7 @@ class Membership:
             rumours += [member.rumour() for member in introduced if member is not None]
             recipient.introductions = ()
         rumours += self._broadcasts.take(node, max(0, limit - len(rumours)), self._own_rumour)
-        if len(rumours) < limit:
+        if len(rumours) < limit and not is_brief:
             rumours += self._broadcasts.round_robin(node, 1)
         if recipient is not None and recipient.is_new:
             recipient.is_new = False

@@ -223,6 +223,11 @@ class DocumentStore:
         held = list((self._whole | self._arriving).values())[:DOCUMENTS_MAX]
         return tuple(Holding(one.author, one.name, one.version, len(one.data)) for one in held)
 
+    def data_of(self, held: Holding) -> bytes:
+        """The content of a document that both this node and its holder have whole; else empty."""
+        one = self._whole.get((held.author, held.name))
+        return one.data if one and (one.version, one.size) == (held.version, held.received) else b""
+
     def pieces_for(self, inventory: Iterable[Holding], room: int, now: float) -> tuple[Piece, ...]:
         """What a node with that inventory lacks, as far as it fits in `room` bytes."""
         theirs = {(held.author, held.name): held for held in inventory}

@@ -241,6 +241,9 @@ class Seal:
     candidate: Annotated[Candidate, parsed(Candidate)]
     receipts: Annotated[tuple[Receipt, ...], many(parsed(Receipt), 2 * SITES_MAX)]
 
+    def __hash__(self) -> int:
+        return hash(self.candidate.digest)  # hashing every receipt is slow
+
     @property
     def model_id(self) -> str:
         """The name of its model, the same at every site."""

@@ -17,6 +17,8 @@ class Capability(IntFlag):
     """Reads `Packet.extensions`, and ignores unknown fields and messages."""
     DOCUMENTS = 1 << 4
     """Answers `Sync`, whatever the sender's layout."""
+    COMPRESSED_DOCUMENTS = 1 << 18
+    """Reads `Sync.compressed`."""
     SPEC_2 = 1 << 6
     """Reads version 2 of the spec of a table."""
     NO_DATA = 1 << 8
@@ -41,7 +43,9 @@ class Capability(IntFlag):
     """Is in a run by epochs that mixes whole models; only release 0.9 announces it."""
     SPARSE_UPDATES = 1 << 16
     """As `UPDATES`, but without factors and notes; only release 0.10 announces it."""
-    UPDATES = 1 << 17
+    UPDATES_WITH_ALL_ROWS = 1 << 17
+    """As `UPDATES`, but each message describes every stream; only release 0.11 announces it."""
+    UPDATES = 1 << 19
     """Answers `ShareUpdates`; announced in a run by epochs, and by members without data."""
     MASSES = 1 << 2
     """Takes its share of a flow by the ratio of masses; announced as `train.weighting` says."""
@@ -63,6 +67,7 @@ _OF_SOME = (
     | Capability.SEALS
     | Capability.PLANS
     | Capability.SPARSE_UPDATES
+    | Capability.UPDATES_WITH_ALL_ROWS
     | Capability.UPDATES
     | Capability.LOCKSTEP
 )

@@ -237,8 +237,13 @@ def checks_of(kind: type) -> dict[str, Check]:
     return {name: found[0] for name, found in _annotations_of(kind).items()}
 
 
+def required_of(kind: type) -> int:
+    """Return how many fields of a dataclass every release sends."""
+    return sum(ADDED not in found for found in _annotations_of(kind).values())
+
+
 def parsed(kind: type) -> Check:
     """Accept a list of the fields of dataclass `kind`, as an instance."""
     checks = checks_of(kind)
-    required = sum(ADDED not in found for found in _annotations_of(kind).values())
+    required = required_of(kind)
     return lambda name, value: kind(**record(name, value, checks, required))

@@ -34,6 +34,7 @@ from typing import Annotated, TypeAlias
 from p2pfl.core.codecs import Encoded
 from p2pfl.core.parameters.parts import UNITS_MAX
 from p2pfl.core.wire.fields import (
+    ADDED,
     address,
     codec_name,
     count,
@@ -251,11 +252,13 @@ class Sync:
         digest: of the sender's documents.
         inventory: what the sender has; None until the digests are known to differ.
         pieces: of what the receiver lacks.
+        compressed: both of them, for a receiver that can read that; see `compression.py`.
     """
 
     digest: Annotated[bytes, raw(16)]
     inventory: Inventory = None
     pieces: Pieces = ()
+    compressed: Annotated[bytes, packed(DOCUMENT_BYTES_MAX), ADDED] = b""
 
 
 @frozen
@@ -265,6 +268,7 @@ class Synced:
     digest: Annotated[bytes, raw(16)]
     inventory: Inventory = None
     pieces: Pieces = ()
+    compressed: Annotated[bytes, packed(DOCUMENT_BYTES_MAX), ADDED] = b""
 
 
 @frozen

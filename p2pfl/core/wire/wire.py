@@ -28,7 +28,16 @@ import msgpack
 import numpy as np
 
 from p2pfl.core.codecs import BYTES, MOMENTS, NEAR, TERNARY, Bytes, Encoded, codec_of
-from p2pfl.core.wire.fields import brief_repr, checks_of, codec_name, count, many, parsed, record
+from p2pfl.core.wire.fields import (
+    brief_repr,
+    checks_of,
+    codec_name,
+    count,
+    many,
+    parsed,
+    record,
+    required_of,
+)
 from p2pfl.core.wire.messages import (
     BITMAP,
     BLOB_PART_BYTES_MAX,
@@ -91,7 +100,7 @@ REQUESTS = tuple(kind.__name__.lower() for kind in get_args(Request))
 _KINDS: dict[str, type[Any]] = {
     kind.__name__.lower(): kind for kind in (*get_args(Request), *get_args(Reply))
 }
-_BODIES = {name: (kind, checks_of(kind)) for name, kind in _KINDS.items()}
+_BODIES = {name: (kind, checks_of(kind), required_of(kind)) for name, kind in _KINDS.items()}
 
 
 def _getter(names: Iterable[str]) -> Callable[[Any], tuple[Any, ...]]:
@@ -256,8 +265,8 @@ def decode_header(packed: bytes) -> Head:
     if not isinstance(kind, str) or kind not in _BODIES:
         failure = UnknownMessageError if isinstance(kind, str) else WireError
         raise failure(f"type is {brief_repr(kind)}, expected one of {', '.join(_BODIES)}")
-    cls, checks = _BODIES[kind]
-    values = record(kind, body, checks)
+    cls, checks, required = _BODIES[kind]
+    values = record(kind, body, checks, required)
     payload_bytes = 0
     if cls in _WITH_PAYLOAD:
         payload = _payload(kind, shape)

@@ -23,9 +23,11 @@ from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.replication.compression import compress, decompress
 from p2pfl.core.replication.documents import Document, DocumentStore
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Holding, Packet, Probe, Reason, Sync, Synced
+from p2pfl.errors import WireError
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
@@ -85,6 +87,8 @@ class DocumentGossip:
     _equal_at: dict[str, int] = field(default_factory=dict)
     """Peer -> `store.changes` when it last held the same documents."""
     _spread_changes: int = 0
+    _told: set[str] = field(default_factory=set)
+    """The addresses of those that have the latest change: the peer that brought it, and a few."""
     _idle_since: float = -math.inf
 
     def __post_init__(self) -> None:
@@ -126,30 +130,47 @@ class DocumentGossip:
             self.store.tick(self.clock())
             self._start_syncs(_PAUSE_S)
 
-    def spread_now(self) -> None:
-        """Start the syncs that are due at once, since the members wait for each other's news."""
-        self._start_syncs(0.0)
+    def spread_now(self, *, to_all: bool = False) -> None:
+        """Start the syncs that are due at once, since the members wait for each other's news.
+
+        Args:
+            to_all: this node waits for `is_spread`, so it asks every member that may lag.
+        """
+        if to_all:
+            lagging = {self.peers.last_addresses.get(one, "") for one in self._lagging()}
+            self._contacted -= lagging - self._failures.keys()
+        # Among many members, syncs that run side by side would mostly fetch the same documents.
+        is_one_at_a_time = len(self.members.verified()) > _FANOUT + 1 and not to_all
+        self._start_syncs(0.0, at_once=1 if is_one_at_a_time else _FANOUT)
 
     @property
     def is_spread(self) -> bool:
         """Whether every member that this node has met was seen to hold what it holds."""
-        members = (one for one in self.members.verified() if one != self.me)
-        return all(self._equal_at.get(one) == self.store.changes for one in members)
+        return not self._lagging()
 
-    def _start_syncs(self, first_pause_s: float) -> None:
-        if len(self._syncing) < _FANOUT:
-            for address, member in self._due_peers():
+    def _lagging(self) -> list[str]:
+        members = (one for one in self.members.verified() if one != self.me)
+        return [one for one in members if not self._is_equal(one)]
+
+    def _start_syncs(self, first_pause_s: float, at_once: int = _FANOUT) -> None:
+        async def sync(address: str, member: str | None) -> None:
+            await self._sync(address, member, first_pause_s)
+            if not first_pause_s and address not in self._failures:
+                self._start_syncs(0.0, at_once)
+
+        if len(self._syncing) < at_once:
+            for address, member in self._due_peers(at_once - len(self._syncing)):
                 self._contacted.add(address)
                 self._syncing.add(address)
-                self.spawn(self._sync(address, member, first_pause_s), name=f"documents {address}")
+                self.spawn(sync(address, member), name=f"documents {address}")
 
     def on_request(self, sender: str, request: Sync) -> Synced:
         """Take a request's pieces, and reply with what its sender lacks."""
-        self._receive(sender, request)
+        theirs = self._receive(sender, request)
         digest = self.store.digest()
         if digest == request.digest:
             return Synced(digest)
-        return self._message(Synced, request.inventory)
+        return self._message(Synced, theirs, sender)
 
     def extensions_for(self, peer: str) -> dict[str, bytes]:
         """Tell a member that cannot be called how often the documents here have changed."""
@@ -173,7 +194,7 @@ class DocumentGossip:
             put_bounded(self._changes_of_hosts, host, changes, self.config.limits.max_peers)
             self._contacted.discard(self.peers.last_addresses.get(host, ""))
 
-    def _due_peers(self) -> list[tuple[str, str | None]]:
+    def _due_peers(self, most: int) -> list[tuple[str, str | None]]:
         """The peers to sync with now, as (address, id if it is a member)."""
         peers = self._peers()
         self._contacted.intersection_update(peers)
@@ -184,10 +205,15 @@ class DocumentGossip:
         now, has_any = self.clock(), bool(self.store)
         new = [at for at in free if at not in self._contacted and (has_any or not peers[at])]
         idle_s = _IDLE_S if has_any else _IDLE_WITHOUT_DOCUMENTS_S
+        if self.store.changes != self._spread_changes:
+            self._spread_changes, self._told = self.store.changes, set()
+        # A peer that is known to hold the same has been told, by whichever side.
+        self._told |= {at for at, who in peers.items() if self._is_equal(who)}
+        untold = [at for at in free if at not in self._told] if self._spread_changes else []
         if new:
-            candidates, count = new, _FANOUT
-        elif self.store.changes != self._spread_changes:
-            candidates, count = free, _FANOUT
+            candidates, count = new, most
+        elif untold and len(self._told) <= _FANOUT:
+            candidates, count = untold, min(most, _FANOUT + 1 - len(self._told))
         elif now - self._idle_since >= min(idle_s, self.hurried_s):
             candidates, count = free, 1
         else:
@@ -199,9 +225,11 @@ class DocumentGossip:
         due = [(candidates[at], peers[candidates[at]]) for at in drawn]
         # New members spread a change as well as others do. A new peer of another layout may be
         # unable to sync, and one that has failed may be gone.
-        if not new or sum(bool(who) and at not in self._failures for at, who in due) == _FANOUT:
-            self._spread_changes = self.store.changes
+        self._told |= {at for at, who in due if not new or (who and at not in self._failures)}
         return due
+
+    def _is_equal(self, member: str | None) -> bool:
+        return self._equal_at.get(member or "") == self.store.changes
 
     def _peers(self) -> dict[str, str | None]:
         """Peers of another layout, and live members that this node has reached before."""
@@ -230,11 +258,12 @@ class DocumentGossip:
                 if packet is None or not isinstance(reply := packet.body, Synced):
                     self._can_sync.pop(address, None)
                     return
-                self._receive(packet.sender, reply)
-                request = self._message(Sync, reply.inventory)
-                if reply.digest == request.digest or before == (request.inventory, reply.inventory):
+                theirs = self._receive(packet.sender, reply)
+                if reply.digest == self.store.digest():
                     return
-                before = request.inventory, reply.inventory
+                if before == (before := (self.store.inventory(), theirs)):
+                    return
+                request = self._message(Sync, theirs, packet.sender)
                 await asyncio.sleep(pause_s)
                 pause_s = _PAUSE_S
         finally:
@@ -267,19 +296,30 @@ class DocumentGossip:
         heard = packet.capabilities, self.clock()
         put_bounded(self.announcements, packet.sender, heard, self.incompatible.limit)
 
-    def _message(self, kind: type[M], theirs: tuple[Holding, ...] | None) -> M:
+    def _message(self, kind: type[M], theirs: tuple[Holding, ...] | None, peer: str) -> M:
+        store, now = self.store, self.clock()
         room = min(_PIECE_BYTES_MAX, self.config.limits.header_bytes * 3 // 8)
-        pieces = () if theirs is None else self.store.pieces_for(theirs, room, self.clock())
-        return kind(self.store.digest(), self.store.inventory(), pieces)
+        if self.peers.supports(peer, Capability.COMPRESSED_DOCUMENTS):
+            return kind(store.digest(), compressed=compress(store, theirs, room, now))
+        pieces = () if theirs is None else store.pieces_for(theirs, room, now)
+        return kind(store.digest(), store.inventory(), pieces)
 
-    def _receive(self, sender: str, message: Sync | Synced) -> None:
-        for piece in message.pieces:
+    def _receive(self, sender: str, message: Sync | Synced) -> tuple[Holding, ...] | None:
+        """Take a message's pieces, and return its sender's inventory."""
+        inventory, pieces = message.inventory, message.pieces
+        try:
+            if message.compressed:
+                inventory, pieces = decompress(self.store, message.compressed)
+        except WireError as error:
+            self.rpc.recorder.counters.count_peer_fault(sender, str(error)[:120])
+        for piece in pieces:
             if not self.store.receive(piece, self.clock()):
                 # no penalty: an earlier piece may have come from another peer
                 self.rpc.recorder.counters.count_peer_fault(sender, "forged document")
-                return
+                return inventory
         if message.digest == self.store.digest():
             put_bounded(self._equal_at, sender, self.store.changes, self.config.limits.max_peers)
+        return inventory
 
     def _on_copy(self, document: Document) -> None:
         how = f"the swarm holds a '{document.name}' under this node's id that it has not published"

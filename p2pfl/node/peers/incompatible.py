@@ -176,6 +176,8 @@ class Incompatible:
     def _outdated_release(self, capabilities: int) -> str:
         if capabilities & Capability.SPARSE_UPDATES.value:
             return "" if capabilities & Capability.NO_DATA.value else "0.10"
+        if capabilities & Capability.UPDATES_WITH_ALL_ROWS.value:
+            return "" if capabilities & Capability.NO_DATA.value else "0.11"
         return "0.9" if self.is_in_run_by_epochs and capabilities & Capability.PLANS.value else ""
 
     def unmark(self, addresses: Iterable[str]) -> None:

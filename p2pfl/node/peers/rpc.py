@@ -76,6 +76,7 @@ from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.ports import Clock, Learner, Transport
+from p2pfl.support.inactivity import inactivity_timeout
 
 log = logging.getLogger(__name__)
 
@@ -85,6 +86,8 @@ ANOTHER_NODE = "another node answered"
 _BANNED = "the peer is banned from this swarm"
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _WITH_SETTINGS = Exchange, Pull, Probe, Ack
+_WHILE_MOVING_S = {ShareUpdates: 300.0, Sync: 30.0}
+"""These requests may outlast their timeout by so much, as long as their bytes move."""
 _REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
 _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
     Exchange: (Flow, ModelReply, CatchUp, CaughtUp, Cancelled, Busy, Refused),
@@ -188,6 +191,7 @@ class Rpc:
     settings: PeerSettings = field(init=False)
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
+    _sync_status_due: float = -math.inf
 
     def __post_init__(self) -> None:
         self._tells_samples = self.config.tells_samples
@@ -226,7 +230,12 @@ class Rpc:
         extensions = self._extensions(body, to, extensions, request) if to else {}
         opened, trust = self.state.open_exchanges, self.trust
         # statuses would make a small update several times as large
-        status = None if isinstance(body, ShareUpdates | SharedUpdates) else self.status
+        is_brief = isinstance(body, ShareUpdates | SharedUpdates)
+        if isinstance(body, Sync | Synced):  # hundreds follow each other at a start and at an end
+            is_brief = self.clock() < self._sync_status_due
+            if not is_brief:
+                self._sync_status_due = self.clock() + self.config.membership.probe_interval_s
+        status = None if is_brief else self.status
         limit = self.config.membership.rumours_per_message
         if is_metered := self.throttle.plan is not None:
             self.throttle.on_round_trip(has_handshake=self.transport.authenticates)
@@ -250,7 +259,7 @@ class Rpc:
             bandwidth=self.state.link_policy.claimed_bandwidth(
                 self.clock(), is_paused=self.throttle.is_paused
             ),
-            rumours=self.members.rumours_for(to, limit) if to else (),
+            rumours=self.members.rumours_for(to, limit, is_brief=is_brief) if to else (),
             digests=trust.digests_for(to) if to and trust.signer and payload_of(body) else (),
             revocations=trust.sample_revocations() if trust.denied else (),
             statuses=status.piggyback(to, body) if to and status else (),
@@ -426,8 +435,12 @@ class Rpc:
             )
             return begin(reply) if is_valid else None
 
+        extra_s = _WHILE_MOVING_S.get(type(packet.body))
+        limit = (
+            inactivity_timeout(timeout, timeout + extra_s) if extra_s else asyncio.timeout(timeout)
+        )
         try:
-            async with asyncio.timeout(timeout):
+            async with limit:
                 reply = await self.transport.request(address, packet, allocate, begin_if_valid)
         except PeerUnreachable as error:
             outcome, detail = Outcome.UNREACHABLE, str(error)

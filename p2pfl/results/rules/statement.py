@@ -6,9 +6,12 @@ through any member. So sealing has no requests but those that move a model.
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
+from weakref import WeakValueDictionary
 
+import msgpack
 import numpy as np
+from blake3 import blake3
 
 from p2pfl.core.parameters import Vector
 from p2pfl.core.replication.kinds import declare
@@ -27,7 +30,22 @@ from p2pfl.core.results.seal import (
 )
 from p2pfl.core.wire.fields import ADDED, flag, many, optional, packed, parsed
 from p2pfl.core.wire.messages import Age, Count
+from p2pfl.errors import WireError
 from p2pfl.support.frozen import frozen
+
+_parse_seal = parsed(Seal)
+_SEALS = WeakValueDictionary[bytes, Seal]()
+
+
+def _shared_seal(name: str, fields: Any) -> Seal:
+    """Parse a seal only once, although the statement of every member holds it."""
+    try:
+        key = blake3(msgpack.packb(fields)).digest()
+    except (ValueError, RecursionError):
+        raise WireError(f"{name} is nested too deeply") from None
+    if (seal := _SEALS.get(key)) is None:
+        seal = _SEALS[key] = _parse_seal(name, fields)
+    return seal
 
 
 @frozen
@@ -89,7 +107,7 @@ class Statement:
     wants: Age = 0
     proposal: Annotated[Proposal | None, optional(parsed(Proposal))] = None
     answer: Annotated[Answer | None, optional(parsed(Answer))] = None
-    result: Annotated[Seal | None, optional(parsed(Seal))] = None
+    result: Annotated[Seal | None, optional(_shared_seal)] = None
     met: Annotated[tuple[Site, ...], many(parsed(Site), SITES_MAX), ADDED] = ()
     has_given_up: Annotated[bool, flag, ADDED] = False
 
