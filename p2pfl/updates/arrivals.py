@@ -1,6 +1,7 @@
 """Warns a member whose updates do not arrive; its own model and progress show nothing of that.
 
 It also stops waiting for such a neighbour, or those that it does reach would get nothing either.
+And it says when the updates arrive so slowly that the line is too small for the members.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ class Arrivals:
         self._member = member
         self._waits = Waits(node.clock())
         self._told: set[str] = set()
+        self._crowded = ""
 
     def observe(self) -> None:
         """Follow how many of this member's updates each neighbour says that it holds."""
@@ -46,6 +48,12 @@ class Arrivals:
         overdue = {peer for peer, mark in lacking.items() if self._waits.seconds(mark) > most_s}
         for peer, link in gossip.links.items():
             link.is_overdue = peer in overdue and len(overdue) < len(gossip.links)
+        if not self._crowded and (
+            text := self._member.pace.capacity.warning(len(self._member.present))
+        ):
+            self._crowded = text
+            self._node.progress.warnings.append(text)
+            log.warning("%s", text)
         if overdue - self._told:
             self._told |= overdue
             log.warning(

@@ -3,6 +3,10 @@
 A node calls when it has news, and its request carries them. A neighbour that cannot call back, such
 as a host, is asked often, and its replies carry its news. Calls to a far neighbour overlap, or an
 update would wait for the previous reply as long as it then travels.
+
+Congestion control has three parts. Calls take turns (`call_slots.py`). Their size follows the
+measured rate, here for a backlog and in `rules/pace.py` for new updates. And a call is given up
+only when its bytes have stopped moving (`support/inactivity.py`).
 """
 
 from __future__ import annotations
@@ -29,8 +33,10 @@ from p2pfl.errors import WireError
 from p2pfl.node.components import Components
 from p2pfl.node.work import Signal, Spawn
 from p2pfl.updates.admission import Admission
+from p2pfl.updates.call_slots import CallSlots
 from p2pfl.updates.rules.gossip import Gossip
-from p2pfl.updates.rules.link import IDLE_S, NO_ROW, Link, Message, unpack_message
+from p2pfl.updates.rules.link import FADING, IDLE_S, NO_ROW, Link, Message, unpack_message
+from p2pfl.updates.rules.pace import crowding
 from p2pfl.updates.rules.records import pack
 from p2pfl.updates.rules.update import unpack_update
 from p2pfl.updates.rules.window import Window
@@ -41,13 +47,11 @@ _RATE_SHARE = 0.8
 """Of the requests that a peer allows."""
 _OVERLAP = 4
 """Calls in one round trip; they leave half of a peer's connections to other messages."""
-_LEAST_BYTES = 1 << 14
-"""Messages also begin with so many: one that times out still fills the line, and is sent again."""
+_FIRST_BYTES = 1 << 14
+"""The size with which the messages of a small run begin; each carries at least one update."""
 _CALL_S, _CALL_ROUND_TRIPS = 0.25, 3
-"""Messages grow while they take less than both together, or a long line would mostly stand idle."""
-_TIMEOUT_MIN_S, _TIMEOUT_MAX_S = 1.0, 300.0
-_TIMEOUT_CALLS, _FADING = 8, 0.9
-_TIMEOUT_BYTES_PER_S = 1 << 18
+"""A message should take both together; if it took less, a long line would mostly stand idle."""
+_TIMEOUT_CALLS, _TIMEOUT_MAX_S = 8, 300.0
 
 
 @dataclass(slots=True)
@@ -56,26 +60,34 @@ class _Calls:
 
     Attributes:
         are_through: the latest was answered.
-        patience_s: how long the next may take, besides the time for its bytes.
+        patience_s: how long the next may go without progress.
         backoff_s: takes its place after a timeout, until a call is answered. Were it kept for
             longer, it would grow without end on a line that loses messages.
         under_way: the number of overlapping ones.
     """
 
+    most_bytes: int
     due: Signal = field(default_factory=Signal)
     are_through: bool = False
-    most_bytes: int = _LEAST_BYTES
-    patience_s: float = 4 * _TIMEOUT_MIN_S
+    patience_s: float = 4 * IDLE_S
     backoff_s: float = 0.0
     window: Window = field(default_factory=Window)
     under_way: int = 0
+
+    def resize(self, nbytes: int, seconds: float) -> None:
+        """Set `most_bytes` by the rate of an answered call; they at most double what it carried."""
+        allowed_s = _CALL_S + _CALL_ROUND_TRIPS * self.window.round_trip_s
+        fitting = math.ceil(nbytes * allowed_s / max(seconds, allowed_s / 2))
+        least = self.most_bytes if seconds < allowed_s else 0
+        self.most_bytes = min(max(fitting, least), BLOB_PART_BYTES_MAX)
 
 
 class Links:
     """Both ends of `ShareUpdates`; call `tick` regularly, and `announce` after every change.
 
     Args:
-        before_message, after_message: are called around each message that arrives.
+        before_message, after_message: are called around each message that arrives; the second
+            must lead to an `announce`.
     """
 
     def __init__(
@@ -93,6 +105,7 @@ class Links:
         self._before_message = before_message
         self._after_message = after_message
         self._calls: dict[str, _Calls] = {}
+        self._slots = CallSlots()
         self._news_at = node.clock()
         limits = node.config.limits
         self._rate = RateLimiter(_RATE_SHARE * limits.requests_per_peer_per_s, limits.max_peers)
@@ -113,22 +126,27 @@ class Links:
         return max((one.window.round_trip_s for one in near if one.are_through), default=0.0)
 
     def tick(self) -> None:
-        """Follow the membership."""
-        node, links = self._node, self._gossip.links
-        for peer in [peer for peer in links if not node.peers.is_member(peer)]:
-            del links[peer]
-        for peer in node.initiator.neighbours():
+        """Follow the membership and the topology."""
+        node, links, now = self._node, self._gossip.links, self._node.clock()
+        neighbours = dict.fromkeys(node.initiator.neighbours())
+        crowd = crowding(len(self._gossip.roster.seats))
+        for peer, link in list(links.items()):
+            link.is_neighbour, link.idle_s = peer in neighbours, crowd * IDLE_S
+            if not node.peers.is_member(peer) or (not link.is_neighbour and link.is_silent(now)):
+                del links[peer]
+        for peer in neighbours:
             if peer not in self._calls and self._may_call(peer):
-                self._calls[peer] = _Calls()
+                self._calls[peer] = _Calls(math.ceil(_FIRST_BYTES / crowd**2))
                 self._spawn(self._converse(peer), name=f"updates {peer[:8]}")
 
     def announce(self) -> None:
         """Wake the conversations that have something to say."""
         now = self._node.clock()
         for peer, calls in self._calls.items():
-            if peer in self._gossip.links and self._gossip.has_news_for(peer, now):
+            link = self._gossip.links.get(peer)
+            if link is not None and not link.is_queued and self._gossip.has_news_for(peer, now):
                 calls.due.notify()
-                if (link := self._gossip.links[peer]).own_window:  # updates may have grown
+                if link.own_window:  # updates may have grown
                     self._size_window(link, calls)
 
     # --- requests --------------------------------------------------------------------------------
@@ -155,7 +173,7 @@ class Links:
                     calls.under_way += 1
                     self._spawn(self._overlap(peer, calls), name=f"updates {peer[:8]}")
                     await asyncio.sleep(calls.window.round_trip_s / _OVERLAP)
-                elif await self._call(peer, calls):
+                elif await self._call_in_turn(peer, calls):
                     await self._pause(peer, calls)
                 else:
                     await asyncio.sleep(RETRY_S)
@@ -181,7 +199,7 @@ class Links:
         gossip, clock = self._gossip, self._node.clock
         called_at = clock()
         while peer in gossip.links and not gossip.has_news_for(peer, clock()):
-            pause_s = IDLE_S
+            pause_s = gossip.links[peer].idle_s
             if not gossip.links[peer].said.calls:
                 pause_s = min(max((called_at - self._news_at) / 4, _POLL_MIN_S), IDLE_S)
             if (left_s := called_at + pause_s - clock()) >= _POLL_MIN_S / 2:
@@ -190,6 +208,16 @@ class Links:
                 return
             else:
                 called_at = clock()
+
+    async def _call_in_turn(self, peer: str, calls: _Calls) -> bool:
+        queued_at = self._node.clock()
+        link = self._gossip.link_to(peer, queued_at)
+        link.is_queued = True
+        async with self._slots.slot():
+            link.is_queued, now = False, self._node.clock()
+            if link.owed_since is not None:  # the wait for a slot was no silence of the peer
+                link.owed_since = min(link.owed_since + now - queued_at, now)
+            return self._may_call(peer) and await self._call(peer, calls)
 
     async def _call(self, peer: str, calls: _Calls) -> bool:
         """Make one request; False if the next one should wait."""
@@ -200,7 +228,7 @@ class Links:
         message = gossip.message_for(peer, node.clock(), most_bytes, calls=calls.are_through)
         request, link = ShareUpdates(most_bytes, _encoded(message)), gossip.links[peer]
         rows, nbytes = link.rows, request.payload.size + most_bytes * (not link.said.calls)
-        transfer_s = nbytes / _TIMEOUT_BYTES_PER_S + node.throttle.transfer_s(nbytes)
+        transfer_s = node.throttle.transfer_s(nbytes)
         entries = (unpack_update(one).entry for one in message.updates if link.own_window)
         carried = {entry.stream: entry.number for entry in entries}
         link.sent |= carried
@@ -210,25 +238,22 @@ class Links:
         reply = result.body
         if result.failure is not None or not isinstance(reply, SharedUpdates):
             link.has_failed, link.told, calls.are_through = True, None, False
-            link.own_window, link.sent = None, {}
+            link.own_window, link.sent, link.is_failing = None, {}, True
             link.lost_calls += bool(message.updates) and result.failure is not None
-            calls.most_bytes = max(calls.most_bytes // 4, _LEAST_BYTES)
+            calls.most_bytes = math.ceil(calls.most_bytes / 2)
             if result.failure is not None:
                 calls.backoff_s = min(max(calls.backoff_s, 2 * result.seconds), _TIMEOUT_MAX_S)
             self._after_message(link.said)
             return False
-        calls.are_through = True
+        calls.are_through, link.is_failing = True, False
         if message.updates:
             link.lost_calls = 0
         calls.window.on_call(result.seconds, sum(map(len, message.updates)))
+        self._slots.on_transfer(result.seconds - (0 if is_first else calls.window.round_trip_s))
         self._size_window(link, calls)
         calls.backoff_s = 0.0
-        calls.patience_s = max(
-            _TIMEOUT_CALLS * result.seconds, _FADING * calls.patience_s, _TIMEOUT_MIN_S
-        )
-        is_full = 2 * max(request.payload.size, reply.payload.size) > calls.most_bytes
-        if is_full and result.seconds < _CALL_S + _CALL_ROUND_TRIPS * calls.window.round_trip_s:
-            calls.most_bytes = min(2 * calls.most_bytes, BLOB_PART_BYTES_MAX)
+        calls.patience_s = max(_TIMEOUT_CALLS * result.seconds, FADING * calls.patience_s, IDLE_S)
+        calls.resize(max(request.payload.size, reply.payload.size), result.seconds)
         fault = self._take(peer, reply.payload)
         is_kept = all(link.rows.get(one, NO_ROW).held >= count for one, count in carried.items())
         if not is_kept or calls.under_way <= 1:  # it refuses a call that overtakes another
@@ -254,15 +279,14 @@ class Links:
         self, sender: str, request: ShareUpdates
     ) -> tuple[SharedUpdates | Refused, None]:
         """Take the caller's message, and reply with one."""
-        if fault := self._take(sender, request.payload, is_answered=True):
+        if fault := self._take(sender, request.payload):
             return Refused(Reason.MALFORMED, fault[:200]), None
         calls = sender in self._calls and self._calls[sender].are_through
         most_bytes = 0 if calls or not self._node.throttle.can_afford(0) else request.most_bytes
         reply = self._gossip.message_for(sender, self._node.clock(), most_bytes, calls=calls)
-        self.announce()
         return SharedUpdates(_encoded(reply)), None
 
-    def _take(self, sender: str, payload: Encoded, *, is_answered: bool = False) -> str:
+    def _take(self, sender: str, payload: Encoded) -> str:
         """Take a message; say what is wrong with it, if anything is."""
         node = self._node
         try:
@@ -279,8 +303,6 @@ class Links:
         if message.updates or message.seats or message.wanted:
             self._news_at = node.clock()
         self._after_message(message)
-        if not is_answered:
-            self.announce()
         return ""
 
 

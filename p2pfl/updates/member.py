@@ -251,7 +251,8 @@ class Member(Holder):
 
     def _follow(self) -> float:
         gossip, node = self.gossip, self._node
-        self.is_alone = len(gossip.roster.members) == 1
+        self.is_alone = len(members := gossip.roster.members) == 1
+        self.pace.on_members(len(members), sum(one.node < node.id for one in members))
         is_open = gossip.stream in gossip.replica.log.counts
         if not (is_open or self.is_alone or gossip.is_catching_up):
             self._greet()

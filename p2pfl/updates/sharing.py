@@ -110,7 +110,7 @@ class Sharing:
         self.guard = Guard(member, post, self._warn, is_on=node.config.train.guard)
         self._weighing = Weighing(member, watch, self._warn)
         self._generation = member.inbox.generation
-        self._is_torn = False
+        self._is_torn = self._is_meeting = False
         self._stepped_at = self._sent_at = node.clock()
         self._steps = self._updates = 0
         self._unsent = self._nothing_unsent()
@@ -155,8 +155,7 @@ class Sharing:
         member, began = self._member, self._cpu_clock()
         if self.is_outdated:
             self.reload()
-        if is_meeting:
-            self._measures_due = 0
+        self._is_meeting = is_meeting
         must_send = is_meeting or is_closing
         is_sending = must_send or (
             may_send and self._node.clock() >= member.pace.due and not member.is_under_way
@@ -234,7 +233,8 @@ class Sharing:
         work = member.progress.work
         shares = shares_of(work, _POWERS.get(self._node.masses.rule, 1.0))
         batches = work[member.seat.key].batches
-        is_measuring = is_updating and (is_last or batches >= self._measures_due)
+        is_due = batches >= self._measures_due and member.pace.can_measure
+        is_measuring = is_updating and (is_last or is_due or self._is_meeting)
         inbox.lock.acquire()
         try:
             if self.is_outdated:
@@ -359,6 +359,7 @@ class Sharing:
         peers = max(len(member.present) - 1, 1)
         rounds = (1 + max((member.received - received) / peers, 1)) / 2
         nbytes = sum(len(part) for part in draft.content if isinstance(part, bytes))
+        member.pace.on_measures(len(draft.content.statistics) + len(draft.content.moments), nbytes)
         member.pace.on_update(now, (cost_s + member.cpu_s - cpu_s) / rounds, self._step_s, nbytes)
 
 

@@ -6,6 +6,7 @@ Both are seen in what the members' steps do, whichever library has caused it.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Sequence
 
 import numpy as np
@@ -75,17 +76,14 @@ class Comparison:
         own, theirs = (sorted(self._rates.get(key, {}).values()) for key in (one, other))
         spans = 0
         for rates in theirs:
-            before = [ours for ours in own if ours.span < rates.span][-1:]
-            after = [ours for ours in own if ours.span > rates.span][:1]
-            around = [*before, *(ours for ours in own if ours.span == rates.span), *after]
-            if not (before and after):
+            first, last = (bisect_left(own, (span,)) for span in (rates.span, rates.span + 1))
+            if first == 0 or last == len(own):
                 continue
+            around = own[first - 1 : last + 1]
             low, high = min(ours.low for ours in around), max(ours.high for ours in around)
-            is_rising = _is_warming_up(
-                rates.span, *((own, theirs) if high < rates.low else (theirs, own))
-            )
             is_apart = rates.low > _APART * high or low > _APART * rates.high
-            spans = spans + 1 if is_apart and not is_rising else 0
+            by_rate = (own, theirs) if high < rates.low else (theirs, own)
+            spans = spans + 1 if is_apart and not _is_warming_up(rates.span, *by_rate) else 0
             if spans == _APART_SPANS:
                 return around[1], rates
         return None

@@ -1,6 +1,7 @@
 """How updates reach all members: what one node says to a neighbour, and does with its words.
 
-    seats      (the members' names and plans) go to every neighbour whose list of them differs
+    seats      (the members' names and plans) go to every neighbour whose list of them differs:
+               first a node's own, and then all if that was not enough
     updates    go to those with the same history: from their author, or from anybody who has them
                if the neighbour does not hear the author
     snapshot   is fetched by a node that updates cannot bring up to date (`source.py`)
@@ -16,7 +17,7 @@ may be lost, repeated or overtaken. `lag.py` reads from the result who lacks wha
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -30,7 +31,7 @@ from p2pfl.updates.rules.log import UpdateLog
 from p2pfl.updates.rules.parting import have_parted
 from p2pfl.updates.rules.progress import STARTS_PER_INCARNATION
 from p2pfl.updates.rules.replica import Replica
-from p2pfl.updates.rules.seats import Roster, Seats
+from p2pfl.updates.rules.seats import Roster, Seats, heir_of
 from p2pfl.updates.rules.snapshot import Download, Snapshot, Span
 from p2pfl.updates.rules.source import best_source, can_finish, gives_way, is_still_wanted
 from p2pfl.updates.rules.update import BYTES_MAX, Change, Stream, unpack_update
@@ -46,8 +47,7 @@ class _Urgent(NamedTuple):
     origin: bytes
     is_backed_up: bool
     wanted: Span | None
-    roster: bytes
-    their_roster: bytes
+    asks: tuple[str, ...]
 
 
 class Gossip:
@@ -99,11 +99,14 @@ class Gossip:
         self._room = room
         self._messages = 0
         self._first_start = self.start
+        self._key = key_of(me)
+        self._asks: tuple[str, ...] = ()
+        self._asked: set[str] = set()
 
     @property
     def stream(self) -> Stream:
         """That of this node's own updates."""
-        return key_of(self._me), self.start
+        return self._key, self.start
 
     @property
     def is_catching_up(self) -> bool:
@@ -137,8 +140,9 @@ class Gossip:
 
     def has_same_history(self, link: Link) -> bool:
         """Whether updates may pass between this node and a neighbour."""
-        has_same_origin = link.said.origin == self._origin != b""
-        return self._is_in_run(link) and has_same_origin and not link.is_parted
+        said = link.said
+        is_in_run = link.is_served and said.run == self.run > 0
+        return is_in_run and said.origin == self._origin != b"" and not link.is_parted
 
     def live_links(self, now: float) -> Iterator[Link]:
         """Yield the links to such neighbours, as far as they are heard."""
@@ -159,6 +163,9 @@ class Gossip:
         link = self.links[peer]
         if link.owed_since is not None or link.told != self._urgent_facts(peer, link, now):
             return True
+        rosters = self.roster.digest, link.said.roster
+        if link.told and rosters[0] != rosters[1] and link.told_rosters != (rosters, rosters):
+            return True
         wanted = link.said.wanted
         if not self._is_in_run(link) or wanted is None or self.offered is None:
             return False
@@ -170,24 +177,52 @@ class Gossip:
         self._messages += 1
         if self.authorship is not None and self.run:
             self.authorship.sign_seat(self.run, self.roster)
-        head = Message(self._incarnation, self._messages, self.start, calls)
+        head = Message(
+            self._incarnation, self._messages, self.start, calls, is_failing=link.is_failing
+        )
         link.told_rank = self.replica.rank if self.replica.origin and not self.download else None
-        self.choose_source(now)
+        self._reconsider(peer, now)
+        direct = self._direct(now)
+        self._asks = self._members_to_ask_about(direct)
         link.told = facts = self._urgent_facts(peer, link, now)
         if facts is None:
             return head
+        seats = self._seats_for(link)
+        authors = {self._key, key_of(peer), *facts.asks, *link.said.asks}
         message = head._replace(
             run=facts.run,
             origin=facts.origin,
             rank=link.told_rank,
-            rows=pack_rows(rows_of(self.log, self._direct(now))),
+            rows=pack_rows(rows_of(self.log, direct, None if len(seats) > 1 else authors)),
             is_backed_up=facts.is_backed_up,
-            roster=facts.roster,
+            roster=self.roster.digest,
             wanted=facts.wanted,
             window=link.own_window or 0,
-            seats=() if facts.their_roster == facts.roster else tuple(self.roster.seats.values()),
+            seats=seats,
+            asks=facts.asks,
         )
         return self._with_lacking(message, peer, most_bytes) if most_bytes else message
+
+    def _seats_for(self, link: Link) -> Seats:
+        """Members that gather get each seat from its owner; a latecomer needs all of them now."""
+        seats, rosters = self.roster.seats, (self.roster.digest, link.said.roster)
+        before, _ = link.told_rosters = link.told_rosters[1], rosters
+        if rosters[0] == rosters[1]:
+            return ()
+        is_latecomer = self.stream not in link.rows and any(self.log.batches.values())
+        if before == rosters or is_latecomer or self._key not in seats:
+            return tuple(seats.values())
+        return (seats[self._key],)
+
+    def _members_to_ask_about(self, direct: Mapping[Stream, Rows]) -> tuple[str, ...]:
+        """Those that it does not hear, or that disagree with it about their earlier streams."""
+        seats, heard = self.roster.seats, {key: rows for (key, _), rows in direct.items()}
+        asks = seats.keys() - heard.keys()
+        for stream in self.log.counts.keys() - direct.keys():
+            if heard.get(stream[0], {}).get(stream, NO_ROW).held != self.log.counts[stream]:
+                asks.add(stream[0])
+        asks |= {heir_of(key, seats) for key in asks}
+        return tuple(sorted(asks - {self._key}))
 
     def _urgent_facts(self, peer: str, link: Link, now: float) -> _Urgent | None:
         """None while there is no run for this neighbour."""
@@ -196,48 +231,43 @@ class Gossip:
         wanted = None
         if peer == self.source:
             wanted = self.download.wanted if self.download else Span()
-        is_backed_up = self.is_throttled or self._is_backed_up((key_of(peer), link.said.start), now)
-        rosters = self.roster.digest, link.said.roster
-        return _Urgent(self.run, self._origin, is_backed_up, wanted, *rosters)
+        is_backed_up = self.is_throttled or self._is_backed_up(link.stream, now)
+        return _Urgent(self.run, self._origin, is_backed_up, wanted, self._asks)
 
     def _is_backed_up(self, stream: Stream, now: float) -> bool:
         held = self.log.counts.get(stream, 0)
-        return any(
+        return stream[0] in self._asked and any(
             held - link.rows.get(stream, NO_ROW).held > _BACKLOG + link.window
-            for peer, link in self.links.items()
-            if link.is_awaited(now) and self._gives(stream, peer, link)
+            for link in self.links.values()
+            if self._gives(stream, link) and link.is_awaited(now)
         )
 
-    def _direct(self, now: float) -> set[Stream]:
-        """The streams that come from their authors."""
-        found = {self.stream}
-        for peer, link in self.links.items():
-            stream = key_of(peer), link.said.start
-            is_in_log = link.rows.get(stream, NO_ROW).floor <= self.log.counts.get(stream, 0)
-            if is_in_log and self.has_same_history(link) and link.is_live(now):
-                found.add(stream)
+    def _direct(self, now: float) -> dict[Stream, Rows]:
+        """The streams that come from their authors, with the rows of those."""
+        found: dict[Stream, Rows] = {self.stream: {}}
+        counts = self.log.counts
+        for link in self.live_links(now):
+            stream = link.stream
+            if link.can_deliver and link.rows.get(stream, NO_ROW).floor <= counts.get(stream, 0):
+                found[stream] = link.rows
         return found
 
-    def _gives(self, stream: Stream, peer: str, link: Link) -> bool:
+    def _gives(self, stream: Stream, link: Link) -> bool:
         """Whether it falls to this node to pass a stream on to a neighbour."""
-        if stream == (key_of(peer), link.said.start):
+        if stream[0] not in link.described or stream == link.stream:
             return False
         return stream == self.stream or not link.rows.get(stream, NO_ROW).is_direct
 
-    def _owed(self, peer: str, link: Link) -> dict[Stream, int]:
+    def _owed(self, link: Link) -> dict[Stream, int]:
         """What a neighbour holds of the streams that this node can extend for it."""
-        log = self.log
-        held = ((stream, link.rows.get(stream, NO_ROW).held) for stream in log.counts)
-        return {
-            stream: count
-            for stream, count in (held if self.has_same_history(link) else ())
-            if log.can_extend(stream, count) and self._gives(stream, peer, link)
-        }
+        log, described = self.log, link.described if self.has_same_history(link) else ()
+        held = ((one, link.rows.get(one, NO_ROW).held) for one in log.counts if one[0] in described)
+        return {one: n for one, n in held if log.can_extend(one, n) and self._gives(one, link)}
 
     def unsent(self, peer: str) -> dict[Stream, int]:
         """As `_owed`, but as if the calls under way had arrived."""
         link = self.links[peer]
-        held = ((one, max(n, link.sent.get(one, 0))) for one, n in self._owed(peer, link).items())
+        held = ((one, max(n, link.sent.get(one, 0))) for one, n in self._owed(link).items())
         return {stream: count for stream, count in held if self.log.can_extend(stream, count)}
 
     def _with_lacking(self, message: Message, peer: str, most_bytes: int) -> Message:
@@ -267,11 +297,15 @@ class Gossip:
         if message[:2] > link.said[:2]:
             if rows.get(self.stream, NO_ROW).held > link.rows.get(self.stream, NO_ROW).held:
                 link.lost_calls = 0
+            before = link.said
             link.said, link.rows = message._replace(updates=(), offer=None, pieces=b""), rows
-            link.first_rows = link.first_rows or rows
+            link.stream = key_of(peer), message.start
+            link.described = frozenset([self._key, key_of(peer), *message.asks])
+            link.first_rows = rows | link.first_rows
+            if message.asks != before.asks:
+                self._asked = {key for one in self.links.values() for key in one.said.asks}
         link.on_heard(now)
-        widest = max(max(one.window, one.said.window) for one in self.links.values())
-        self.log.under_way = max(self.log.under_way, widest)
+        self.log.under_way = max(self.log.under_way, link.window, link.said.window)
         if self.needs_company:
             self._serve_those_with_company()
         try:
@@ -285,11 +319,12 @@ class Gossip:
                     return self._take_updates(message.updates, now)
             return set()
         finally:
-            link.owed_since = now if self._owed(peer, link) else None
-            self.choose_source(now)
+            link.owed_since = now if self._owed(link) else None
+            self._reconsider(peer, now)
 
     def _has_parted_from(self, rows: Rows) -> bool:
-        return have_parted(rows_of(self.log), rows, self.roster.seats)
+        authors = {*self._asks, *(author for author, _ in rows)}
+        return have_parted(rows_of(self.log, authors=authors), rows, self.roster.seats)
 
     def forget_if_restarted(self, peer: str, message: Message) -> None:
         """Drop the link to a neighbour whose message is from a later start."""
@@ -350,11 +385,11 @@ class Gossip:
         self._note_owed(change.entry.stream, now)
 
     def _note_owed(self, stream: Stream, now: float) -> None:
-        for peer, link in self.links.items():
+        for link in self.links.values():
             if (
                 link.owed_since is None
+                and self._gives(stream, link)
                 and self.has_same_history(link)
-                and self._gives(stream, peer, link)
             ):
                 can_extend = self.log.can_extend(stream, link.rows.get(stream, NO_ROW).held)
                 link.owed_since = now if can_extend else None
@@ -370,21 +405,31 @@ class Gossip:
             self.offered = None
         return bool(names and self.replica.origin) and not (self.offered or self.source)
 
+    def tick(self, now: float) -> None:
+        """Take note that time has passed, in which neighbours may have fallen silent."""
+        self.choose_source(now)
+        self._asks = self._members_to_ask_about(self._direct(now))
+
     def choose_source(self, now: float) -> None:
-        """Decide whose snapshot to fetch, if anybody's; call it also when time has passed."""
-        links = {peer: link for peer, link in self.links.items() if self._is_in_run(link)}
+        """Decide whose snapshot to fetch, if anybody's."""
         if self.download is not None:
-            if can_finish(self.download, links.get(self.source), now):
+            link = self.links.get(self.source)
+            if can_finish(self.download, link if link and self._is_in_run(link) else None, now):
                 return
             self._collect_for(None, now)
-        is_coming = partial(self._is_coming, now=now)
-        self.sources = {
-            peer: link
-            for peer, link in links.items()
-            if link.is_live(now)
-            if gives_way(self.replica, link, is_coming, loses_ties=self._me < peer)
-        }
+        self.sources = {peer: one for peer, one in self.links.items() if self._is_source(peer, now)}
         self.source = best_source(self.sources, self.source)
+
+    def _reconsider(self, peer: str, now: float) -> None:
+        """As `choose_source` after a message, but in the usual case without a look at all links."""
+        if self.source or self._is_source(peer, now):
+            self.choose_source(now)
+
+    def _is_source(self, peer: str, now: float) -> bool:
+        link, is_coming = self.links[peer], partial(self._is_coming, now=now)
+        if not (self._is_in_run(link) and link.is_live(now)):
+            return False
+        return gives_way(self.replica, link, is_coming, loses_ties=self._me < peer)
 
     def _is_coming(self, stream: Stream, now: float) -> bool:
         held = self.log.counts.get(stream, 0)
@@ -395,10 +440,10 @@ class Gossip:
     def _collect_for(self, download: Download | None, now: float) -> None:
         """Collect updates for a download from now on, or for the replica again."""
         self.download = download
-        for peer, link in self.links.items():
+        for link in self.links.values():
             link.is_parted = self._has_parted_from(link.rows)
             link.told_rank = None
-            link.owed_since = now if self._owed(peer, link) else None
+            link.owed_since = now if self._owed(link) else None
 
     def refuse_download(self, now: float) -> None:
         """Drop a corrupt snapshot, and ask its source for no other until that has restarted."""

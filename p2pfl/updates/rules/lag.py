@@ -29,10 +29,16 @@ class Delivery(Enum):
     TO_SOME = auto()
 
 
+def _neighbours(gossip: Gossip) -> list[Link]:
+    return [
+        one for one in gossip.links.values() if one.is_neighbour and gossip.has_same_history(one)
+    ]
+
+
 def delivery(gossip: Gossip, now: float) -> Delivery:
     """Say how far this node's latest update has got."""
     held = gossip.log.counts.get(gossip.stream, 0)
-    links = [link for link in gossip.links.values() if gossip.has_same_history(link)]
+    links = _neighbours(gossip)
     lacking = [link for link in links if link.rows.get(gossip.stream, NO_ROW).held < held]
     awaited = [link for link in lacking if link.is_awaited(now)]
     if any(held - one.rows.get(gossip.stream, NO_ROW).held > one.window for one in awaited):
@@ -45,7 +51,7 @@ def delivery(gossip: Gossip, now: float) -> Delivery:
 
 def unconfirmed(gossip: Gossip) -> int:
     """Return the batches of this node's updates that most neighbours are not known to hold."""
-    links = filter(gossip.has_same_history, gossip.links.values())
+    links = _neighbours(gossip)
     held = [link.rows.get(gossip.stream, NO_ROW).batches for link in links]
     return max(gossip.log.batches.get(gossip.stream, 0) - median_high(held), 0) if held else 0
 

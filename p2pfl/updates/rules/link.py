@@ -2,6 +2,9 @@
 
 Requests and replies are alike: each states what its sender holds, and carries what the receiver
 lacked at its last word. So it is enough that one of two nodes can call the other.
+
+A message describes only the streams of its two ends, and of the members that either end *asks*
+about, since it does not hear them itself. So its size does not grow with a healthy swarm.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple, TypeAlias
 
-from p2pfl.core.wire.fields import count_to, flag, many, optional, packed, parsed, raw
+from p2pfl.core.wire.fields import count_to, flag, many, matches, optional, packed, parsed, raw
 from p2pfl.core.wire.messages import Count
 from p2pfl.errors import WireError
 from p2pfl.updates.rules.log import UpdateLog
@@ -24,10 +27,10 @@ from p2pfl.updates.rules.update import BYTES_MAX, Stream
 from p2pfl.updates.rules.window import WINDOW_BITS
 
 IDLE_S = 1.0
-"""Neighbours speak at least so often."""
-_SILENT_S = 3 * IDLE_S
+"""Neighbours speak at least so often, in a small run; see `pace.crowding`."""
+_SILENT_INTERVALS = 3
 _PATIENCE, _PATIENCE_MIN_S = 4, 0.1
-_FIRST_WAIT_S, _FADING = 0.25, 0.9
+_FIRST_WAIT_S, FADING = 0.25, 0.9
 _ROW = struct.Struct("<4sQIII?")
 _ROW_BATCHES_MAX = 2**32 - 1
 
@@ -64,6 +67,8 @@ class Message(NamedTuple):
         wanted: the snapshot that it asks the receiver for.
         given, pieces: of the snapshot that the receiver has asked for.
         window: of the line, as the sender has measured it; see `window.py`.
+        asks: the keys of the members whose updates it may need from the receiver.
+        is_failing: its latest call to the receiver has failed.
     """
 
     incarnation: Count
@@ -83,6 +88,8 @@ class Message(NamedTuple):
     given: Annotated[Span | None, optional(parsed(Span))] = None
     pieces: Annotated[bytes, packed(BYTES_MAX)] = b""
     window: Annotated[int, count_to(WINDOW_BITS)] = 0
+    asks: Annotated[tuple[str, ...], many(matches("[0-9a-f]{8}"), LIST_MAX)] = ()
+    is_failing: Annotated[bool, flag] = False
 
 
 unpack_message = unpacker(Message)
@@ -90,11 +97,18 @@ _UNHEARD = Message(0, 0, 0, calls=False)
 NO_ROW = Row()
 
 
-def rows_of(log: UpdateLog, direct: Container[Stream] = ()) -> Rows:
-    """Return the rows of a node with this log, which gets these streams from their authors."""
+def rows_of(
+    log: UpdateLog, direct: Container[Stream] = (), authors: Container[str] | None = None
+) -> Rows:
+    """Return the rows of a node with this log, which gets the `direct` streams from their authors.
+
+    Args:
+        authors: the keys of the members whose streams are wanted; by default all.
+    """
     return {
         one: Row(count, log.floors[one], min(log.batches[one], _ROW_BATCHES_MAX), one in direct)
         for one, count in log.counts.items()
+        if authors is None or one[0] in authors
     }
 
 
@@ -120,7 +134,14 @@ class Link:
 
     Attributes:
         said, rows: its latest message, without what that carried.
-        first_rows: the first that it has stated.
+        stream: that of its own updates.
+        described: the keys of the members of which `rows` has all that it holds.
+        first_rows: the first that it has stated of each stream.
+        told_rosters: the digests of both rosters, in this node's last two messages.
+        is_neighbour: the topology links the two; else it has only called.
+        is_queued: a call to it waits for its turn on this node's line.
+        is_failing: this node's latest call to it has failed.
+        idle_s: the two speak at least so often.
         told_rank, told: what it was last told of this node's rank, and of all that cannot wait.
         owed_since: since when it lacks updates that this node is to give it, and is silent.
         wait_s: about the longest of its recent such silences.
@@ -138,6 +159,13 @@ class Link:
     is_served: bool
     said: Message = _UNHEARD
     rows: dict[Stream, Row] = field(default_factory=dict)
+    stream: Stream = ("", 0)
+    described: frozenset[str] = frozenset()
+    told_rosters: tuple[object, object] = (None, None)
+    is_neighbour: bool = True
+    is_queued: bool = False
+    is_failing: bool = False
+    idle_s: float = IDLE_S
     first_rows: dict[Stream, Row] = field(default_factory=dict)
     told_rank: Rank | None = None
     told: object = None
@@ -164,14 +192,25 @@ class Link:
     def on_heard(self, now: float) -> None:
         """Take note of a message; a sleep is no measure of the line."""
         if self.owed_since is not None:
-            self.wait_s = max(min(now - self.owed_since, self._patience_s), _FADING * self.wait_s)
+            self.wait_s = max(min(now - self.owed_since, self._patience_s), FADING * self.wait_s)
         self.heard_at, self.has_failed = now, False
 
     def is_live(self, now: float) -> bool:
         """Whether what it has said can be relied on."""
-        if now < self.ignored_until:
-            return False
-        return not self.has_failed and now - self.heard_at <= _SILENT_S + self._patience_s
+        return now >= self.ignored_until and not self.has_failed and not self.is_silent(now)
+
+    def is_silent(self, now: float) -> bool:
+        """Whether several of its regular messages are missing."""
+        late_s = now - self.heard_at - _SILENT_INTERVALS * self.idle_s
+        return late_s > 0 and late_s > self._patience_s
+
+    @property
+    def can_deliver(self) -> bool:
+        """Whether its updates come over this link.
+
+        It is not enough that it is heard: without replies, it repeats its oldest updates for ever.
+        """
+        return self.is_neighbour and not (self.said.is_failing and self.own_window is None)
 
     def is_awaited(self, now: float) -> bool:
         """Whether it lacks updates, and is about to get them.
@@ -182,4 +221,4 @@ class Link:
         """
         if self.owed_since is None or self.has_failed or self.lost_calls > 1 or self.is_overdue:
             return False
-        return now - self.owed_since <= self._patience_s
+        return self.is_queued or now - self.owed_since <= self._patience_s

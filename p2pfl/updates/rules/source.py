@@ -45,7 +45,9 @@ def gives_way(
         gaps = (one for one, row in link.rows.items() if row.floor > log.counts.get(one, 0))
         if all(map(is_coming, gaps)):
             return False
-        if all(floor <= link.rows.get(one, NO_ROW).held for one, floor in log.floors.items()):
+        # it gets the streams that it does not describe from their authors
+        floors = (item for item in log.floors.items() if item[0][0] in link.described)
+        if all(floor <= link.rows.get(one, NO_ROW).held for one, floor in floors):
             return True  # the neighbour has no such gap
     if ours is None:
         return False

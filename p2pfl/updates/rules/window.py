@@ -38,7 +38,9 @@ class Window:
 
     def on_call(self, seconds: float, update_bytes: int) -> None:
         """Take an answered call that has carried so many bytes of updates."""
-        if update_bytes and self.round_trip_s < math.inf:
+        if seconds < self.round_trip_s - _RESOLUTION_S:  # so far, a queue has passed for distance
+            self._bytes_per_s *= _FADING
+        elif update_bytes:
             rate = update_bytes / max(seconds - self.round_trip_s, _RESOLUTION_S)
             # a busy neighbour makes the line seem thinner than it is
             self._bytes_per_s = max(rate, _FADING * self._bytes_per_s)

@@ -77,6 +77,19 @@ def test_in_a_full_mesh_each_update_travels_once_to_each_member():
     assert len(sent) == 3 * len(set(sent)) == 3 * 4 * 4
 
 
+def test_the_messages_of_a_healthy_swarm_do_not_grow_with_it():
+    sizes = set()
+    for count in 3, 12:
+        members = [Member(n, first_weights()) for n in range(count)]
+        for one in members:
+            one.step(0)
+        for a, b in list(combinations(members, 2)) * 4:
+            talk(a, b, 0)
+        assert len(set(map(state_of, members))) == 1
+        sizes.add(talk(*members[:2], 0))
+    assert len(sizes) == 1
+
+
 def test_the_start_sends_only_the_pieces_that_differ():
     pretrained = first_weights(size=10 * PIECE_VALUES)
     other = pretrained.copy()

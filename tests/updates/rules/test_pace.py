@@ -49,3 +49,17 @@ def test_few_updates_are_worth_a_warning_only_if_each_had_many_steps():
     assert "400 steps went out in too few updates" in too_little(0, 12, 400, is_cut_by_line=False)
     assert not too_little(0, 12, 45, is_cut_by_line=False)
     assert not too_little(0, 1000, 30_000, is_cut_by_line=False)
+
+
+def test_one_slow_update_sets_the_size_that_fits_the_line():
+    pace = settled(4, 1e9)
+    pace.on_delivered(pace.count / 1e5, 0, may_grow=True)
+    assert pace.count == pytest.approx(0.7 * 4e5)
+
+
+def test_moments_and_statistics_get_a_tenth_of_the_bytes():
+    pace, measures = settled(4, 1e5), []
+    for _ in range(200):
+        measures.append(2 * pace.count * pace.can_measure)
+        pace.on_measures(measures[-1], pace.count + measures[-1])
+    assert sum(measures) / (sum(measures) + 200 * pace.count) == pytest.approx(0.1, abs=0.01)
