@@ -61,6 +61,9 @@ _NOISE_DECAY_MAX = 0.02
 _NOISE_STEPS = 1000
 _NOISE_MAX = 10.0
 """Of one cycle, so that a single absurd label does not decay the whole model."""
+_NOISY, _NOISY_RATE = 0.8, RATE / 4
+"""With more unexplained variance, the jitter of SGD at the full rate exceeds what a model explains.
+Only a site alone lowers its rate; among others it would lose its weight in the model."""
 _BUCKET_PRIOR_SHARE = 0.1
 _GROUP_LASSO = 2.0
 _GROUP_NORM_MIN = 0.02
@@ -124,6 +127,7 @@ class TableLearner(Learner):
         self._batch_rows = batch_size or BATCH_ROWS
         self._use(site.examples(spec))
         self._rate = learning_rate or (_private_rate(spec, mechanism.budget) if mechanism else RATE)
+        self._adapts_rate = not (learning_rate or spec.classes)
         self.examiner: TableExaminer = TableExaminer(site, self.network, lambda: self.examples)
 
     def initial(self) -> Vector:
@@ -197,6 +201,9 @@ class TableLearner(Learner):
     def _steps(self, z: Vector, steps: int, momentum: Vector | None) -> Sum:
         """Change `z` in place, and return the loss before each step."""
         examples = self.examples
+        if self._adapts_rate:
+            is_alone = momentum is None and self.swarm_rows <= len(examples.targets)
+            self._rate = _NOISY_RATE if is_alone and self._noise > _NOISY else RATE
         rows = examples.train[self._batches.next(steps)]
         gradient = np.empty_like(z)
         views = self.layout.views(z)

@@ -63,3 +63,4 @@ def test_a_heavy_tail_is_not_learnt_by_heart():
         weights = weights + one.step(weights, 40, None).delta
         late = [*late[-9:], weights]
     assert one.evaluate(np.mean(late, axis=0)).metrics["r2"] > 0
+    assert np.std([one.evaluate(each).metrics["r2"] for each in late]) < 0.01  # whenever it stops
