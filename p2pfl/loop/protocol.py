@@ -7,6 +7,9 @@ from typing import Any, Literal, Protocol, TypeAlias
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.ports import Evaluation
 
+IDLE_STEPS_MAX = 128
+"""Gradients hardly accumulate for longer, so a loop without an update by then is not training."""
+
 CloseCause: TypeAlias = Literal["call", "exception", "exit", "replaced", "error"]
 """Why a loop is closed; from this it decides whether it still waits for the others.
 

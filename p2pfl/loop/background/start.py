@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.parameters import Layout, Vector, squared
+from p2pfl.core.parameters.initial import trained_arrays
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, Provenance
 from p2pfl.core.results.seal import OWN_WEIGHTS, TRAINED_BEFORE
@@ -39,10 +40,9 @@ _WARM_UP = 0.25
 """Weights that have come less than this share of the checkpoint's way are still the first ones."""
 _STARTS_KEPT = 8
 _RELATED_COSINE = 0.5
-_FAR = 0.5
+UNRELATED = 0.5
 """A model at this share of another's norm is unrelated to it, and their average is neither."""
 _LEAD = 20
-_NAMES_SHOWN = 4
 _HEAD_START = 100
 """A peer with fewer steps has merely begun the same run a moment earlier."""
 _BEGAN = "began"
@@ -91,7 +91,7 @@ class LoopStart:
                 name: note for name, note in saved.learner.items() if name.startswith(OF_EPOCHS)
             }
         is_first = digest in known and _sample(own).tolist() == first
-        is_untrained = looks_untrained(layout, own)
+        is_untrained = not trained_arrays(layout, own)
         if saved is not None and _BEGAN in saved.learner:
             self._run_began_from = unpack_json(saved.learner[_BEGAN])
             self._note_origin(self._run_began_from)
@@ -249,7 +249,7 @@ class LoopStart:
         if self._watched_norm is None or not (state.lineage or distance):
             return
         is_replaced = state.lineage > 0 and not node.recorder.counters.faults["training"]
-        is_spoilt = is_replaced or distance > _FAR * self._watched_norm
+        is_spoilt = is_replaced or distance > UNRELATED * self._watched_norm
         self._watched_norm = None
         if not is_spoilt or state.age < self._harmless_age:
             return
@@ -257,7 +257,7 @@ class LoopStart:
         self._note_origin("")
         what = "replaced by those" if is_replaced else "averaged with very different ones"
         names = sorted(printable(node.peers.peer(peer).name) for peer in node.peers.trainers())
-        company = f", trained by {list_text(names, _NAMES_SHOWN)}" if names else ""
+        company = f", trained by {list_text(names)}" if names else ""
         text = (
             f"the weights that this program joined with were {what} of a peer (age {state.age}"
             f"{company})"
@@ -277,10 +277,7 @@ class LoopStart:
 
 
 def _is_in_joint_run(saved: Provenance, models: KeptModels) -> bool:
-    result = models.listing().sealed
-    seal = result.provenance.sealed if result and result.provenance.run >= saved.run else None
-    has_ended = seal is not None and seal.is_final and not seal.shortfall
-    return bool(saved.progress and saved.joint_run) and not has_ended
+    return bool(saved.joint_run) and _is_in_unfinished_run(saved, models)
 
 
 def _sample(weights: Vector) -> Vector:
@@ -313,28 +310,6 @@ def _keep(models: KeptModels, model: Checkpoint) -> str:
     except OSError as error:
         log.warning("the model of age %d is not kept: %s", model.age, error)
     return f"kept as model {name}" if models.listing().find(name) else ""
-
-
-def looks_untrained(layout: Layout, weights: Vector) -> bool:
-    """Whether weights are plainly as a library initialises them; False if that cannot be told.
-
-    Biases and norm layers start constant, or, in torch, within 1 / sqrt(inputs) like their matrix.
-    Training soon takes some values beyond that. Without any vector, the matrices decide.
-    """
-    bound = 0.0
-    matrices = []
-    vectors = []
-    for array in layout.views(weights).values():
-        if not array.size:
-            continue
-        low, high = float(array.min()), float(array.max())
-        if array.ndim > 1:
-            bound = 1.0001 / math.sqrt(array.size / len(array))
-            matrices.append(low == high or max(-low, high) <= bound)
-        else:
-            is_drawn = bool(matrices) and matrices[-1] and max(-low, high) <= bound
-            vectors.append(low == high or is_drawn)
-    return all(vectors or matrices)
 
 
 def are_related(layout: Layout, ours: Vector, theirs: Vector) -> bool:

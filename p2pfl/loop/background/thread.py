@@ -30,9 +30,12 @@ from p2pfl.support.text import printable
 T = TypeVar("T")
 SYNC_TIMEOUT_S = 10.0
 """How long `Swarm.sync` waits for the node, and again for its exchanges."""
+LOAD_S = 120.0
+"""How long a whole model may take to be copied, written or read."""
+POLL_S, SILENT_S, REPEAT_S = 1.0, 3.0, 60.0
+"""How often a waiting loop looks for news, when it first prints a line, and when it does again."""
 WATCH_S = 0.1
 _SYNC_ROUNDS = 2
-_WATCHES_PER_NEWS = 10
 
 
 class NodeThread:
@@ -155,7 +158,7 @@ class NodeThread:
             await asyncio.Event().wait()
         attendance = Attendance()
         for watches in itertools.count(1):
-            if not self._quiet and watches % _WATCHES_PER_NEWS == 0:
+            if not self._quiet and watches % round(POLL_S / WATCH_S) == 0:
                 _tell(attendance.changes(member_status.rows(node), node.clock()), self._print)
             self._learner.has_peers = node.peers.has_partner()
             self._learner.has_met_peers |= self._learner.has_peers or node.state.mixes > 0

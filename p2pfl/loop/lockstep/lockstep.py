@@ -29,7 +29,8 @@ from p2pfl.lockstep.rules import coding
 from p2pfl.lockstep.rules.arithmetic import is_lopsided, steps_of_round, total_factor
 from p2pfl.lockstep.rules.notes import MEMBERS_MAX, Note
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.loop.background.thread import NodeThread
+from p2pfl.loop.background.start import UNRELATED
+from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.loop.lockstep.remainder import Remainder
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.ports import Evaluation
@@ -41,12 +42,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _STEPS_MAX = 2**31
-_POLL_S = 1.0
-_SILENT_S = 5.0
-"""A shorter wait is not worth a line, except at the start."""
-_REPEAT_S = 60.0
-_REPLACED = 0.5
-"""An edit that is longer than this share of the model has put other weights in its place."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,7 +297,7 @@ class LockstepLoop:
         own = share.steps, share.round_steps, kinds, share.add_updates
         self._describe_model()
         self._thread.call(partial(self._member.begin, *own))
-        self._wait(silent_s=_POLL_S)
+        self._wait(silent_s=POLL_S)
         if self._member.has_given_up:
             raise LockstepError(
                 f"the lockstep has not begun: {self._member.waiting_text()}. Start all members "
@@ -396,12 +391,12 @@ class LockstepLoop:
         goes_on = self.steps_left and not self.is_over
         if weights is not None and goes_on:
             self._weights.write(weights)
-        if self._remainder.share > _REPLACED and not goes_on:
+        if self._remainder.share > UNRELATED and not goes_on:
             log.warning(
                 "the program has replaced its weights in the last round, so the result has them "
                 "only roughly; load weights before join, or after the swarm is closed"
             )
-        elif self._remainder.share > _REPLACED and self._own.position.round == 1:
+        elif self._remainder.share > UNRELATED and self._own.position.round == 1:
             log.warning(
                 "the program has replaced its weights after join, so they are averaged with those "
                 "of any member that has not done the same; load weights before join"
@@ -450,7 +445,7 @@ class LockstepLoop:
             tensor = self._weights[entry.name.removesuffix(SQRT)].detach().cpu().float()
             yield (tensor.sqrt() if entry.name.endswith(SQRT) else tensor).reshape(-1).numpy()
 
-    def _wait(self, silent_s: float = _SILENT_S) -> None:
+    def _wait(self, silent_s: float = SILENT_S) -> None:
         """Wait until the member lets the loop go on.
 
         Raises:
@@ -460,7 +455,7 @@ class LockstepLoop:
         before = ""
 
         async def poll() -> tuple[bool, str]:
-            return await member.wait(_POLL_S), member.waiting_text()
+            return await member.wait(POLL_S), member.waiting_text()
 
         while True:
             is_released, text = self._thread.call(poll) or (False, "")
@@ -475,7 +470,7 @@ class LockstepLoop:
     def _tell(self, text: str) -> None:
         """A slow member is waited for in every round, so that is said only now and then."""
         now = self._clock()
-        self._told = {topic: at for topic, at in self._told.items() if now - at < _REPEAT_S}
+        self._told = {topic: at for topic, at in self._told.items() if now - at < REPEAT_S}
         topic = re.sub(r"round \d+", "", text)
         if topic not in self._told:
             self._told[topic] = now

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from p2pfl.errors import RunError
-from p2pfl.loop.background.thread import NodeThread
+from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
 from p2pfl.updates.rules.progress import DONE
@@ -20,10 +20,6 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Condition: TypeAlias = Callable[[], object]
 
-_POLL_S = 1.0
-_SILENT_S = 3.0
-"""A shorter wait is not worth a line."""
-_NEWS_MIN_S, _NEWS_MAX_S = 3.0, 60.0
 _LATE = 0.05
 """A member that has missed more than this share of the run is told so."""
 
@@ -47,7 +43,7 @@ class News:
         if run.is_resumed:
             self.say(f"run {run.number} goes on, with {1 - run.value / DONE:.0%} of it left")
         self._began_at = self._clock()
-        self._due = self._began_at + _NEWS_MIN_S
+        self._due = self._began_at + SILENT_S
 
     def on_step(self) -> None:
         """Print the progress, ever more rarely."""
@@ -55,7 +51,7 @@ class News:
             self._has_company = True
             self._tell_if_late()
         if not self._quiet and (now := self._clock()) >= self._due:
-            self._due = now + min(max((now - self._began_at) / 2, _NEWS_MIN_S), _NEWS_MAX_S)
+            self._due = now + min(max((now - self._began_at) / 2, SILENT_S), REPEAT_S)
             self.say(self._described()["outlook"])
 
     def _tell_if_late(self) -> None:
@@ -79,13 +75,13 @@ class News:
         """
         began, told = self._clock(), ""
         wait = self._run.meetings.wait if in_meeting else self._run.wait
-        while not self.ask(partial(wait, condition, _POLL_S)):
+        while not self.ask(partial(wait, condition, POLL_S)):
             if self._run.failure:
                 raise RunError(self._run.failure)
             waited_s = self._clock() - began
             if waited_s >= timeout_s:
                 return False
-            if waited_s >= _SILENT_S and told != (told := self._described()["text"]):
+            if waited_s >= SILENT_S and told != (told := self._described()["text"]):
                 if in_meeting:  # a slow member's validation is no fault
                     self.say(told)
                 elif told:

@@ -11,10 +11,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from p2pfl.errors import RunError
+from p2pfl.loop.protocol import IDLE_STEPS_MAX
 from p2pfl.loop.run.counter import Counter
 
-_IDLE_MAX = 128
-"""Gradients hardly accumulate for longer than this."""
 _ACCUMULATIONS_MAX = 8
 """Fewer may be batches that the script has skipped."""
 _AHEAD = 0.05
@@ -22,7 +21,7 @@ _AHEAD = 0.05
 
 
 class Marks(NamedTuple):
-    """Those of so many steps."""
+    """The evaluation steps, which no member skips."""
 
     steps: int
     every: int
@@ -106,7 +105,7 @@ class Steps:
                 "steps of swarm.steps often pass without swarm.step(); if gradients accumulate "
                 "over them, do that within one step instead, since their numbers repeat and skip"
             )
-        return turns if turns <= _IDLE_MAX else 1
+        return turns if turns <= IDLE_STEPS_MAX else 1
 
     def after_shared(self) -> None:
         """See `Batches`."""
@@ -115,7 +114,11 @@ class Steps:
     def _check_trained(self) -> None:
         """A member that has got to the end without training must not end the run for all."""
         counter = self._counter
-        if counter.is_cut_short or (counter.steps and self._idle <= _IDLE_MAX) or self._idle < 2:
+        if (
+            counter.is_cut_short
+            or (counter.steps and self._idle <= IDLE_STEPS_MAX)
+            or self._idle < 2
+        ):
             return
         text = f"the last {self._idle:,} steps have passed without swarm.step() or swarm.mix()"
         if not counter.is_alone:

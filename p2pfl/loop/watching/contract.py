@@ -22,14 +22,13 @@ from p2pfl.learning.pytorch.edits import EditWatch
 from p2pfl.learning.pytorch.optimizer import group_rates, mean_rate, parameters_of, unwrapped
 from p2pfl.learning.pytorch.steps import StepWatch
 from p2pfl.learning.pytorch.weights import ModuleWeights
+from p2pfl.loop.protocol import IDLE_STEPS_MAX
 from p2pfl.loop.watching.games import GameWatch
 
 log = logging.getLogger(__name__)
 
 _UNSEEN_STEPS = 8
 """After so many steps of the loop without one of an optimizer, the weights are watched."""
-_STILL_STEPS = 128
-"""Gradients hardly accumulate for longer than this."""
 
 
 class Contract:
@@ -247,11 +246,12 @@ class Contract:
         elif self._moves is not None and not self._unseen_steps % _UNSEEN_STEPS:
             if self._moves.found():  # at a rate that nobody states, which counts as the highest
                 self._rate, self._moves = self._schedule.peak, None
-            elif self._unseen_steps >= _STILL_STEPS:
+            elif self._unseen_steps >= IDLE_STEPS_MAX:
                 self._rate = 0.0
                 self._warn(
-                    f"the shared weights have not moved in {_STILL_STEPS} steps; if the program "
-                    "now trains a copy of the model, load that into the joined one and train there"
+                    f"the shared weights have not moved in {IDLE_STEPS_MAX} steps; if the "
+                    "program now trains a copy of the model, load that into the joined one and "
+                    "train there"
                 )
 
 
