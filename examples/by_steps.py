@@ -40,7 +40,7 @@ def train(mine="0123456789", steps=3000, every=250, wait_for=None, **options):
                 with swarm.together(), torch.no_grad():
                     own = (model(x_held).argmax(1) == y_held).float().mean()
                     accuracy = swarm.mean(own, rows=len(y_held))
-                    if accuracy > best and not swarm.lacking:
+                    if swarm.is_best(accuracy, "max"):
                         best = accuracy
                         torch.save(model.state_dict(), f"best-{mine}.pt")
                 print(f"step {step}: accuracy {own:.3f} here, {accuracy:.3f} in all", flush=True)

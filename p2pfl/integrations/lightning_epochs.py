@@ -18,8 +18,8 @@ from lightning.pytorch.callbacks import StochasticWeightAveraging
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.lightning_averages import follow_common_model, is_averaging
 from p2pfl.integrations.lightning_passes import LightningPasses, is_stopping
-from p2pfl.integrations.lightning_scores import LightningScores, deciders_of
-from p2pfl.integrations.overrides import Overrides
+from p2pfl.integrations.lightning_scores import LightningScores, check_members, deciders_of
+from p2pfl.integrations.overrides import Overrides, require
 from p2pfl.loop import Swarm
 from p2pfl.loop.run.planning import rows_of
 from p2pfl.loop.schedules.schedulers import Scheduler
@@ -59,9 +59,9 @@ class LightningEpochs:
         """
         trainer, module = self._trainer, self._trainer.lightning_module
         self._plan = plan = self._make_plan()
-        options = {"samples": rows_of(trainer.train_dataloader)} | options
+        options = {"samples": rows_of(loader := trainer.train_dataloader)} | options
         self.run = TrainerRun(
-            name, module, trainer.optimizers, options, plan=plan, wait_for=wait_for
+            name, module, trainer.optimizers, options, plan=plan, wait_for=wait_for, loader=loader
         )
         self._scheduled = plan.position if trainer.ckpt_path else 0
         self._schedules = [
@@ -189,6 +189,8 @@ class LightningEpochs:
         is_owed, self._owes_validation = self._owes_validation, False
         if not (is_owed or (self._follows and self.run.timetable.every)):
             return by_own_count(fetcher)
+        if is_owed and self.scores:
+            self.scores.before_validation()
         return bool(self._trainer.enable_validation) and (is_owed or is_stopping(self._trainer))
 
     # --- epochs ----------------------------------------------------------------------------------
@@ -246,6 +248,11 @@ def _take_over(config: Any, module: Any) -> tuple[Scheduler, str, int]:
 
 
 def _check(trainer: Any, epoch_steps: int, max_steps: int) -> None:
+    require(trainer.fit_loop, "_can_stop_early")
+    require(trainer.fit_loop.epoch_loop, "_should_check_val_fx")
+    for callback in filter(is_averaging, trainer.callbacks):
+        require(callback, "_average_model")
+    check_members(trainer)
     if not trainer.lightning_module.automatic_optimization:
         raise ConfigError(
             "SwarmCallback: with manual optimization the steps and rates are your module's, and "

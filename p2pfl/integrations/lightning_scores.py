@@ -14,12 +14,28 @@ import torch
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.utilities import CombinedLoader
 
-from p2pfl.integrations.overrides import Overrides
+from p2pfl.integrations.overrides import Overrides, require
 from p2pfl.loop.run.planning import rows_of
 from p2pfl.loop.trainer.run import TrainerRun
+from p2pfl.loop.trainer.scores import reset_plateau, worst_score
 
 _COUNTS = "step", "global_step", "epoch"
 """A checkpoint monitors these to keep the latest few."""
+
+
+def check_members(trainer: Any) -> None:
+    """Raise a `ConfigError` if Lightning lacks a private member that this file would use."""
+    for one in trainer.callbacks:
+        if isinstance(one, ModelCheckpoint) and one.monitor:
+            require(one, "_every_n_train_steps", "_train_time_interval")
+            require(one, "_save_topk_checkpoint", "_monitor_candidates")
+        elif isinstance(one, EarlyStopping):
+            require(one, "_run_early_stopping_check")
+    if deciders_of(trainer):
+        require(trainer, "_logger_connector")
+        require(trainer._logger_connector, "_callback_metrics")
+        validation = trainer.fit_loop.epoch_loop.val_loop
+        require(validation, "_on_evaluation_start", "_on_evaluation_end", "_results")
 
 
 def deciders_of(trainer: Any) -> list[Any]:
@@ -70,6 +86,7 @@ class LightningScores:
         if not self._deciders:
             return
         trainer._logger_connector._callback_metrics = self._metrics
+        run.scores.forget_best = self._forget_best
         loop = trainer.fit_loop.epoch_loop
         overrides.add(loop.val_loop, "_on_evaluation_start", self._on_validation_start)
         overrides.add(loop.val_loop, "_on_evaluation_end", self._on_validation_end)
@@ -91,6 +108,23 @@ class LightningScores:
 
     # --- pooling ---------------------------------------------------------------------------------
 
+    def before_validation(self) -> None:
+        """Go by the others' scores if Lightning is about to skip a validation for lack of rows."""
+        trainer = self._trainer
+        has_rows = trainer.enable_validation and not trainer.fit_loop.epoch_loop.val_loop.skip
+        if has_rows or not self._run.is_in_meeting:
+            return
+        self._pool((), [])
+        if not self._metrics.pooled:  # nobody validates
+            return
+        for one in self._deciders:
+            if isinstance(one, EarlyStopping | ModelCheckpoint):
+                one.on_validation_end(trainer, trainer.lightning_module)
+            if isinstance(one, ModelCheckpoint) and not trainer.is_last_batch:
+                # without rows, Lightning would save only at the end of an epoch
+                one._save_topk_checkpoint(trainer, one._monitor_candidates(trainer))
+        self._decide_for_intervals()
+
     def _on_validation_start(self, method: Callable[[], None]) -> None:
         self._before_validation = dict(self._trainer.callback_metrics)
         method()
@@ -111,17 +145,37 @@ class LightningScores:
         metrics = self._metrics
         own = {name: float(metrics[name]) for name in names if name not in _COUNTS}
         loaders = loaders if isinstance(loaders, CombinedLoader) else CombinedLoader(loaders)
-        for name, value in self._run.scores.pool(own, sum(map(rows_of, loaders.flattened))).items():
+        rows = partial(self._rows_behind, list(map(rows_of, loaders.flattened)))
+        for name, value in self._run.scores.pool(own, rows).items():
             metrics.pooled[name] = torch.tensor(value, device=self._trainer.lightning_module.device)
         metrics.update()
         return own
 
+    def _rows_behind(self, rows: list[int], name: str) -> int:
+        """Return the rows of the loader in whose steps a metric was logged, or else of all."""
+        for result in self._trainer.fit_loop.epoch_loop.val_loop._results.values():
+            meta, index = result.meta, result.meta.dataloader_idx
+            suffix = f"/dataloader_idx_{index}" if meta.add_dataloader_idx else ""
+            if index is not None and name in (meta.name + suffix, f"{meta.name}_epoch{suffix}"):
+                return rows[int(index)]
+        return sum(rows)
+
     # --- deciding --------------------------------------------------------------------------------
+
+    def _forget_best(self) -> None:
+        for one in self._deciders:
+            if isinstance(one, EarlyStopping):
+                one.best_score = torch.tensor(worst_score(one.mode))
+            elif isinstance(one, ModelCheckpoint):
+                worst = torch.tensor(worst_score(one.mode))
+                one.best_k_models = dict.fromkeys(one.best_k_models, worst)
+        for one in self._plateaus:
+            reset_plateau(one.scheduler)
 
     def _may_decide(self, monitor: str) -> bool:
         run, trainer = self._run, self._trainer
         if not run.meets:
-            run.scores.on_decision(members=1)
+            run.scores.on_own_score()
             return True
         if not run.is_in_meeting:
             return False

@@ -8,6 +8,19 @@ from typing import Any
 
 from p2pfl.errors import ConfigError
 
+_WORKING = "lightning 2.4 to 2.6, and transformers 4.50 to 5.27"
+
+
+def require(owner: Any, *names: str) -> None:
+    """Raise a `ConfigError` unless a trainer's object has these members, which may be private."""
+    for name in names:
+        if not hasattr(owner, name):
+            raise ConfigError(
+                f"SwarmCallback: wait_for= needs {type(owner).__name__}.{name}, which this release "
+                f"of the trainer lacks; it works with {_WORKING}, so install one of those, or "
+                "upgrade p2pfl"
+            )
+
 
 class Overrides:
     """Those of one training."""
@@ -21,11 +34,7 @@ class Overrides:
         Raises:
             ConfigError: this release of the library has no such method.
         """
-        if not hasattr(owner, name):
-            raise ConfigError(
-                f"SwarmCallback: wait_for= needs {type(owner).__name__}.{name}, which this release "
-                "of the trainer lacks; upgrade it and p2pfl, or give members= instead"
-            )
+        require(owner, name)
         self._made.append(_Override(owner, name, wrapper))
 
     def undo(self) -> None:

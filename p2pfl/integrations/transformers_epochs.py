@@ -17,7 +17,7 @@ from transformers.trainer_utils import has_length
 
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.open_end import calling_trainer, is_open
-from p2pfl.integrations.overrides import Overrides
+from p2pfl.integrations.overrides import Overrides, require
 from p2pfl.integrations.transformers_scores import TransformersScores, follows_scores
 from p2pfl.loop.run.planning import rows_of
 from p2pfl.loop.schedules.schedulers import Scheduler
@@ -57,7 +57,13 @@ class TransformersEpochs:
             self._follower.position = plan.position
         options = {"samples": rows_of(loader)} | options
         self.run = TrainerRun(
-            name, given["model"], self._optimizer, options, plan=plan, wait_for=wait_for
+            name,
+            given["model"],
+            self._optimizer,
+            options,
+            plan=plan,
+            wait_for=wait_for,
+            loader=loader,
         )
         self._position = self._epoch_ended_at = self.run.position
         self._before_step: tuple[Any, list[dict[str, Any]]]
@@ -102,16 +108,16 @@ class TransformersEpochs:
         if not ends_epoch and self._take_epoch_end():
             _FLOW.on_epoch_end(args, state, due)
         if run.meets:
-            self._follow_meeting(args, due)
+            self._follow_meeting(args, state, due)
         for flag in _FLAGS:
             setattr(control, flag, getattr(control, flag) or getattr(due, flag))
         self._prepare(control)
 
-    def _follow_meeting(self, args: Any, due: Any) -> None:
+    def _follow_meeting(self, args: Any, state: Any, due: Any) -> None:
         """Evaluate in meetings only, and save there too, so that the best score has its file."""
         run = self.run
         due.should_evaluate = run.is_in_meeting
-        if evaluations := _evaluations_per_save(args):
+        if evaluations := _evaluations_per_save(args, state):
             is_due = run.is_over or not round(run.reached / run.timetable.every) % evaluations
             due.should_save = run.is_in_meeting and is_due
 
@@ -198,11 +204,15 @@ def _evaluates_at(delay: float, table: Timetable, step: int) -> bool:
     return table.ends_interval(step) and step >= delay * (table.epoch_steps or 1)
 
 
-def _evaluations_per_save(args: Any) -> int:
+def _evaluations_per_save(args: Any, state: Any) -> int:
     """Return 0 if the trainer saves at other points than it evaluates."""
     if args.save_strategy != args.eval_strategy:
         return 0
-    ratio: float = args.save_steps / args.eval_steps if args.save_strategy == "steps" else 1
+    if args.save_strategy != "steps":
+        return 1
+    # An argument below 1 is a share of the run. The state has both in steps, but rounded up.
+    given = args if max(args.save_steps, args.eval_steps) < 1 else state
+    ratio: float = given.save_steps / given.eval_steps
     return round(ratio) if math.isclose(ratio, round(ratio)) else 0
 
 
@@ -212,6 +222,8 @@ def _check(trainer: Any, plan: TrainerPlan, scheduler: Any) -> None:
             "SwarmCallback: wait_for= could not lift the trainer's limit on epochs; pass the "
             "callback as Trainer(callbacks=[...])"
         )
+    if plan.decides_at:
+        require(trainer, "_evaluate", "_determine_best_metric")
     if plan.position >= plan.steps:
         raise ConfigError(
             f"SwarmCallback: this checkpoint has all {plan.steps:,} steps of the run behind it; "

@@ -7,7 +7,7 @@ That gets the pooled values after it was logged, and before any callback's `on_e
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from numbers import Real
 from typing import Any
 
@@ -16,6 +16,7 @@ from transformers import EarlyStoppingCallback
 from p2pfl.integrations.overrides import Overrides
 from p2pfl.loop.run.planning import rows_of
 from p2pfl.loop.trainer.run import TrainerRun
+from p2pfl.loop.trainer.scores import reset_plateau
 
 _TIMES = "_runtime", "_per_second", "_preparation_time"
 
@@ -35,6 +36,7 @@ class TransformersScores:
         self._monitor = "eval_" + trainer.args.metric_for_best_model.removeprefix("eval_")
         self._is_owed = False  # the others wait for this member's scores
         self._may_decide = True
+        run.scores.forget_best = self._forget_best
         overrides.add(trainer, "_evaluate", self._evaluate)
         overrides.add(trainer, "_determine_best_metric", self._decide)
         overrides.add(trainer.callback_handler, "on_evaluate", self._on_evaluate)
@@ -47,7 +49,7 @@ class TransformersScores:
     ) -> Any:
         """One of the Trainer's own evaluations, as opposed to a callback's `trainer.evaluate()`."""
         if not self._run.meets:
-            self._run.scores.on_decision(members=1)
+            self._run.scores.on_own_score()
             return method(trial, ignored, skip_scheduler)
         self._is_owed, self._may_decide = self._run.is_in_meeting, False
         metrics = method(trial, ignored, skip_scheduler=True)
@@ -65,7 +67,9 @@ class TransformersScores:
         return method(args, state, control, metrics)
 
     def _pool(self, metrics: dict[str, Any]) -> None:
-        if not (self._is_owed and self._monitor in metrics):
+        data = self._trainer.eval_dataset
+        is_empty = isinstance(data, Sized) and not len(data)
+        if not (self._is_owed and (is_empty or self._monitor in metrics)):
             return
         own = {
             name: float(value)
@@ -74,8 +78,12 @@ class TransformersScores:
             or (name.startswith("eval_") and not name.endswith(_TIMES) and isinstance(value, Real))
         }
         rows = rows_of(self._trainer.callback_handler.eval_dataloader)
-        metrics.update(self._run.scores.pool(own, rows))
+        metrics.update(self._run.scores.pool({} if is_empty else own, lambda _: rows))
         self._is_owed, self._may_decide = False, self._run.scores.may_decide
+
+    def _forget_best(self) -> None:
+        self._trainer.state.best_metric = None  # which also renews the patience
+        reset_plateau(self._trainer.lr_scheduler)
 
     def _decide(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         is_allowed = not self._run.meets or (self._may_decide and self._run.is_in_meeting)

@@ -141,8 +141,10 @@ class Session:
         self.loop = loop = PlannedLoop(gossip, thread, learner, run, self.checked, quiet=self.quiet)
         schedules, notes = Schedules(plan, by_step, by_epoch), StepNotes(thread, learner, run)
         self.counter = Counter(loop, learner, schedules, notes)
-        self.together = Together(loop, thread)
+        if not run.saved_run:  # a checkpoint of this run must not have an earlier one's score
+            self.counter.note("best", ())
         loop.begin()
+        self.together = Together(self.counter, thread)
         self._origin.on_run(run.number, is_resumed=run.is_resumed)
         return self.counter
 
@@ -191,7 +193,7 @@ class Session:
             self._close_loop(cause, sync=sync)
         if cause in ("call", "exit"):
             if self.together is not None:
-                self.together.tell_of_doubts()
+                self.together.scoreboard.tell_of_doubts()
             self.thread.check_memory()
 
     def _close_loop(self, cause: CloseCause, *, sync: bool) -> None:

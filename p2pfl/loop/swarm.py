@@ -31,6 +31,7 @@ from p2pfl.support.spool import tell
 if TYPE_CHECKING:
     from p2pfl.loop.gossip.private import PrivateLoop
     from p2pfl.loop.run.epochs import Epoch
+    from p2pfl.loop.run.together import Together
 
 
 class Swarm:
@@ -339,8 +340,7 @@ class Swarm:
 
             with swarm.together():
                 loss = swarm.mean(validate(model), rows=len(held_out))
-                if loss < best and not swarm.lacking:
-                    best = loss
+                if swarm.is_best(loss):
                     torch.save(model.state_dict(), "best.pt")
 
         All members must come here at the same epoch, or at the same multiple of `every`. One that
@@ -380,23 +380,37 @@ class Swarm:
         Raises:
             ConfigError: the call is outside `together`, or an argument is no number.
         """
-        from p2pfl.loop.run.scores import shaped_as
+        from p2pfl.loop.run.scores import part_of, shaped_as
 
-        together = self._session.together
-        if together is None or not together.is_open:
-            raise ConfigError(
-                "swarm.mean() needs scores of one model; validate and call it inside "
-                "`with swarm.together():`"
-            )
-        return shaped_as(value, together.mean(value, rows).scores)
+        return shaped_as(value, self._meeting("mean").mean(part_of(value, rows)))
+
+    def is_best(self, score: SupportsFloat, mode: str = "min") -> bool:
+        """After `mean`, return whether this model is the best of the run; all get the same answer.
+
+        Only scores of the same members are compared. The first is best, and so is the first with
+        a newcomer. One that has lost a member is not, until that member has been away for
+        `wait_minutes`. The best score survives a restart. Several calls in one meeting each keep
+        their own best score, by their order.
+
+        Args:
+            score: a result of `mean`, or a number computed from such results.
+            mode: "min" if lower is better, else "max".
+
+        Raises:
+            ConfigError: the call is outside `together` or before `mean`, or an argument is wrong.
+        """
+        from p2pfl.loop.run.scores import number_of
+
+        scoreboard = self._meeting("is_best").scoreboard
+        return scoreboard.is_best(number_of("score", score, "is_best"), mode)
 
     @property
     def lacking(self) -> tuple[str, ...]:
-        """The names of the members that were away for the latest `mean`.
-
-        The model then drifts towards the data of those who score it, so the score looks too good.
-        """
-        return () if self._session.together is None else self._session.together.lacking
+        """The names of all members of the run that have not scored the latest `mean`'s model."""
+        if (together := self._session.together) is None:
+            return ()
+        together.scoreboard.is_lacking_read = True
+        return together.scoreboard.lacking
 
     def discard_changes(self) -> None:
         """Set the torch module back to the node's latest model, as after loading other weights."""
@@ -445,6 +459,15 @@ class Swarm:
 
     def __exit__(self, *raised: Any) -> None:
         self._session.close(cause_of(raised[1] if raised else None), sync=True)
+
+    def _meeting(self, call: str) -> Together:
+        together = self._session.together
+        if together is None or not together.is_open:
+            raise ConfigError(
+                f"swarm.{call}() needs scores of one model; validate and call it inside "
+                "`with swarm.together():`"
+            )
+        return together
 
     def _refuse_in_meeting(self, call: str) -> None:
         if self._session.together is not None and self._session.together.is_open:

@@ -257,6 +257,8 @@ class Company:
         text = f"waiting for {count_text(short, 'more member')}; here: {here}"
         if outdated := self._node.incompatible.outdated.values():
             text += f". {list_text(sorted(outdated))} cannot take part with an older p2pfl"
+        elif obstacle := self._node.rpc.settings.obstacle(self._node.peers.present()):
+            text += f". {obstacle}"
         return text
 
     # --- warnings --------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from p2pfl.errors import WireError
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.work import Signal, Spawn, drive
+from p2pfl.support.text import printable
 from p2pfl.updates.admission import authorship_of
 from p2pfl.updates.links import RETRY_S, Links
 from p2pfl.updates.rules.gossip import Gossip
@@ -140,13 +141,22 @@ class Holder:
             self._refuse(download.source, flaw)
             return
         distance = math.sqrt(sum(squared(own[at] - theirs[at]) for at in chunks(own.size)))
-        self._compared = None
+        self._compared, before = None, self.gossip.replica.rank
         try:
             self.gossip.finish_download(self._node.clock())
         except WireError as error:
             self._node.recorder.counters.count_peer_fault(download.source, str(error))
             return
-        log.info("took the common model of %s", self._node.peers.peer(download.source).name)
+        name, rank = self._node.peers.peer(download.source).name, self.gossip.replica.rank
+        log.info("took the common model of %s", name)
+        if distance and self._node.learner.is_loop and not rank.work:
+            log.warning(
+                "the members' first weights differ, so this one has taken those from %s%s",
+                printable(name),
+                ", which look more trained"
+                if (rank.age, rank.loaded) > (before.age, before.loaded)
+                else "; if it had loaded its own, stop the run and give all members that file",
+            )
         self._on_replaced(distance)
 
     def _refuse(self, source: str, flaw: str) -> None:

@@ -7,33 +7,19 @@ meeting has agreed. The node answers by itself, so a script that never meets hol
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import NamedTuple
 
 from p2pfl.node.components import Components
 from p2pfl.node.work import Signal
 from p2pfl.support.units import list_text
 from p2pfl.updates.member import Member
 from p2pfl.updates.rules import lag
+from p2pfl.updates.rules.link import NO_ROW
 from p2pfl.updates.rules.meetings import NEVER, Board, Gathering
 from p2pfl.updates.rules.notes import Call, Held, Part
 from p2pfl.updates.rules.update import Stream
 
 _FINDING_S = 10.0
 """A restarted member trains at once, while it may take so long to find the others."""
-
-
-class Pooled(NamedTuple):
-    """The result of one `Swarm.mean`.
-
-    Attributes:
-        share: of the run, at its meeting.
-        scores: by name, which is None for a single number.
-        lacking: the names of the members whose scores are not in it.
-    """
-
-    share: float
-    scores: dict[str | None, float]
-    lacking: tuple[str, ...]
 
 
 def holding(member: str, origin: bytes, counts: Mapping[Stream, int]) -> Part:
@@ -59,6 +45,7 @@ class Meetings:
         self._started_at = self._called_at = node.clock()
         self._unfound = set(member.progress.others)
         self._changed = Signal()
+        self._channel = member.gossip.stream, False  # notes are lost when this changes
         member.on_note.append(self.board.on_note)
         member.on_turn = self._follow
 
@@ -69,7 +56,8 @@ class Meetings:
         if members is None:
             work = self._member.progress.work
             joined = (key for key, one in work.items() if one.has_joined or one.batches)
-            members = {own.member, *joined}
+            # a member of the last meeting is awaited even while it fetches a replaced model
+            members = {own.member, *joined, *self.board.last_members}
         self._called_at = self._node.clock()
         self._member.wake()
         if (gossip := self._member.gossip).authorship is not None:
@@ -82,6 +70,19 @@ class Meetings:
         while not condition() and self._node.clock() < until:
             await self._changed.wait(timeout_s)
         return bool(condition())
+
+    async def deliver(self) -> None:
+        """Wait until the neighbours have this member's notes, which a rollback would discard."""
+        gossip = self._member.gossip
+
+        def has_arrived() -> bool:
+            sent, links = (
+                gossip.log.counts.get(gossip.stream, 0),
+                gossip.live_links(self._node.clock()),
+            )
+            return all(link.rows.get(gossip.stream, NO_ROW).held >= sent for link in links)
+
+        await self.wait(has_arrived, _FINDING_S)
 
     @property
     def waiting(self) -> str:
@@ -109,6 +110,10 @@ class Meetings:
         return present - self.board.awaited() if waited_s >= self._wait_s else present
 
     def _follow(self) -> None:
+        gossip = self._member.gossip
+        if self._channel != (channel := (gossip.stream, gossip.is_catching_up)):
+            self._channel = channel
+            self.board.repeat()
         for note in self.board.notes(self._present(), self._node.clock()):
             self._member.publish_note(note)
         self._changed.notify()

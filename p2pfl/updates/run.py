@@ -74,6 +74,7 @@ class PlannedRun(SealedRun):
         progress: that of the swarm.
         scores: the results of the script's means.
         is_resumed: the node has been in this run before.
+        saved_run: the run that its checkpoint continues, even from before a first step; else 0.
         waiting: says why no step may be taken yet; empty if the node trains, or the run is over.
         last_words: how the run has ended, once a loop's node may leave.
         failure: why this member has left the run to the others; empty if it has not.
@@ -122,6 +123,7 @@ class PlannedRun(SealedRun):
         # by name, since a member with a restored backup goes on under a new id
         trainers = {one.seat.name for one in self.progress.work.values() if one.batches}
         self.is_resumed = seat.name in trainers or replica.attempt > 0
+        self.saved_run = run if earlier.seats else 0
         completes = self.progress.value() == DONE or replica.attempt > earlier.history.attempt
         self.company = Company(node, member, sealing, completes=completes)
         self.guests = Guests(node, member, spawn)
@@ -136,6 +138,7 @@ class PlannedRun(SealedRun):
         self.handlers |= member.handlers
         self.waiting = "starting"
         self.last_words = self.failure = ""
+        self._spawn = spawn
         self._arrivals = Arrivals(node, member)
         self._last = LastModel(member, self.sealer.copies)
         self._ending = ""
@@ -187,6 +190,10 @@ class PlannedRun(SealedRun):
         early = f"{self._node.config.name} has stopped early"
         self._end(_ALL_DONE[self.plan.unit] if is_done else early)
         self._woken.set()
+
+    def save_soon(self) -> None:
+        """Write a checkpoint in the background, ahead of its time."""
+        self._spawn(self._node.checkpointer.save_soon(), name="checkpoint")
 
     def agreed_model(self) -> tuple[bytes, Vector] | None:
         """Return the digest and the weights that the run ends with, once they are here."""

@@ -22,6 +22,9 @@ class Meeter:
     inside: object = lambda swarm, at: False  # True breaks out
     models: dict = field(default_factory=dict)
     means: dict = field(default_factory=dict)
+    loss: object = None  # of a meeting; with it, the script keeps a best model
+    saved: list = field(default_factory=list)  # the meetings at which it has
+    lacking: dict = field(default_factory=dict)
 
     def __call__(self):
         self._rank, self.numbers = NAMES.index(self.name), []
@@ -56,6 +59,11 @@ class Meeter:
             stops = self.inside(swarm, at)
             self.means[at] = swarm.mean(self._rank, rows=2**self._rank)
             self.models[at] = weights.tolist()
+            if self.loss is not None:
+                # later members have harder data, so a score without them is falsely good
+                if swarm.is_best(swarm.mean(self.loss(at) + 10 * self._rank)):
+                    self.saved.append(at)
+                self.lacking[at] = swarm.lacking
         return stops
 
 

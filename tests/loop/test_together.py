@@ -69,7 +69,7 @@ def test_a_script_that_never_meets_is_named_once_and_not_awaited(loops, caplog, 
     assert a.means == b.means == dict.fromkeys(range(5), mean_of("ab"))
     assert a.models == b.models
     assert caplog.text.count("c has gone on without this call") == 2
-    assert "falsely best" not in caplog.text
+    assert caplog.text.count("the score lacks c") == 2
 
 
 @both_ways
@@ -209,7 +209,7 @@ def test_a_script_can_tell_which_scores_lack_a_member(loops, capsys):
 
     loops.together(a=a, b=failing)
     assert lacking == [(), (), (), ("b",), ("b",)]  # each of the meeting before
-    assert "the score lacked a member" not in capsys.readouterr().err
+    assert "the score lacked a member" in capsys.readouterr().err  # it has saved nothing since
 
 
 def test_those_who_met_before_a_latecomer_are_told_at_the_end(loops, capsys):

@@ -1,4 +1,4 @@
-"""No meeting hangs, whatever happens to whole nodes: crashes, sleep, splits and late starts."""
+"""No meeting hangs, and the best model is right, despite crashes, sleep, splits and late starts."""
 
 import asyncio
 from contextlib import suppress
@@ -9,7 +9,7 @@ import pytest
 from p2pfl.errors import RunError
 from p2pfl.updates.meetings import Meetings
 from tests.loop.epochs import play
-from tests.loop.meetings import Meeter
+from tests.loop.meetings import Meeter, mean_of
 from tests.loop.programs import Loops
 from tests.sim.mishaps import Mishaps, conditions_of, pick
 
@@ -32,11 +32,24 @@ def test_all_meetings_end_and_connected_members_agree(seed):
         for name in "abcd"[: rng.integers(3, 5)]
     }
     (first, a), (second, b), *others = scripts.items()
-    running = {}
+    running, losses = {}, np.random.default_rng([seed, 1]).random(8).tolist()
+    failures = np.random.default_rng([seed, 2])
+
+    def fail_at_times(*_):
+        if failures.random() < 0.1:
+            raise InterruptedError
+
+    a.loss = b.loss = losses.__getitem__
+    for _, other in others:  # before a meeting's first mean, or between two
+        other.inside, other.loss = fail_at_times, lambda at: fail_at_times() or losses[at]
 
     async def run(host):
-        with suppress(RunError):
-            await loops.run(host.name, scripts[host])
+        try:
+            with suppress(RunError):
+                await loops.run(host.name, scripts[host])
+        except InterruptedError:  # a service manager restarts it at once
+            await asyncio.sleep(failures.uniform(0, 0.5))
+            await run(host)
 
     async def script():
         def start(host):
@@ -56,10 +69,10 @@ def test_all_meetings_end_and_connected_members_agree(seed):
                 await asyncio.sleep(rng.uniform(0.1, 2))
                 if rng.random() < 0.5:
                     pick(rng, kinds)(host)
-                    await asyncio.sleep(rng.uniform(0, 8))
+                    await asyncio.sleep(rng.uniform(0, 8) * pick(failures, [0.05, 1]))
             for host, _ in others if max(a.means) < 6 else ():
                 mishaps.repair(host)
-            while not (7 in a.means and 7 in b.means):  # noqa: ASYNC110
+            while not (7 in a.lacking and 7 in b.lacking):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
             for task in running.values():
                 task.cancel()
@@ -70,6 +83,25 @@ def test_all_meetings_end_and_connected_members_agree(seed):
     ):  # with so much loss, they count each other as gone at times
         assert list(a.means) == list(range(8))
         assert (a.means, a.models) == (b.means, b.models)
+        assert a.saved == b.saved
+        check_best(a, scripts.values(), losses)
+
+
+def check_best(script, scripts, losses):
+    """Everybody who has ever joined a complete score has scored the kept model, and no better."""
+    best = script.saved[-1]
+    complete = [at for at, lacking in script.lacking.items() if not lacking]
+    everybody = {
+        one.name for one in scripts for at in complete if has_scored(one.name, script.means[at])
+    }
+    assert all(has_scored(name, script.means[best]) for name in everybody)
+    assert everybody.isdisjoint(script.lacking[best])
+    assert all(losses[best] <= losses[at] for at in complete if at > best)
+
+
+def has_scored(name, mean):
+    sets = ("ab", "abc", "abd", "abcd")
+    return name in next(names for names in sets if mean == pytest.approx(mean_of(names)))
 
 
 def test_members_hold_again_if_a_model_has_moved_on_during_their_meeting(monkeypatch, caplog):

@@ -237,3 +237,44 @@ def test_after_the_end_late_steps_are_undone_and_unequal_loads_are_told(loops, c
     first, second = pair(loops, program)
     assert first == second
     assert caplog.text.count("the members hold different weights") == 2
+
+
+@pytest.mark.parametrize("block", ["together", "mixed"])
+def test_what_a_block_writes_to_frozen_weights_and_buffers_stays(loops, block):
+    def program(rank):
+        site = Site(rank)
+        model, norm = site.model, site.model[1]
+        model.teacher = nn.Parameter(torch.zeros(2), requires_grad=False)
+        model.register_buffer("blocks", torch.zeros(()))
+        with site.join() as swarm:
+            for steps, step in enumerate(swarm.steps(30, every=10, wait_for=2), 1):
+                site.train(), swarm.step()
+                if step % 10 == 0:
+                    with getattr(swarm, block)():
+                        model.teacher.data += 1
+                        model.blocks += 1
+                        norm.running_mean.fill_(0.5)
+                    assert norm.running_mean.eq(0.5).all()
+                    assert norm.num_batches_tracked == steps
+        return [*model.teacher.tolist(), model.blocks.item()]
+
+    assert pair(loops, program) == [[3, 3, 3]] * 2
+
+
+def test_the_first_member_to_load_its_best_file_leaves_nobody_in_the_meeting(loops, caplog):
+    def program(rank):
+        site, lengths = Site(rank), []
+        with site.join() as swarm:
+            for epoch in swarm.epochs(4, range(10), wait_for=3):
+                for _ in epoch:
+                    site.train(), swarm.step()
+                lengths.append(len(epoch))
+                with swarm.together():
+                    sleep(1 + rank / 10)
+                    swarm.mean(rank)
+                    best = copy.deepcopy(site.model.state_dict())
+                site.model.load_state_dict(best)
+        return min(lengths)
+
+    assert min(loops.together(**{f"n{rank}": partial(program, rank) for rank in range(3)})) >= 7
+    assert not caplog.text

@@ -1,12 +1,15 @@
 """Trainers that decide by their scores, with unlike data, in virtual time."""
 
 import asyncio
+import warnings
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
+from p2pfl.errors import ConfigError
 from tests.loop.test_epochs_trainers import BOTH, BY_STEPS, HF, LIGHTNING, ON_PLATEAU, have_one_seal
 from tests.loop.trainers import EPOCHS, STEPS, Fit
 
@@ -58,7 +61,8 @@ def rate_of(fit):
 
 def warnings_in(caplog):
     records = (one for one in caplog.records if one.name.startswith("p2pfl"))
-    return [one.getMessage() for one in records if one.levelname == "WARNING"]
+    warned = [one.getMessage() for one in records if one.levelname == "WARNING"]
+    return [one for one in warned if "first weights differ" not in one]  # drawn after the rows
 
 
 BY_BATCHES = {"val_check_interval": 8, "check_val_every_n_epoch": None}
@@ -149,7 +153,7 @@ def test_a_score_that_lacks_a_member_counts_only_once_it_is_given_up(
     loops.together(large=large, small=small)
     assert len(small.scores) == 1
     assert large.scores[1] > large.scores[0]
-    assert "scores that lack small do not count" in caplog.text
+    assert "the score lacks small" in caplog.text
     if wait_minutes == 30:
         assert (best_of(large), rate_of(large), len(large.scores)) == (best_of(small), 0.01, 9)
         assert "best model is from before" in caplog.text
@@ -233,7 +237,7 @@ def test_trainers_over_streams_meet_by_their_steps(loops, tmp_path, library):
 
 @pytest.mark.parametrize("library", BOTH)
 @pytest.mark.parametrize("rows", [12, 30])
-def test_a_late_trainer_joins_the_meetings(loops, tmp_path, caplog, library, rows):
+def test_a_late_trainer_joins_the_meetings(loops, tmp_path, library, rows):
     options = {"max_steps": 3 * STEPS} | ({} if library == HF else {"max_epochs": None})
     large, small = unlike(loops, tmp_path, library, options)
     late = replace(member("late", tmp_path, library, options), rows=rows)
@@ -249,7 +253,7 @@ def test_a_late_trainer_joins_the_meetings(loops, tmp_path, caplog, library, row
     loops.play(script)
     assert large.scores == small.scores
     assert large.scores[-5:] == late.scores[-5:]
-    assert "lack a member that has come late" in caplog.text
+    assert best_of(large) == best_of(small) == best_of(late)
 
 
 @pytest.mark.parametrize("library", BOTH)
@@ -259,3 +263,73 @@ def test_the_least_patience_ends_the_run_with_one_best_model(loops, tmp_path, li
     loops.together(large=large, small=small)
     assert have_one_seal(large, small)
     assert best_of(large) == best_of(small)
+
+
+@pytest.mark.parametrize(
+    ("library", "options"),
+    [
+        (HF, ON_PLATEAU),
+        (LIGHTNING, {"plateau": {}}),
+        (LIGHTNING, {"val_check_interval": 0.5, "accumulate_grad_batches": 1, "plateau": {}}),
+    ],
+)
+def test_a_member_without_validation_rows_goes_by_the_others(loops, tmp_path, library, options):
+    large, small = unlike(loops, tmp_path, library, options, patience=2)
+    small.test_rows = 0
+    loops.together(large=large, small=small)
+    assert have_one_seal(large, small)
+    assert (best_of(large), rate_of(large)) == (best_of(small), rate_of(small))
+    assert best_of(large)[0] == large.scores[0]
+
+
+def test_evaluations_by_a_share_of_the_run_do_not_keep_a_trainer_from_saving(loops, tmp_path):
+    options = BY_STEPS | {"eval_steps": 0.125, "save_steps": 6, "metric_for_best_model": "loss"}
+    a, b = (Fit(HF, tmp_path / name, {"wait_for": 2}, options) for name in "ab")
+    loops.together(a=a, b=b)
+    assert len(list(a.folder.glob("checkpoint-*"))) == STEPS // 6
+
+
+def test_a_metric_counts_by_the_rows_of_its_own_loader(loops, tmp_path):
+    import lightning
+
+    from p2pfl.integrations.lightning import SwarmCallback
+
+    class Module(torch.nn.Linear, lightning.LightningModule):
+        def training_step(self, batch):
+            return self(batch).sum()
+
+        def validation_step(self, batch, _, dataloader_idx):
+            self.log("val", batch.mean())
+            self.log(f"val{dataloader_idx}", batch.mean(), add_dataloader_idx=False)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.01)
+
+    def fit(value, *rows):
+        warnings.filterwarnings("ignore", module="lightning")
+        hooks = [SwarmCallback("loop", wait_for=2, quiet=True), callbacks.EarlyStopping("val0")]
+        trainer = lightning.Trainer(
+            max_epochs=1,
+            callbacks=hooks,
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+        )
+        train, *held_out = (DataLoader(torch.full((n, 1), value)) for n in (4, *rows))
+        trainer.fit(Module(1, 1), train, held_out)
+        return [float(trainer.callback_metrics[key]) for key in ("val0", "val/dataloader_idx_1")]
+
+    assert loops.together(a=lambda: fit(0.0, 1, 3), b=lambda: fit(4.0, 3, 1)) == [[3, 1]] * 2
+
+
+@pytest.mark.parametrize("library", BOTH)
+def test_a_missing_private_member_is_told_before_the_wait(loops, tmp_path, monkeypatch, library):
+    monkeypatch.delattr(transformers.Trainer, "_determine_best_metric")
+    monkeypatch.delattr(callbacks.ModelCheckpoint, "_monitor_candidates")
+
+    def program():
+        with pytest.raises(ConfigError, match=r"needs \w+\._\w+, .* works with lightning 2"):
+            member("large", tmp_path, library)()
+
+    loops.together(a=program)

@@ -53,7 +53,7 @@ class Trainer:
         return self
 
     def _evaluate(self, run):
-        found = run.scores.pool({"score": self.rank}, self.rows)
+        found = run.scores.pool({"score": self.rank}, lambda _: self.rows)
         found |= {"step": run.reached, "counts": run.scores.may_decide}
         self.evaluations.append(found | {"weights": self.model[0].tolist()})
         self.on_evaluated(self)
@@ -92,12 +92,12 @@ def test_what_a_hook_writes_during_an_evaluation_stays(loops):
     assert a.model[0].tolist() == pytest.approx([18, 18, 2], rel=0.15)
 
 
-def test_the_last_score_counts_if_all_have_lacked_a_member(loops):
+def test_scores_count_if_all_have_lacked_the_same_member(loops):
     loops.host("a", 0.5), loops.host("b", 0.5)
     a = Trainer(0, 9)
     loops.world.loop.call_at(3, loops.world.kill, loops.host("b"))
     loops.together(a=a, b=Trainer(1, 3))
-    assert a.all_of("counts") == [False, False, False, True]
+    assert a.all_of("counts") == [True] * 4
 
 
 def test_a_new_run_goes_on_from_the_checkpoints_of_its_trainers(loops):

@@ -56,6 +56,7 @@ class Fit:
     resumes: int | None = None
     rows: int = ROWS
     offset: float = 0.0
+    test_rows: int = 6
 
     def __call__(self):
         pytest.importorskip(self.library, reason=f"{self.library} is not installed")
@@ -66,7 +67,9 @@ class Fit:
         torch.manual_seed(0)
         rows = [{"x": x, "labels": x.sum() + self.offset} for x in torch.randn(self.rows, 3)]
         try:
-            getattr(self, self.library)(Stream(rows) if self.is_stream else rows, rows[:6])
+            getattr(self, self.library)(
+                Stream(rows) if self.is_stream else rows, rows[: self.test_rows]
+            )
         except (KeyboardInterrupt, InterruptedError):
             self.swarm.close()
         return self

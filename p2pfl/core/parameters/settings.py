@@ -17,6 +17,7 @@ from functools import cached_property
 from p2pfl.errors import WireError
 
 SETTINGS_MAX = 16
+CLASSES = "classes in the loader"
 _TEXT_MAX = 120
 _BYTES_MAX = 1 << 15
 _TOLERANCE = 0.03
@@ -139,7 +140,10 @@ def compare(ours: Settings, theirs: Settings) -> Verdict:
     if pair := found.get(Kind.NAMES) or found.get(Kind.OPTION):
         one, other = pair
         values = f"yours '{one.text}', theirs '{other.text[:_TEXT_MAX]}'"
-        return Verdict(False, f"other {one.name}: {values}; build the model alike on both")
+        fix = "build the model alike on both"
+        if one.name == CLASSES:
+            fix = "number all classes alike on both; if you remap the labels, give join(classes=)"
+        return Verdict(False, f"other {one.name}: {values}; {fix}")
     if pair := found.get(Kind.OUTPUTS):
         fix = "build the model alike on both; what a site has of its own belongs in its data"
         return Verdict(False, f"{other_outputs(*pair)}; {fix}")

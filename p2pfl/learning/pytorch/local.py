@@ -45,13 +45,18 @@ class LocalTensors:
         self.watch = FrozenWatch(tensors.__getitem__, frozen)
 
     @property
+    def names(self) -> Collection[str]:
+        """Those of all local tensors."""
+        return self._saved.keys()
+
+    @property
     def thawed(self) -> set[str]:
         """The names of frozen tensors that have changed."""
         return self._frozen & self._saved.keys()
 
     def state(self, *, is_thorough: bool = False) -> State:
         """A copy of the values, and the names of tied ones; see `FrozenWatch.changed`."""
-        self._follow_changes(is_thorough=is_thorough)
+        self.follow_changes(is_thorough=is_thorough)
         tensors = {name: self._tensors[name] for name in self._saved if self._tensors.has(name)}
         state = {
             key: array.copy()
@@ -69,7 +74,7 @@ class LocalTensors:
         arrays = with_prefix(state, MODEL)
         names = tensor_names(arrays)
         reshaped = unpack_json(state[RESHAPED]) if RESHAPED in state else []
-        self._follow_changes()
+        self.follow_changes()
         for name in self._saved.keys() - set(names):
             self._undo(name)
         restored = []
@@ -91,7 +96,8 @@ class LocalTensors:
         elif name not in self._first_shapes and self._tensors.has(name):
             self._tensors[name].detach().nan_to_num_(0.0, 0.0, 0.0)
 
-    def _follow_changes(self, *, is_thorough: bool = False) -> None:
+    def follow_changes(self, *, is_thorough: bool = False) -> None:
+        """Count the tensors that are new, or were frozen and have changed, as local from now on."""
         new = self._tensors.refresh()
         self._saved |= dict.fromkeys(new)
         if trained := [name for name in new if self._tensors[name].requires_grad]:

@@ -37,6 +37,7 @@ from p2pfl.learning.pytorch.arrays import (
     overwrite,
     to_arrays,
 )
+from p2pfl.learning.pytorch.checksums import checksums
 from p2pfl.learning.pytorch.distributed import check_single_process
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.local import LocalTensors
@@ -109,12 +110,14 @@ class ModuleWeights:
         self._local = LocalTensors(self._tensors, self._private, self._frozen, travelling)
         held = [] if keeps_modes else self._statistics_to_hold(shared)
         self._held = list(dict.fromkeys(self._tensors.places[name][0] for name in held))
+        self._as_shown: dict[str, list[int]] | None = None
         self._hooks: dict[nn.Module, ExitStack] | None = None
+        self.has_private_head = self._has_private_matrix(-1)
         self._settings = ModuleSettings(
             module,
             lambda name: name not in travelling and (shared is None or shared(name)),
             self._held,
-            has_shared_head=not self._has_private_matrix(-1),
+            has_shared_head=not self.has_private_head,
         )
         private = [n for n in self._private if n not in held and "num_batches_tracked" not in n]
         self.has_private = bool(private)
@@ -216,6 +219,30 @@ class ModuleWeights:
         finally:
             self.write(shared)
             self._local.restore(local)
+
+    def on_shown(self) -> None:
+        """Take note of the buffers and local values, once another model stands in for the own."""
+        self._as_shown = self._side_checksums()
+
+    @contextmanager
+    def keeping_writes(self) -> Iterator[None]:
+        """A block that puts the own model back, but not what was written since `on_shown`.
+
+        That holds for all but the shared parameters. A script may update a frozen teacher there.
+        """
+        shown, self._as_shown, written = self._as_shown, None, {}
+        if shown is not None:
+            with unmerged(self._adapters):
+                self._local.follow_changes(is_thorough=True)
+            now = self._side_checksums()
+            written = {n: self[n].detach().clone() for n in now if now[n] != shown.get(n)}
+        yield
+        for name, value in written.items():
+            self._tensors.assign(name, value)
+
+    def _side_checksums(self) -> dict[str, list[int]]:
+        names = filter(self._tensors.has, (*self._measured, *self._local.names))
+        return {name: checksums(bytes_of(self[name])) for name in names}
 
     def descent(self, direction: Estimate) -> Callable[[float], None]:
         """Return a function that subtracts rate x `direction`, (d,), from the shared parameters."""

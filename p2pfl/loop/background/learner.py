@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable
 from concurrent.futures import CancelledError
 from contextlib import suppress
+from dataclasses import replace
 from queue import Empty
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +24,7 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.core.parameters.parts import PART_VALUES
+from p2pfl.core.parameters.settings import CLASSES, Kind, Setting, brief
 from p2pfl.core.update.base import Movement
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.errors import LearnerError
@@ -90,6 +92,7 @@ class LoopLearner(Learner):
         self._loss: Any = math.nan
         self._rate: Callable[[], float] = lambda: 1.0
         self._captured: State = {}
+        self._classes: tuple[Setting, ...] = ()
         self._optimizers: LoopOptimizers | None = None
         self.contract: Contract | None = None
         if not isinstance(weights, ArrayWeights):
@@ -240,6 +243,13 @@ class LoopLearner(Learner):
         if not self._capture():
             raise LearnerError("the loop's weights are not finite")
 
+    def compare_classes(self, names: tuple[str, ...]) -> None:
+        """Have peers compare a loader's classes, unless `join` got some or the head is local."""
+        has_own_head = not isinstance(self.weights, ArrayWeights) and self.weights.has_private_head
+        if names and not has_own_head and "classes" not in self.layout.facts:
+            self._classes = (Setting(Kind.NAMES, CLASSES, brief(", ".join(names))),)
+            self._capture()
+
     def stop_mixing(self) -> None:
         """Hand over nothing from now on, since a run by epochs shares the steps."""
         self._copy.release()
@@ -345,6 +355,8 @@ class LoopLearner(Learner):
             return False
         self._captured = private
         self.settings = self.weights.settings
+        if self._classes:
+            self.settings = replace(self.settings, items=self._classes + self.settings.items)
         if self._optimizers:
             self._optimizers.capture(must_copy=is_thorough and with_moments)
         return True

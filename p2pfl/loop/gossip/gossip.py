@@ -15,16 +15,13 @@ from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
+from p2pfl.loop.background.thread import LOAD_S, SYNC_TIMEOUT_S, NodeThread
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
 from p2pfl.support.text import one_line
 
 log = logging.getLogger(__name__)
-
-_LOAD_S = 120.0
-"""How long a kept model may take to be written and read."""
 
 
 class GossipLoop:
@@ -145,7 +142,7 @@ class GossipLoop:
         latest = self._load_latest()
         kept = None
         if not self._learner.has_steps:
-            kept = self._thread.call(partial(self._frozen_model, model), _LOAD_S)
+            kept = self._thread.call(partial(self._frozen_model, model), LOAD_S)
         if model is None:
             self._explain(kept)
         if kept is None:
@@ -169,6 +166,8 @@ class GossipLoop:
         self._weights.write(kept.weights)
         if not kept.provenance.has_mean:  # an earlier model fits only the local values of its time
             self._weights.restore(kept.learner)
+        if not isinstance(self._weights, ArrayWeights):
+            self._weights.on_shown()
         return self.held()
 
     def show_to_trainer(self) -> None:
@@ -182,9 +181,10 @@ class GossipLoop:
         shown, weights = self._shown, self._weights
         if shown is not None and not isinstance(weights, ArrayWeights):
             of_hooks = weights.edits(shown.weights) if self._is_shown_to_trainer else {}
-            if not shown.provenance.has_mean:
-                weights.restore(self._learner.state_without_moments())
-            self._learner.load(self._state)
+            with weights.keeping_writes():
+                if not shown.provenance.has_mean:
+                    weights.restore(self._learner.state_without_moments())
+                self._learner.load(self._state)
             if of_hooks:
                 weights.redo(of_hooks)
         self._shown, self._is_shown_to_trainer = None, False

@@ -129,6 +129,11 @@ class Counter:
         return min(self._shown / self.plan.batches, 1.0)
 
     @property
+    def is_progress_read(self) -> bool:
+        """Whether the script has looked at `progress` since the run began."""
+        return self._shown > 0
+
+    @property
     def is_alone(self) -> bool:
         """Whether the run has no other member."""
         return not self._run.progress.others
@@ -206,12 +211,8 @@ class Counter:
 
     def begin(self, batches: Batches) -> dict[str, Any]:
         """Restore the schedules and what is frozen; return all that `note` has saved."""
-        notes, is_resumed = self._learner.notes, self._run.is_resumed
-        saved = {
-            key.removeprefix(OF_EPOCHS): unpack_json(notes[key])
-            for key in list(notes)
-            if key.startswith(OF_EPOCHS) and is_resumed
-        }
+        is_resumed = self._run.is_resumed
+        saved = self.saved() if is_resumed else {}
         if saved.get("meets") and not self.is_alone:  # or it would repeat meetings that are over
             self.loop.news.wait(lambda: self._run.meetings.has_found_run, in_meeting=True)
             self.loop.wait_while_paused()
@@ -253,6 +254,14 @@ class Counter:
     def note(self, name: str, value: Any) -> None:
         """Have the node's checkpoints keep a JSON value."""
         self._learner.notes = {**self._learner.notes, OF_EPOCHS + name: pack_json(value)}
+
+    def saved(self) -> dict[str, Any]:
+        """Return what was noted before a restart, which may have been in an earlier run."""
+        return {
+            key.removeprefix(OF_EPOCHS): unpack_json(note)
+            for key, note in self._learner.notes.items()
+            if key.startswith(OF_EPOCHS)
+        }
 
     def note_schedules(self) -> None:
         """Note where the schedulers are."""

@@ -243,7 +243,10 @@ class Epochs:
             if not self._passes.is_at_end and self._is_due(epoch):
                 break
             if (batch := self._draw()) is not END:
+                meetings = self._loop.place.meetings
                 yield batch
+                if self._loop.place.meetings > meetings:
+                    self._check_meeting_in_epoch()
                 self._after_batch()
         epoch._length, self._now.is_exhausted = self._now.given, True
         self._now.is_collected = not self._epoch_steps
@@ -252,6 +255,20 @@ class Epochs:
                 self._count(self._pending.uncounted)
                 self._counter.note_schedules()
             self._end_if_last()
+
+    def _check_meeting_in_epoch(self) -> None:
+        """Refuse a meeting that goes by a member's own count of batches.
+
+        All members reach an epoch's first batch, and any value of `Swarm.progress`. The check
+        follows the meeting, since until then the script might have left its loop by `break`.
+        """
+        counter = self._counter
+        if not (counter.is_alone or self._now.given == 1 or counter.is_progress_read):
+            raise ConfigError(
+                "swarm.together() was called between the batches of an epoch, where the other "
+                "members may never come, since each takes another number of them; meet after the "
+                "epoch, or use swarm.steps(count, every=n) to validate every n steps"
+            )
 
     def _is_due(self, number: int) -> bool:
         """Whether the epoch ends here; while gradients accumulate, only where a plain one would."""

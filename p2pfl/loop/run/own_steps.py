@@ -14,7 +14,7 @@ from p2pfl.core.results.provenance import LATEST, MEAN, SHARED
 from p2pfl.errors import LearnerError, RunError
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.loop.background.thread import NodeThread
+from p2pfl.loop.background.thread import LOAD_S, NodeThread
 from p2pfl.loop.run.lent_weights import LentWeights
 from p2pfl.loop.run.met_models import MetModels
 from p2pfl.ports import Checkpoint, Evaluation
@@ -33,7 +33,6 @@ _CYCLE_S = 0.25
 _WILD_MAX = 100
 """Dropped steps are not counted, so without a limit the run would never end. Within so many
 updates, a far member can report that it takes the same."""
-_LOAD_S = 120.0
 _NORM_BATCHES = "num_batches_tracked"
 
 
@@ -195,9 +194,9 @@ class OwnSteps:
         if model == LATEST or (is_common and (self._run.member.is_alone or self.has_loaded())):
             return None
         if is_common:
-            snapshot = self._thread.call(self._run.member.freeze, _LOAD_S)
+            snapshot = self._thread.call(self._run.member.freeze, LOAD_S)
             return None if snapshot is None else self._show_common(snapshot)
-        kept = self._thread.call(partial(self._thread.keeper.frozen_model, model or ""), _LOAD_S)
+        kept = self._thread.call(partial(self._thread.keeper.frozen_model, model or ""), LOAD_S)
         return None if kept is None else self._write(kept, None)
 
     def _write(self, kept: Checkpoint, common: Snapshot | None) -> Any:
@@ -208,12 +207,12 @@ class OwnSteps:
         if self._module and common:
             moves = self._sharing.moves_up_to(common.history.counts)
             self._set_aside = self._module.show_mirror(kept.weights, moves)
-            if self._set_aside is not None:
-                return None
-        self._set_aside = self._copy()
-        self._weights.write(kept.weights)
+        if self._set_aside is None:
+            self._set_aside = self._copy()
+            self._weights.write(kept.weights)
         if not common:  # an earlier model fits only the local values of its time
             self._weights.restore(kept.learner)
+        self._weights.on_shown()
         return None
 
     async def _common(self, snapshot: Snapshot) -> Checkpoint:
@@ -223,8 +222,10 @@ class OwnSteps:
     def put_back(self) -> None:
         """Undo `show`."""
         if self._module and (own := self._set_aside) is not None:
-            self._weights.restore(self._learner.state_without_moments())
-            self._module.put_back(own)
+            assert not isinstance(self._weights, ArrayWeights)
+            with self._weights.keeping_writes():
+                self._weights.restore(self._learner.state_without_moments())
+                self._module.put_back(own)
             self._set_aside = None
 
     def _copy(self) -> Vector:
@@ -263,7 +264,8 @@ class OwnSteps:
             with self._checked():
                 self._end_cycle(is_thorough=True)
                 member = self._run.member
-                self._thread.call(partial(member.roll_back, self._copy(), self._meeting), _LOAD_S)
+                self._thread.call(self._run.meetings.deliver)
+                self._thread.call(partial(member.roll_back, self._copy(), self._meeting), LOAD_S)
                 self.reload()
 
     def show_met(self, snapshot: Snapshot) -> Any:
@@ -277,7 +279,7 @@ class OwnSteps:
         return shown
 
     def _show_common(self, snapshot: Snapshot) -> Any:
-        kept = self._thread.call(partial(self._common, snapshot), _LOAD_S)
+        kept = self._thread.call(partial(self._common, snapshot), LOAD_S)
         return None if kept is None else self._write(kept, snapshot)
 
     @property
@@ -294,8 +296,9 @@ class OwnSteps:
         counts = {
             key: np.full_like(state[key], batches) for key in state if key.endswith(_NORM_BATCHES)
         }
-        if counts:
+        if counts and not isinstance(self._weights, ArrayWeights):
             self._weights.restore({**state, **counts})
+            self._weights.on_shown()
 
     def after_meeting(self) -> None:
         """Undo `show_met`, unless the program has loaded other weights, as it could alone."""
@@ -320,6 +323,7 @@ class OwnSteps:
             self._set_aside = trained
             if trained is None:
                 self.reload()
+            self._weights.on_shown()  # the buffers of a loaded file go with its weights
             self.put_back()
             yield
 

@@ -23,7 +23,7 @@ class Place:
 
     @property
     def call(self) -> Call:
-        """The script's next one."""
+        """The id of the script's next collective call."""
         return self._board.place
 
     def reach(self, point: int, *, has_skipped: bool = False, may_meet: bool = True) -> None:
@@ -40,6 +40,10 @@ class Place:
     def after_meeting(self, first: Call) -> None:
         """Go on from the meeting that began with this call."""
         self._board.place = max(self.call, Call(first.point, first.meeting + 1))
+
+    def on_absence(self) -> None:
+        """Tell the others that calls which it misses at this point are no fault of its script."""
+        self._board.skipped_to = self.call.point + 1
 
     def close(self, *, has_failed: bool) -> None:
         """Make no further call."""

@@ -10,6 +10,7 @@ from typing import Any
 from p2pfl.core.plan import BATCHES_MAX, Plan, obstacle
 from p2pfl.core.results.seal import SITES_MAX
 from p2pfl.errors import ConfigError, RunError
+from p2pfl.learning.data.data import Schema
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.updates.run import PlannedRun
@@ -36,6 +37,7 @@ def begin_run(
         raise ConfigError(f"swarm.epochs: {why}; use swarm.steps, and draw the batches yourself")
     stop = thread.until.model_copy(update={"members": int(wait_for or 1), "minutes": None})
     rows = learner.samples or rows_of(loader)
+    learner.compare_classes(classes_of(loader))
 
     async def begin() -> PlannedRun:
         learner.plan, learner.samples = plan, rows
@@ -85,6 +87,12 @@ def _bounded(plan: Plan) -> Plan:
             f"{BATCHES_MAX:,}"
         )
     return plan
+
+
+def classes_of(loader: Any) -> tuple[str, ...]:
+    """Return the `classes` of a loader's data set, as those of an `ImageFolder`; else none."""
+    loader = getattr(loader, "iterable", loader)
+    return () if isinstance(loader, list | tuple) else Schema.of(loader, None).classes
 
 
 def rows_of(loader: Any) -> int:

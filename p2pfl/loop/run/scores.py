@@ -12,19 +12,19 @@ from p2pfl.support.units import list_text
 from p2pfl.updates.rules.notes import NAME_CHARS_MAX, SCORES_MAX, Part, Score
 
 
-def part_of(member: str, value: Any, rows: Any) -> Part:
-    """Return what a member brings to a mean.
+def part_of(value: Any, rows: Any) -> Part:
+    """Return what a member brings to a mean, still without its key.
 
     Raises:
         ConfigError: an argument is no number, or beyond a limit.
     """
-    weight = _number("rows", rows)
+    weight = number_of("rows", rows)
     if not 0 <= weight <= REAL_MAX:
         raise ConfigError(f"swarm.mean: rows is {weight:g}, expected a count >= 0")
     if not weight:
-        return Part(member)
+        return Part("")
     if not isinstance(value, Mapping):
-        return Part(member, rows=weight, scores=(Score(None, _number("the value", value)),))
+        return Part("", rows=weight, scores=(Score(None, number_of("the value", value)),))
     if len(value) > SCORES_MAX:
         raise ConfigError(f"swarm.mean: got {len(value):,} values, expected at most {SCORES_MAX:,}")
     for name in value:
@@ -33,18 +33,19 @@ def part_of(member: str, value: Any, rows: Any) -> Part:
                 f"swarm.mean: a key is {brief_repr(name)}, expected a printable string of at most "
                 f"{NAME_CHARS_MAX} characters"
             )
-    scores = tuple(Score(name, _number(repr(name), one)) for name, one in value.items())
-    return Part(member, rows=weight, scores=scores)
+    scores = tuple(Score(name, number_of(repr(name), one)) for name, one in value.items())
+    return Part("", rows=weight, scores=scores)
 
 
-def _number(name: str, value: Any) -> float:
+def number_of(name: str, value: Any, call: str = "mean") -> float:
+    """Return an argument of that call of `Swarm` as a float, or raise a `ConfigError`."""
     try:
         number = value.item() if hasattr(value, "item") else value
         if not isinstance(number, str | bytes):
             return float(number)
     except (TypeError, ValueError, RuntimeError, OverflowError):
         pass
-    raise ConfigError(f"swarm.mean: {name} is {brief_repr(value)}, expected one number")
+    raise ConfigError(f"swarm.{call}: {name} is {brief_repr(value)}, expected one number")
 
 
 def shaped_as(value: Any, means: Mapping[str | None, float]) -> float | dict[str, float]:

@@ -11,26 +11,23 @@ member that is not in the meeting trains on. After the last step, all hold the r
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.thread import NodeThread
-from p2pfl.loop.run.planned import PlannedLoop
-from p2pfl.loop.run.scores import faults_of, part_of
-from p2pfl.support.text import printable
-from p2pfl.support.units import list_text
-from p2pfl.updates.meetings import Pooled, holding
+from p2pfl.loop.run.counter import Counter
+from p2pfl.loop.run.scoreboard import Scoreboard
+from p2pfl.loop.run.scores import faults_of
+from p2pfl.updates.meetings import holding
 from p2pfl.updates.rules.meetings import Gathering, mean_of
 from p2pfl.updates.rules.notes import Part
 from p2pfl.updates.rules.progress import DONE
+from p2pfl.updates.rules.records import pack
 from p2pfl.updates.rules.snapshot import Snapshot
 from p2pfl.updates.rules.update import Stream
-
-log = logging.getLogger(__name__)
 
 _HOLDS = 3
 """In one meeting at most; a member that still has other bits is warned."""
@@ -48,33 +45,22 @@ class Together:
         has_same_model: in its latest meeting, this member has held the bits that the others did.
     """
 
-    def __init__(self, loop: PlannedLoop, thread: NodeThread) -> None:
+    def __init__(self, counter: Counter, thread: NodeThread) -> None:
         self.model: Any = None
         self.has_same_model = True
-        self._loop = loop
+        self.scoreboard = Scoreboard(counter, thread.node.clock)
+        self._loop = loop = counter.loop
         self._thread = thread
         self._run = loop.run
         self._place = loop.place
         self._meetings = loop.run.meetings
         self._me = loop.run.member.seat.key
         self._members: Collection[str] | None = None  # of the open meeting
-        self._lacking: tuple[str, ...] = ()  # in the latest mean
-        self._doubtful: list[float] = []  # the shares of the run at which a mean has lacked anybody
-        self._is_lacking_read = False
-        self._known: set[str] = set()  # the members' names at the latest mean
-        self._newcomers: set[str] = set()
-        self._never_meeting: set[str] = set()
 
     @property
     def is_open(self) -> bool:
         """Whether the script is in a meeting."""
         return self._members is not None
-
-    @property
-    def lacking(self) -> tuple[str, ...]:
-        """See `Swarm.lacking`."""
-        self._is_lacking_read = True
-        return self._lacking
 
     @contextmanager
     def meeting(self) -> Iterator[Any]:
@@ -97,9 +83,15 @@ class Together:
                     loop.own.show_norm_batches(max(one.norm_batches for one in arrival.parts))
             self.model = loop.held() if shown is None else shown
             yield self.model
+        except BaseException:
+            place.on_absence()
+            raise
         finally:
             self._members = self.model = None
             place.after_meeting(first)
+            if self.scoreboard.after_meeting() and self._thread.is_running:
+                # or after a crash, a worse model would overwrite the file that was just saved
+                self._thread.post(self._run.save_soon)
             if self._thread.is_running:
                 self._thread.post(self._meetings.release)
                 with loop.checked():
@@ -150,7 +142,7 @@ class Together:
     def _agree_on_model(self) -> Snapshot:
         for _ in range(_HOLDS):
             snapshot = self._hold()
-            if self._members == [self._me]:
+            if self._members == [self._me] or self._place.was_left_out:
                 break
             own = holding(self._me, snapshot.history.origin, snapshot.history.counts)
             parts = self._call(self._members, own).parts
@@ -176,58 +168,21 @@ class Together:
         self.has_same_model = parts == (own,) or (can_be_same and snapshot.history.counts == counts)
         return snapshot
 
-    def mean(self, value: Any, rows: Any) -> Pooled:
-        """See `Swarm.mean`."""
-        own, point = part_of(self._me, value, rows), self._place.call.point
+    def mean(self, own: Part) -> dict[str | None, float]:
+        """Pool this member's scores with the others', and return the means by name."""
+        standing = self.scoreboard.standing() if self.has_same_model else None
+        own, point = own._replace(member=self._me, standing=standing), self._place.call.point
         parts = self._call(self._members, own).parts
         names = {key: one.seat.name for key, one in self._run.progress.work.items()}
-        for fault in faults_of(parts, names) if len(names) > 1 else ():
+        is_idle = self._run.plan.meets_every and not own.rows  # a trainer that does not validate
+        for fault in faults_of(parts, names) if len(names) > 1 and not is_idle else ():
             self._loop.news.warn_once(f"swarm.mean: {fault}")
-        self._tell_of_newcomers(names)
-        absent = names.keys() - {part.member for part in parts}
-        share = min(point if point <= DONE else self._run.value, DONE) / DONE
-        away = absent - self._never_meeting | (set() if self.has_same_model else {self._me})
-        self._tell_of_lacking([names[key] for key in away], share)
-        lacking = tuple(sorted(names[key] for key in absent))
-        pooled = Pooled(share, mean_of(parts), lacking)
-        self._thread.post(partial(self._run.scores.record, *pooled))
-        return pooled
-
-    def _tell_of_newcomers(self, names: Mapping[str, str]) -> None:
-        known, self._known = self._known, set(names.values())
-        if known and self._known - known:
-            self._newcomers |= self._known - known
-            self._loop.news.warn_once(self._newcomers_text())
-
-    def _newcomers_text(self) -> str:
-        return (
-            f"the first scores lacked {list_text(sorted(self._newcomers))}, so a best model from "
-            "then may know only the others' data; take the sealed model with `p2pfl export`, or "
-            f"begin together with wait_for={len(self._known)}"
-        )
-
-    def _tell_of_lacking(self, names: list[str], share: float) -> None:
-        before, self._lacking = self._lacking, tuple(sorted(names))
-        if names and self._doubtful[-1:] != [share]:
-            self._doubtful.append(share)
-        if names and self._lacking != before and self.has_same_model:
-            log.warning(
-                "at %.0f%% of the run, the score lacks %s, so it may be falsely best",
-                100 * share,
-                printable(list_text(self._lacking)),
-            )
-
-    def tell_of_doubts(self) -> None:
-        """Call at the end, since a warning in mid-run is soon out of sight."""
-        if self._newcomers:
-            self._loop.news.alert(printable(self._newcomers_text()))
-        if self._doubtful and not self._is_lacking_read:
-            shares = list_text([f"{share:.0%}" for share in self._doubtful], 3)
-            self._loop.news.alert(
-                f"the score lacked a member at {shares} of the run, so a best model from there may "
-                "know only the others' data; save only `if not swarm.lacking`, or take the sealed "
-                "model with `p2pfl export`"
-            )
+        share, means = min(point if point <= DONE else self._run.value, DONE) / DONE, mean_of(parts)
+        if self._place.was_left_out:
+            parts = (*(part for part in parts if part.member != self._me), Part(self._me))
+        self.scoreboard.on_mean(parts, names, share)
+        self._thread.post(partial(self._run.scores.record, share, means, self.scoreboard.lacking))
+        return means
 
     def _call(self, members: Collection[str] | None, own: Part) -> Gathering:
         """Bring a part to the script's next call, and wait for those of the others."""
@@ -237,17 +192,18 @@ class Together:
         gathering.parts = gathering.parts or (own,)
         self._place.after_call()
         self._members = [part.member for part in gathering.parts]
-        self._place.was_left_out = self._me not in self._members
+        # After a restart, the decision may have an earlier part of this member.
+        # Packed, a score of NaN equals itself.
+        self._place.was_left_out = pack(own) not in map(pack, gathering.parts)
         if self._place.was_left_out:
+            self._place.on_absence()
             news.warn_once(_MISSED)
         for key, answer in gathering.answers.items():
             is_excused = answer.parts or answer.was_away or answer.has_ended
             if not is_excused and key in run.progress.others:
-                self._never_meeting.add(key)
                 news.warn_once(
                     f"{run.progress.others[key].seat.name} has gone on without this call of "
                     "swarm.together() or swarm.mean(), so scores lack it, and it decides alone; "
                     "give all members the same count, and the same calls at the same epoch or step"
                 )
-        self._never_meeting -= set(self._members)
         return gathering

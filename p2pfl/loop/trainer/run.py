@@ -23,7 +23,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.loop.background.start import IF_JOINT_RUN
 from p2pfl.loop.joining import join
 from p2pfl.loop.run.counter import Counter
-from p2pfl.loop.run.planning import plan_of_epochs
+from p2pfl.loop.run.planning import classes_of, plan_of_epochs
 from p2pfl.loop.run.together import Together
 from p2pfl.loop.trainer.plan import Timetable, TrainerPlan, largest_timetable
 from p2pfl.loop.trainer.scores import TrainerScores
@@ -62,6 +62,7 @@ class TrainerRun:
         *,
         plan: TrainerPlan,
         wait_for: int,
+        loader: Any = None,
     ) -> None:
         if options.get("members") is not None:
             raise ConfigError(
@@ -75,6 +76,7 @@ class TrainerRun:
         self.plan = plan
         self.swarm = swarm = join(name, model, optimizer, **options)
         try:
+            swarm._session.learner.compare_classes(classes_of(loader))
             self._counter = counter = self._begin(wait_for, at_least)
         except BaseException as error:  # no trainer would close the swarm now
             swarm.__exit__(type(error), error, error.__traceback__)
@@ -84,7 +86,8 @@ class TrainerRun:
         self._weights = cast("ModuleWeights", swarm._session.weights)
         self._shown: Vector | None = None
         self._meeting = ExitStack()
-        self.scores = TrainerScores(swarm._session.started(), self._loop, self._together)
+        me, config = self._loop.run.member.seat.key, swarm._session.started().node.config
+        self.scores = TrainerScores(self._together, me, tells_rows=config.tells_samples)
         self.has_company, self.timetable, self.passed = False, plan.timetable, range(0)
         self._is_behind = not counter.has_waited
         self._point = plan.timetable.point_of(plan.position)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
@@ -123,6 +123,13 @@ class PeerSettings:
         differing = [one for one in members if one in self._peers and self._verdict(one).text]
         differing.sort(key=self.differs, reverse=True)
         return [self._sentence(self._peers[one]) for one in differing[:1]]
+
+    def obstacle(self, members: Iterable[str]) -> str:
+        """Say what keeps one of these members apart, also if training might yet remove it."""
+        for peer in (self._peers[one] for one in members if self.differs(one)):
+            both = (replace(one, is_trained=True) for one in (self._ours(), peer.settings))
+            return self._sentence(replace(peer, verdict=compare(*both)))
+        return ""
 
     def _ours(self) -> Settings:
         if not self._learner.has_data:

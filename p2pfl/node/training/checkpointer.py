@@ -47,6 +47,7 @@ class Checkpointer:
     provenance: Callable[[], Awaitable[Provenance]]
     run_by_epochs: Callable[[], CommonModel | None] = lambda: None
     _is_saving: bool = False
+    _is_wanted: bool = False
     _has_large_moments: bool = False
 
     async def run(self) -> None:
@@ -66,13 +67,21 @@ class Checkpointer:
 
     async def save_if_due(self) -> None:
         """Write a checkpoint if one is due and none is being written."""
-        if self.store is None or self._is_saving or self.clock() < self.pace.due():
+        if self.store is not None and not self._is_saving and self.clock() >= self.pace.due():
+            await self.save_soon()
+
+    async def save_soon(self) -> None:
+        """Write a checkpoint now, or right after the one that is being written."""
+        self._is_wanted = True
+        if self._is_saving:
             return
         self._is_saving = True
         began = self.clock()
         state_bytes = 0
         try:
-            state_bytes = await self.save()
+            while self._is_wanted:
+                self._is_wanted = False
+                state_bytes = await self.save()
         finally:
             self._is_saving = False
             self.state.catching_up.on_current()

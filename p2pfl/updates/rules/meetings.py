@@ -89,6 +89,15 @@ class Board:
         if note.answer is not None and self.open and note.answer.call == self.open.call:
             self.open.answers[author] = note.answer
 
+    @property
+    def last_members(self) -> set[str]:
+        """The keys of the members whose parts were in the latest decision."""
+        return {part.member for part in next(reversed(self._decisions.values()), ())}
+
+    def repeat(self) -> None:
+        """Send the open proposal again at once."""
+        self._proposed = None
+
     def awaited(self) -> set[str]:
         """Return the keys of the members that have not come to the open call."""
         if self.open is None:
@@ -154,8 +163,8 @@ def mean_of(parts: Iterable[Part]) -> dict[str | None, float]:
     """Return each score's mean by rows, over the parts that have it; NaN stays NaN."""
     given: dict[str | None, list[tuple[float, float]]] = {}
     for part in parts:
-        for name, value in part.scores if part.rows else ():
-            given.setdefault(name, []).append((value, part.rows))
+        for name, value, rows in part.scores if part.rows else ():
+            given.setdefault(name, []).append((value, rows or part.rows))
     return {name: _weighted(values) for name, values in given.items()}
 
 

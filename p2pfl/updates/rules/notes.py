@@ -63,10 +63,23 @@ class Held(NamedTuple):
 
 
 class Score(NamedTuple):
-    """A number that was given to `Swarm.mean`; its name is None unless it came in a dict."""
+    """A number that was given to `Swarm.mean`; its name is None unless it came in a dict.
+
+    Attributes:
+        rows: its weight; 0 if that is the `Part.rows`.
+    """
 
     name: Annotated[str | None, optional(text(NAME_CHARS_MAX))]
     value: Annotated[float, _any_float]
+    rows: Real = 0.0
+
+
+class Standing(NamedTuple):
+    """A member's `BestScores`, and the members that it has waited for long enough."""
+
+    members: Annotated[tuple[str, ...], many(_key, LIST_MAX)]
+    lowest: Annotated[tuple[Score, ...], many(parsed(Score), SCORES_MAX)]
+    given_up: Annotated[tuple[str, ...], many(_key, LIST_MAX)]
 
 
 class Part(NamedTuple):
@@ -77,7 +90,7 @@ class Part(NamedTuple):
         norm_batches: also on arrival, as its BatchNorm layers have counted them.
         origin, held: of its common model, when all have arrived. On arrival, `origin` is the digest
             of the script's model instead, if the meeting will leave that in place.
-        rows, scores: for a mean.
+        rows, scores, standing: for a mean; no standing if it does not hold the meeting's model.
     """
 
     member: _Key
@@ -88,6 +101,7 @@ class Part(NamedTuple):
     held: Annotated[tuple[Held, ...], many(parsed(Held), LIST_MAX)] = ()
     rows: Real = 0.0
     scores: Annotated[tuple[Score, ...], many(parsed(Score), SCORES_MAX)] = ()
+    standing: Annotated[Standing | None, optional(parsed(Standing))] = None
     proof: Proof = b""
 
 

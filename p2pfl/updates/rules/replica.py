@@ -40,6 +40,7 @@ class Rank(NamedTuple):
     rollbacks: Count
     work: Real
     age: Age
+    loaded: Count = 0
 
     def yields_to(self, other: Rank) -> bool:
         """Whether this is the lower. A few steps from new weights do not beat an earlier run."""
@@ -58,7 +59,7 @@ class Replica:
         matrices: those that may have factors; likewise.
 
     Attributes:
-        origin, attempt, age, rollbacks: as in `History`.
+        origin, attempt, age, rollbacks, loaded: as in `History`.
         entries: by stream, of the newest update that was added.
         log: also has those that are `waiting`.
         limit: by stream, the last update that may be added for now; None if all may.
@@ -82,7 +83,7 @@ class Replica:
 
     def _begin(self, history: History, carry: Vector | None) -> None:
         self.origin, self.attempt, self.age = history.origin, history.attempt, history.age
-        self.rollbacks = history.rollbacks
+        self.rollbacks, self.loaded = history.rollbacks, history.loaded
         self.entries = {entry.stream: entry for entry in history.entries}
         self.log = UpdateLog(history.entries, _LOG_SHARE * self.weights.nbytes)
         self.waiting.clear()
@@ -92,15 +93,15 @@ class Replica:
     @property
     def history(self) -> History:
         """That of the weights."""
-        return History(
-            self.origin, self.attempt, self.age, tuple(self.entries.values()), self.rollbacks
-        )
+        entries = tuple(self.entries.values())
+        return History(self.origin, self.attempt, self.age, entries, self.rollbacks, self.loaded)
 
     @property
     def rank(self) -> Rank:
         """Its work is counted as the progress counts it, by the sizes of the members."""
         work = sum(one.batches * max(one.epoch_batches, 1) for one in self.entries.values())
-        return Rank(generation_of(self.age), self.attempt, self.rollbacks, float(work), self.age)
+        generation = generation_of(self.age)
+        return Rank(generation, self.attempt, self.rollbacks, float(work), self.age, self.loaded)
 
     def receive(self, data: bytes) -> Entry | None:
         """Take a packed update if it is the next of its stream, and return its entry then.

@@ -42,7 +42,8 @@ def missed_share(work: Work, progress: int) -> float:
 
 
 def _is_much(missed: int, work: Work, progress: int) -> bool:
-    return _MISSED * missed > progress and missed * work.plan > 2 * DONE
+    # a small, fast member takes many more batches than its plan has, and so misses more
+    return _MISSED * missed > progress and missed * max(work.plan, work.batches) > 2 * DONE
 
 
 def absence(work: Work, progress: int) -> tuple[int, int] | None:

@@ -43,6 +43,7 @@ class History(NamedTuple):
         age: of the model, as in gossip; it has no part in the bits.
         entries: of the newest update of each stream.
         rollbacks: how often the scripts have gone back to the model of an earlier meeting.
+        loaded: how many arrays of the run's first weights looked trained.
     """
 
     origin: Annotated[bytes, raw(0, DIGEST_BYTES)]
@@ -50,6 +51,7 @@ class History(NamedTuple):
     age: Age
     entries: Annotated[tuple[Entry, ...], many(parsed(Entry), LIST_MAX)]
     rollbacks: Annotated[Count, ADDED] = 0
+    loaded: Annotated[Count, ADDED] = 0
 
     @property
     def counts(self) -> dict[Stream, int]:

@@ -1,0 +1,70 @@
+"""What the members of a run begin with, and what they say if they cannot begin."""
+
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Subset, TensorDataset
+
+from p2pfl.errors import RunError
+from tests.loop.programs import join
+
+
+def network(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 2))
+
+
+def begin(name, model, folders=None, wait_for=2, **options):
+    """Return the bias with which the run begins, or why it does not."""
+    data = TensorDataset(torch.zeros(4))
+    data.classes = folders
+    try:
+        with join(model, name=name, **{"wait_minutes": 0.1} | options) as swarm:
+            swarm.epochs(1, DataLoader(Subset(data, [0, 1])), wait_for=wait_for)
+            return model[1].bias.tolist()
+    except RunError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize("holder", "abc")
+def test_loaded_weights_win_over_new_ones(loops, caplog, holder):
+    models = {name: network() for name in "abc"}
+    nn.init.uniform_(models[holder][1].bias, 1, 2)
+    loaded = models[holder][1].bias.tolist()
+    programs = {name: partial(begin, name, models[name], wait_for=3) for name in models}
+    assert loops.together(**programs) == [pytest.approx(loaded, abs=1e-6)] * 3
+    assert caplog.text.count("which look more trained") == 2
+
+
+def test_a_choice_by_chance_is_told(loops, caplog):
+    models = {"a": network(0), "b": network(1)}
+    of_a = models["a"][1].bias.tolist()
+    first, _ = loops.together(**{name: partial(begin, name, models[name]) for name in models})
+    winner = "a" if first == pytest.approx(of_a, abs=1e-6) else "b"
+    assert caplog.text.count(f"has taken those from {winner}; if it had loaded its own") == 1
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"classes": ["ill", "well"]}, {"shared": lambda name: name.startswith("0.")}]
+)
+def test_a_loaders_classes_are_compared_unless_they_may_differ(loops, options):
+    a = partial(begin, "a", network(), ["cat", "dog"], **options)
+    b = partial(begin, "b", network(), ["cat", "fox"], **options)
+    first, _ = loops.together(a=a, b=b)
+    assert ("yours 'cat, dog', theirs 'cat, fox'" in first) == (not options)
+    assert isinstance(first, list) == bool(options)
+
+
+def test_a_random_buffer_that_differs_is_named_during_the_wait(loops, caplog):
+    models = {"a": network(), "b": network()}
+    for model in models.values():
+        model.register_buffer("projection", torch.randn(8, 8))
+    errors = loops.together(**{name: partial(begin, name, models[name]) for name in models})
+    assert all("other values in 'projection'" in text for text in (errors[0], caplog.text))
+
+
+def test_a_member_that_finds_nobody_is_told_that_the_run_may_be_over(loops, caplog):
+    loops.together(a=partial(begin, "a", network(), wait_minutes=2))
+    assert caplog.text.count("If they have ended the run already") == 1
