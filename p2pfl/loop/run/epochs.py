@@ -189,8 +189,9 @@ class Epochs:
         if not self._has_missed:
             self._has_missed = True
             log.warning(
-                "the run is at epoch %d, so this program skips %s; if it changes its training at "
-                "one epoch, write `if epoch >= n` in place of `if epoch == n`",
+                "the run is at epoch %d (counted from 0, as in your loop), so this program skips "
+                "%s; if it changes its training at one epoch, "
+                "write `if epoch >= n` in place of `if epoch == n`",
                 present,
                 f"epochs {first} to {present - 1}" if present > first + 1 else f"epoch {first}",
             )

@@ -58,11 +58,12 @@ class News:
         run, own = self._run, self._run.progress.own
         ahead = max(one.reached for one in (own, *run.progress.others.values()))
         if ahead / DONE - own.batches / own.plan > _LATE and not run.is_resumed:
+            members = 1 + len(run.progress.others)
+            has_waited = run.sealer.sealing.members >= members  # as one that has lost its state
             log.warning(
-                "the others began earlier, and %.0f%% of the run is left; with "
-                "wait_for=%d all begin together",
+                "the others began earlier, and %.0f%% of the run is left%s",
                 100 * (1 - run.value / DONE),
-                1 + len(run.progress.others),
+                "" if has_waited else f"; with wait_for={members} all begin together",
             )
 
     def wait(
