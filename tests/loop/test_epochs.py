@@ -76,6 +76,12 @@ def test_a_late_member_joins_the_schedule_and_is_told_what_is_left(loops, caplog
     assert caplog.text.count("of the run is left; with wait_for=2") == 1
 
 
+def test_a_late_member_that_has_wait_for_is_not_advised_to_give_it(loops, caplog):
+    play(loops, Script("a", 40), Script("b", 40, wait_for=2), starts={"b": 2})
+    assert "of the run is left\n" in caplog.text
+    assert "with wait_for" not in caplog.text
+
+
 def test_members_behind_nats_share_one_progress_through_a_host(loops):
     loops.host("a", 0.1), loops.host("b", 0.3)
     start = add_host(loops)
