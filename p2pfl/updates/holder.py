@@ -26,6 +26,7 @@ from p2pfl.updates.links import RETRY_S, Links
 from p2pfl.updates.rules.gossip import Gossip
 from p2pfl.updates.rules.link import Message
 from p2pfl.updates.rules.notes import Note
+from p2pfl.updates.rules.pace import crowding
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster
 from p2pfl.updates.rules.snapshot import Download, Snapshot
@@ -77,12 +78,17 @@ class Holder:
         gossip, clock, tick_due, seen = self.gossip, self._node.clock, -math.inf, None
         while True:
             self._has_work = False
+            crowd = crowding(len(gossip.links) + 1)
             if clock() >= tick_due:
-                tick_due = clock() + RETRY_S / 5
+                tick_due = clock() + min(crowd / 5, 1) * RETRY_S
                 self.links.tick()
                 gossip.is_throttled = self._node.throttle.holds_updates_back()
-                gossip.choose_source(clock())
+                gossip.tick(clock())
             is_written = self._write()
+            for _ in gossip.roster.seats:  # up to an update of each member, before all that follows
+                if is_written and self._can_write:
+                    await asyncio.sleep(0)
+                    self._write()
             self._move_snapshots()
             while gossip.replica.notes:
                 self._on_note(*gossip.replica.notes.popleft())
@@ -92,7 +98,10 @@ class Holder:
                 self.on_change()
             if is_written and self._can_write:
                 await asyncio.sleep(0)
-            elif not self._has_work:
+                continue
+            if crowd > 1:  # a turn looks at every link, so it serves several messages at once
+                await asyncio.sleep(_BUSY_S * (crowd - 1))
+            if not self._has_work:
                 await self._woken.wait(_BUSY_S if self._can_write else pause_s)
 
     def wake(self) -> None:

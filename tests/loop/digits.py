@@ -1,11 +1,11 @@
 """A script that trains a small network on its part of the digits, in numpy, and so has a loss."""
 
 from dataclasses import dataclass, field
+from string import ascii_lowercase
 
 import numpy as np
 
 from p2pfl.learning.datasets import digits
-from tests.loop.epochs import NAMES
 from tests.loop.programs import join
 
 X, Y = digits().train
@@ -59,7 +59,7 @@ class Digits:
     def __call__(self):
         self.epochs, self.progress = [], []
         self.end = self.result = None
-        rng, rank = np.random.default_rng(0), NAMES.index(self.name)
+        rng, rank = np.random.default_rng(0), ascii_lowercase.index(self.name)
         weights, velocity = rng.normal(0, 0.15, SIZE).astype(np.float32), 0
         owners = np.where(rng.random(len(Y)) < self.skew, Y, rng.permutation(len(Y)))
         rows = np.flatnonzero(owners % self.members == rank)

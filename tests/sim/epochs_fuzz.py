@@ -11,8 +11,10 @@ import asyncio
 import logging
 import zlib
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cache, partial
 from itertools import combinations, count
+from string import ascii_lowercase
 
 import numpy as np
 
@@ -49,7 +51,7 @@ def play(seed):
 def _scripts(loops, swarm, **given):
     return {
         loops.host(name, step_s): Digits(name, len(swarm), batches, _EPOCHS, **given)
-        for name, (batches, step_s) in zip(epochs.NAMES, swarm, strict=False)
+        for name, (batches, step_s) in zip(ascii_lowercase, swarm, strict=False)
     }
 
 
@@ -80,8 +82,13 @@ class _Run:
     def __init__(self, seed):
         rng = self._rng = np.random.default_rng([seed, 0xE90C])
         swarm, skew, by_steps = pick(rng, _SWARMS), pick(rng, [0.0, 0.8]), seed % 3 == 2
+        conditions = conditions_of(rng)
+        if seed % 8 == 1:  # a crowd on one line; the others are far cheaper
+            swarm = ((12, 0.35),) * pick(rng, [5, 6, 8, 12, 16])
+            rate = len(swarm) ** 2 * pick(rng, [3e3, 3e4])
+            conditions = replace(conditions, shared_bytes_per_s=rate)
         self._undisturbed = _undisturbed_loss(swarm, skew, by_steps)
-        self._loops = Loops(seed, conditions_of(rng), signs=seed % 2 == 0)
+        self._loops = Loops(seed, conditions, signs=seed % 2 == 0)
         self.world, self.events = self._loops.world, self._loops.events
         options = {"wait_minutes": 0.4, "checkpoint_every_s": pick(rng, [2.0, 10.0, 15.0])}
         given = {"skew": skew, "waits": rng.random() < 0.8, "by_steps": by_steps}

@@ -65,7 +65,10 @@ class Troubles(Mishaps):
                 await asyncio.sleep(at - world.loop.time())
                 self.tell(f"{kind.__name__} {host.name}")
                 kind(host)
-        world.network.conditions = Conditions(latency_s=world.network.conditions.latency_s)
+        line = world.network.conditions
+        world.network.conditions = Conditions(
+            latency_s=line.latency_s, shared_bytes_per_s=line.shared_bytes_per_s
+        )
 
     async def manage_services(self):
         """Start the programs that crash again and again, until cancelled."""

@@ -11,7 +11,7 @@ from collections import deque
 
 _STEPS = 25
 """A useful update should reach all neighbours within so many steps."""
-_READINGS = 3
+_READINGS = 2
 """So many updates in a row must be too slow, since a single one may have met other traffic."""
 
 
