@@ -187,7 +187,7 @@ class Member(Holder):
             work.idle_from,
             work.idle_until,
             self.has_stopped,
-            missed_after(last, work),
+            missed_after(last, work, self.progress.own.batches),
         )
         return self._entry
 

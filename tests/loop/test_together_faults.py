@@ -44,6 +44,8 @@ def test_all_meetings_end_and_connected_members_agree(seed):
         other.inside, other.loss = fail_at_times, lambda at: fail_at_times() or losses[at]
 
     async def run(host):
+        while host.process is not None:  # noqa: ASYNC110 (its last node is shutting down)
+            await asyncio.sleep(0.05)
         try:
             with suppress(RunError):
                 await loops.run(host.name, scripts[host])

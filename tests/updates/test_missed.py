@@ -74,3 +74,18 @@ def test_neither_a_slow_member_nor_an_early_stop_is_an_absence(step_s, slowness,
     play(loops, a, b)
     assert have_one_result(a, b)
     assert a.end["caveat"] == b.end["caveat"] == ""
+
+
+def test_the_absence_of_a_member_that_outruns_its_small_plan_counts():
+    loops, a, b = pair(0.2)
+    b.batches = 1
+
+    async def crash():
+        loops.world.loop.call_later(8, loops.world.kill, loops.host("b"))
+        await loops.run("b", b)
+        await asyncio.sleep(3)
+        await loops.run("b", b)
+
+    play(loops, a, meanwhile=crash)
+    assert have_one_result(a, b)
+    assert missed_by(a) == {"b": pytest.approx(16, abs=5)}

@@ -24,9 +24,11 @@ _MISSED = 10
 sixth near the end has cost 16 points."""
 
 
-def missed_after(last: Entry, work: Work) -> int:
+def missed_after(last: Entry, work: Work, all_batches: int) -> int:
     """Return `Entry.missed` of the update that follows `last`, and adds `work.batches`."""
     earned = work.batches * DONE // work.plan
+    if all_batches:  # a batch of a member that outruns its plan spans less of the run
+        earned = min(earned, work.batches * work.reached // all_batches)
     if not last.batches:
         return max(work.reached - earned, 0)
     # a slow member leaves a small gap before each update, and takes part all the same
@@ -38,6 +40,8 @@ def missed_share(work: Work, progress: int) -> float:
     """Return how much of an ended run went on without a member; 0 if not worth a warning."""
     last_gap = progress - work.reached  # the others train on until they hear of an early stop
     missed = work.reached - work.attended + (last_gap if _is_much(last_gap, work, DONE) else 0)
+    if 0 < missed * work.batches < work.attended:  # a slow member needs longer for one batch
+        return 0.0
     return missed / progress if progress and _is_much(missed, work, progress) else 0.0
 
 
