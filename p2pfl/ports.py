@@ -197,6 +197,7 @@ class Learner(Protocol):
         began_from: a loop states it in its receipts, as the fact `seal.BEGAN`.
         data_digest: of a task's training data, if they are in memory; it is never sent.
         budget: what its steps are charged to, if they are differentially private.
+        has_own_noise: its script makes the steps differentially private, with Opacus.
         has_data: False for a member that only mixes; its `initial` weights are never used.
         is_loop: `step` waits for a training loop of the user's, which the node cannot pause.
         is_lean: saves memory, as the built-in learners do with large models: `step` takes its
@@ -226,6 +227,7 @@ class Learner(Protocol):
     began_from: str = ""
     data_digest: str = ""
     budget: Budget | None = None
+    has_own_noise: bool = False
     has_data: bool = True
     is_loop: bool = False
     is_lean: bool = False
@@ -654,6 +656,19 @@ class Store(Protocol):
         Raises:
             OSError: it could not be written; the previous one is intact.
         """
+        ...
+
+
+@runtime_checkable
+class QuotaStore(Protocol):
+    """A `Store` that also keeps the count of `updates/quota.py`; both may raise `OSError`."""
+
+    def save_quota(self, data: bytes) -> None:
+        """Replace it atomically and durably."""
+        ...
+
+    def load_quota(self) -> bytes | None:
+        """Return it; None if none was ever saved."""
         ...
 
 

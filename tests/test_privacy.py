@@ -63,6 +63,26 @@ def test_a_neighbour_reads_images_and_with_privacy_none(neighbour, tmp_path):
     assert twin.records_read > 50
 
 
+BY_EPOCHS = """from p2pfl.learning.datasets import digits
+from p2pfl.learning.numpy_learner import MLP
+model, epochs, batch_size = lambda: MLP(64, 32, 10), 1, 4
+train_data, test_data = lambda: digits().train, lambda: digits().test
+"""
+
+
+@pytest.mark.slow
+def test_a_neighbour_reads_images_from_updates_and_with_privacy_none(tmp_path):
+    (task := tmp_path / "task.py").write_text(BY_EPOCHS)
+    changes = [f"task.name={task}", "measure.samples=2", "node.stop.members=2", "duration={}"]
+    private, twin = (
+        simulate(load("curious", [*changes, f"node.privacy={{{privacy}}}"], allow_code=True))
+        for privacy in ("epsilon=8, members=2, steps=50", "")
+    )
+    assert 7.99 < private.epsilon <= 8
+    assert private.records_read == 0
+    assert twin.records_read > 20
+
+
 @pytest.mark.slow
 def test_the_example_learns_images_at_epsilon_3():
     node = {"privacy": {"epsilon": 3, "steps": 40, "hours": 0}}

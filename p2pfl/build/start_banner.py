@@ -89,9 +89,18 @@ def _exposure(ready: Prepared, readers: str, *, verbose: bool) -> str:
     """What others can learn of this node's data."""
     if ready.budget is not None:
         return "\n".join(ready.budget.describe())
+    if ready.config.is_private:
+        return (
+            "Opacus adds the noise and does the accounting; no loss is sent\n"
+            "leaves without noise: the number of rows and of steps; the first weights and the "
+            "model's shape; classes and preprocessing; the learning rate; this node's name and "
+            "settings; timing, and so roughly the size of each batch"
+            + ("" if ready.config.hides_test_results else "; test results")
+            + "\nnot covered: whatever else the script does to the model, or decides by its records"
+        )
     if ready.config.no_data:
         return "none here; this member could read data out of models trained without --epsilon"
-    if ready.learner.is_loop:  # privacy takes more than an option there, and rules out `epochs`
+    if ready.learner.is_loop:  # privacy takes more than an option there
         return "members can read training data out of its models; differential privacy is off"
     if not verbose:
         return "members can read training data out of its models; --epsilon 3 protects"

@@ -135,9 +135,14 @@ class NodeConfig(Frozen):
         return True
 
     @property
+    def is_private(self) -> bool:
+        """Whether its steps have noise, so that nothing else of the records may be sent."""
+        return self.privacy.is_on
+
+    @property
     def hides_test_results(self) -> bool:
         """Whether evaluations stay out of the status and the journal."""
-        return self.privacy.is_on and self.privacy.test == "own"
+        return self.is_private and self.privacy.test == "own"
 
     @property
     def _is_guarded(self) -> bool:

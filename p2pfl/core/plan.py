@@ -22,7 +22,7 @@ class Plan:
         position: set by the node. Given the batches of the present cycle so far, it returns how
             many of the plan's batches the swarm's progress stands for. Schedules follow it.
         is_by_steps: the script knows no epochs, so it is told of steps.
-        pass_batches, meets_every: see `Seat`.
+        pass_batches, meets_every, most: see `Seat`.
     """
 
     epochs: int
@@ -32,6 +32,7 @@ class Plan:
     is_by_steps: bool = False
     pass_batches: int = 0
     meets_every: float = 0.0
+    most: int = 0
 
     @property
     def unit(self) -> str:
@@ -42,6 +43,15 @@ class Plan:
     def batches(self) -> int:
         """Those of all epochs."""
         return self.epochs * self.epoch_batches
+
+
+def private_plan(epochs: int, steps: int) -> Plan:
+    """Cut the steps of a privacy budget into epochs; the length of the data would tell the rows.
+
+    The noise is made for all of these steps, so the run waits until each member has done its plan.
+    """
+    epochs = min(epochs, steps)
+    return Plan(epochs, -(-steps // epochs), at_least=1.0, most=steps)
 
 
 def check_size(size: int) -> None:
@@ -55,13 +65,17 @@ def check_size(size: int) -> None:
 
 def obstacle(config: NodeConfig, *, keeps_models: bool, reveals_rows: bool = True) -> str:
     """Say why a node with these settings cannot train by epochs; empty if it can."""
-    if config.privacy.is_on:
-        return "with privacy, the budget decides how long a site trains"
+    if config.privacy.is_on and config.study:
+        return "in a private study, the budget decides how long a site trains"
     if config.fault_model == "byzantine":
         return "in robust mode, one member could end the run with a false count of steps"
     if not (config.seal and keeps_models):
         return "such a run ends with a sealed model, which needs seal = true and kept models"
-    if reveals_rows and not (config.tells_samples and config.shares_stats):
+    if (
+        reveals_rows
+        and not config.privacy.is_on
+        and not (config.tells_samples and config.shares_stats)
+    ):
         setting = 'train.weighting = "equal"' if config.shares_stats else "--no-share-stats"
         return f"the length of an epoch would tell peers the rows, which {setting} withholds"
     return ""

@@ -460,7 +460,8 @@ class Member:
             if rounds.absences.owing:
                 self._warn(wording.not_fallen_back(rounds))
         elif (candidate := ending.to_sign(self.results.today())) is not None:
-            told = self._evaluation if self.config.shares_stats else _UNSCORED
+            may_tell = self.config.shares_stats and not self.config.hides_test_results
+            told = self._evaluation if may_tell else _UNSCORED
             trained = candidate.marks(TRAINED, ending.trainers())
             facts = trained, *candidate.other_date(self.results.today())
             receipt = self._answers().receipt(candidate, Examination(told), facts)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from p2pfl.build import (
     TASK_OPTIONS,
@@ -71,7 +71,7 @@ def join(
                     swarm.step()
 
     `Swarm.epochs` gives all members one schedule, one end and one model. A loop without it gossips,
-    which is for training without an end, with privacy or in robust mode.
+    which is for training without an end, or in robust mode.
 
     If this device was in the swarm before, model and optimizer continue from its checkpoint, unless
     the program has loaded other weights of that training, and is in no unfinished run by epochs.
@@ -139,6 +139,12 @@ def join(
             raise ConfigError(
                 f"join: optimizer is {kind}, expected that of a torch module, or None"
             )
+    noisy = None
+    if as_list(optimizer):
+        from p2pfl.loop.watching import opacus  # it needs torch
+
+        noisy = next(iter(opacus.private_optimizers(as_list(optimizer))), None)
+    privacy = options.pop("privacy", {}) if noisy else {}
     config = config_from_options({"swarm": swarm, **options}, _DEFAULTS, where="join")
     config, key, join = RUNTIME.get().configure(config, key, join)
     members = config.stop.members if members is None else members
@@ -147,6 +153,8 @@ def join(
     share = share_of(members, steps, round_steps, add_updates, as_list(optimizer))
     if share is not None:
         config = lockstep_config(config, share, result)
+    if noisy:
+        config = opacus.OpacusConfig.of(config, privacy)
     if config.throttle.needs_monitor:
         raise ConfigError("join: a node cannot pause your loop; of throttle, only the rate applies")
     schema = Schema(tuple(map(str, classes)))
@@ -196,13 +204,18 @@ def join(
             return learner
         if mechanism is None:
             learner = LoopLearner(weights, optimizer, samples, timing)
-            learner.describe = lambda: Blueprint(given, names, processor).entries()
-            return learner
-        train = as_data(data, tuple, schema, "join: data")
-        return PrivateLoop(weights, optimizer, given, train, loss, mechanism, timing)
+        else:
+            train = as_data(data, tuple, schema, "join: data")
+            learner = PrivateLoop(weights, optimizer, given, train, loss, mechanism, timing)
+        learner.describe = lambda: Blueprint(given, names, processor).entries()
+        return learner
 
     def connect(given: Any) -> Prepared:
         ready = prepare(config, key, join=join, make_learner=partial(make_learner, given))
+        if noisy:
+            learner = cast(LoopLearner, ready.learner)
+            learner.opacus = opacus.OpacusWatch(noisy, given, learner.layout)
+            learner.has_own_noise = True
         is_own_start = resume is False or (share is not None and not resume)
         return replace(ready, replaces_model=is_own_start)
 

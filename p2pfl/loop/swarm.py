@@ -99,12 +99,13 @@ class Swarm:
     def epochs(
         self,
         count: int,
-        loader: Iterable[Any],
+        loader: Iterable[Any] | None = None,
         *,
         each_step: Any = None,
         each_epoch: Any = None,
         wait_for: int | None = None,
         at_least: float = 0.0,
+        at_most: float | None = None,
     ) -> Iterator[Epoch]:
         """Train for so many epochs of the whole swarm, and end with the same model at all members.
 
@@ -119,12 +120,15 @@ class Swarm:
         result, which `close` seals. Arrays get it from `result`. A `break` ends the run for all.
 
         Args:
-            loader: gives this member's batches, and has a length.
+            loader: gives this member's batches, and has a length. With `privacy` there is none:
+                the epochs share `privacy.steps`, and each step calls `private_backward`.
             each_step, each_epoch: a scheduler, or a list of them, which the swarm steps in place of
                 the program. Build it as for training alone.
             wait_for: how many members, this one included, must be there before training begins.
             at_least: the share of its plan that every member must do; the schedule slows down to
                 allow that, while the others train on.
+            at_most: the share of its plan that this member may do, over all its restarts; it waits
+                whenever it is ahead of the run. With `privacy` or Opacus it is 1.
 
         Returns:
             The epochs. Each is its number, from 0, and gives its batches as a loader does.
@@ -135,11 +139,15 @@ class Swarm:
                 member has skipped the rest of its epochs while the others train.
         """
         from p2pfl.loop.run.epochs import Epochs
-        from p2pfl.loop.run.planning import plan_of_epochs
+        from p2pfl.loop.run.private_plans import epochs_of
 
-        plan = plan_of_epochs(count, loader, at_least)
-        counter = self._session.begin_run(plan, wait_for, loader, each_step, each_epoch)
-        return iter(Epochs(counter, self._session.learner, loader))
+        session = self._session
+        session.started()
+        plan, batches = epochs_of(session.learner, count, loader, at_least, at_most)
+        counter = session.begin_run(plan, wait_for, batches, each_step, each_epoch)
+        return iter(
+            Epochs(counter, session.learner, batches if loader is None else loader, batches)
+        )
 
     def steps(
         self,
@@ -149,6 +157,7 @@ class Swarm:
         each_step: Any = None,
         wait_for: int | None = None,
         at_least: float = 0.0,
+        at_most: float | None = None,
     ) -> Iterator[int]:
         """As `epochs`, for a script that counts steps and draws its batches itself.
 
@@ -160,7 +169,7 @@ class Swarm:
         Args:
             every: each present member gets each multiple of it exactly once, and so the step
                 before each multiple, the first step and the last. Validate and save at those.
-            each_step, wait_for, at_least: as for `epochs`.
+            each_step, wait_for, at_least, at_most: as for `epochs`.
 
         Returns:
             The swarm's steps. Alone, that is `range(count)`. With others, a fast member gets some
@@ -170,11 +179,12 @@ class Swarm:
             ConfigError, RunError: as `epochs`.
         """
         from p2pfl.loop.run.planning import plan_of_steps
+        from p2pfl.loop.run.private_plans import steps_of
         from p2pfl.loop.run.steps import Steps
 
-        counter = self._session.begin_run(
-            plan_of_steps(count, every, at_least), wait_for, each_step=each_step
-        )
+        self._session.started()
+        plan = steps_of(self._session.learner, plan_of_steps(count, every, at_least), at_most)
+        counter = self._session.begin_run(plan, wait_for, each_step=each_step)
         return iter(Steps(counter, every and int(every)))
 
     @memory_errors()
@@ -184,7 +194,7 @@ class Swarm:
         It never waits for the network, except at the end of a run or of a lockstep's round.
 
         Args:
-            loss: a number or a scalar tensor, which the page then shows.
+            loss: a number or a scalar tensor, which the page then shows, unless steps have noise.
 
         Raises:
             ConfigError: the swarm was not joined with a torch module; or the model or its
@@ -198,6 +208,10 @@ class Swarm:
         if not session.is_closed:
             session.harmless_errors = standing_errors()
             self._refuse_in_meeting("step")
+            if (opacus := session.learner.opacus) is not None:
+                if not (opacus.has_stepped or session.share):  # only a piece of a batch
+                    return
+                opacus.has_stepped, loss = False, None
             if session.counter is not None:
                 session.counter.step(1, loss)
             else:
@@ -214,6 +228,8 @@ class Swarm:
                 optimizer.step()
                 swarm.step()
 
+        Within `epochs` or `steps`, call it once for each step, in place of `loss.backward()`.
+
         The guarantee holds if nothing else that depends on the records changes the model, the
         optimizer or the loop's course. An ordinary `backward()` raises; the rest is not checked.
 
@@ -226,6 +242,12 @@ class Swarm:
         spending = thread.spending
         if spending is None:
             raise ConfigError('swarm.private_backward() needs join(..., privacy={"epsilon": 3})')
+        if session.counter is not None:
+            self._refuse_in_meeting("private_backward")
+            if session.counter.loop.has_ended or not spending.budget.steps_left:
+                return False
+            cast("PrivateLoop", session.learner).set_gradients()
+            return True
         told = ""
         while thread.is_running and not (spending.is_over or thread.is_finished):
             if cast("PrivateLoop", session.learner).backward(session.state, WATCH_S):

@@ -80,6 +80,9 @@ class CommonModel(Protocol):
 class TaskByEpochs(Protocol):
     """Keeps the weights that a task trains in a run by epochs, and shares their movement."""
 
+    def wait_s(self) -> float:
+        """Return 0 if a cycle may begin; else share what is unsent, and say when to ask again."""
+
     def steps_left(self) -> int:
         """Return the most steps that the next cycle may take."""
 

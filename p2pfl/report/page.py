@@ -138,7 +138,7 @@ def _protection(report: Report) -> Element:
     if report.verification.status == "unsigned":
         readers = "Without a key nothing is encrypted: anybody on the network can read all of this."
     remarks = []
-    if not all(site.is_private for site in report.sites):
+    if not all(site.has_noise for site in report.sites):
         remarks.append(
             "Without added noise, whoever receives weights and statistics may be able to learn "
             "something about single records from them. That also holds for this model's file."
@@ -148,7 +148,7 @@ def _protection(report: Report) -> Element:
                 "No image, text or file name was sent, but weights can reveal the embedding of a "
                 "record, and words of a text."
             )
-    if any(site.is_private for site in report.sites):
+    if any(site.has_noise for site in report.sites):
         remarks.append(
             "Differential privacy adds noise in training, which limits what anybody can learn "
             "about a single record. The smaller epsilon is, the stronger is that limit."

@@ -46,6 +46,11 @@ class Site:
         return "epsilon" in self.facts
 
     @property
+    def has_noise(self) -> bool:
+        """Whether it is private, or its script has added noise with Opacus."""
+        return self.is_private or "noise" in self.facts
+
+    @property
     def shares_statistics(self) -> bool:
         """Whether it published statistics, with privacy noised ones."""
         return self.facts.get("statistics") == "shared"

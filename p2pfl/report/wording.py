@@ -331,7 +331,7 @@ def _why_unscored(report: Report) -> str:
 
 def why_unscored(site: Site) -> str:
     """Why a site has no scores."""
-    if site.is_private and not site.has_public_test:
+    if site.has_noise and not site.has_public_test:
         return "differential privacy keeps scores at the site"
     if not site.shares_statistics:
         return "scores are withheld by choice (--no-share-stats)"
@@ -511,6 +511,8 @@ def embedding_limits(report: Report) -> Iterator[str]:
 
 def protection(site: Site) -> str:
     """What guarded a site's records, besides staying there."""
+    if site.has_noise and not site.is_private:
+        return "Its script added noise with Opacus. Only that script knows the epsilon."
     if not site.is_private:
         return "No noise was added, so there is no mathematical guarantee."
     delta = site.facts.get("delta", "not stated")
@@ -520,7 +522,7 @@ def protection(site: Site) -> str:
 def disclosure(site: Site, subject: Subject) -> str:
     """What has left a site."""
     is_table = subject.kind != "task"
-    left = ["the model's weights, with noise" if site.is_private else "the model's weights"]
+    left = ["the model's weights, with noise" if site.has_noise else "the model's weights"]
     if is_table and site.is_private:
         left.append("the agreed description of the columns, which the guarantee does not cover")
         if site.shares_statistics:
@@ -532,9 +534,11 @@ def disclosure(site: Site, subject: Subject) -> str:
             left.append("the average embedding, and the numbers of broken and repeated files")
     elif is_table:
         left.append("the names of columns and classes")
+    if site.has_noise and not site.is_private:
+        left.append("the number of records")
     if site.has_public_test:
         left.append("scores on public test data")
-    elif not site.is_private:
+    elif not site.has_noise:
         left.append("the number of records, and the model's overall scores during training")
     text = "; ".join(left)
     return f"{text[0].upper()}{text[1:]}."

@@ -122,7 +122,8 @@ class Answers:
         self, candidate: Candidate, reported: Evaluation | None, facts: Sequence[Fact]
     ) -> Answer:
         """Sign a model with the score that a training loop has reported of it, if any."""
-        found = Examination(reported) if reported and self.config.shares_stats else _UNSCORED
+        may_tell = self.config.shares_stats and not self.config.hides_test_results
+        found = Examination(reported) if reported and may_tell else _UNSCORED
         return Answer(
             candidate.digest, candidate.number, receipt=self.receipt(candidate, found, facts)
         )
@@ -203,6 +204,8 @@ class Answers:
             facts["test"] = privacy.test
         else:
             facts[WEIGHTING] = self.weighting.value
+            if config.is_private:
+                facts |= {"noise": "Opacus", "test": privacy.test}
         return tuple(Fact(name, value) for name, value in facts.items() if value)
 
 

@@ -62,7 +62,7 @@ class Disk:
         newest, previous: the last two checkpoints; `newest` is None after a torn write.
         newest_layout, previous_layout: theirs; None for one that no node has written.
         models: the kept models by id.
-        documents: as they were last saved.
+        documents, quota: as they were last saved.
         questions: the files of a site of a roster, by name.
         is_full: nothing can be written.
         is_torn: the next checkpoint is interrupted by a power cut, which calls `cut`.
@@ -82,6 +82,7 @@ class Disk:
     is_torn: bool = False
     torn: int = 0
     cut: Callable[[], None] = field(default=lambda: None)
+    quota: bytes | None = None
 
     def save(self, checkpoint: Checkpoint, layout: Layout | None = None) -> None:
         """Write a checkpoint.
@@ -153,7 +154,7 @@ class Disk:
         """Erase everything, the identity too."""
         self.forget_identity()
         self.forget_model()
-        self.questions = {}
+        self.questions, self.quota = {}, None
 
     def forget_model(self) -> None:
         """Erase what a real node sets aside when its program brings another model."""
@@ -202,6 +203,15 @@ class OpenDisk:
         if latest is not None and latest.reason == LATEST and latest.layout != self.layout.digest:
             raise StateError("the checkpoint on the simulated disk is of another model")
         return self.disk.load()
+
+    def save_quota(self, data: bytes) -> None:
+        """See `QuotaStore`."""
+        self.disk._check_room()
+        self.disk.quota = data
+
+    def load_quota(self) -> bytes | None:
+        """See `QuotaStore`."""
+        return self.disk.quota
 
     def save_documents(self, documents: Sequence[Document]) -> None:
         """Replace the documents, unless the disk is full."""

@@ -21,6 +21,7 @@ from p2pfl.support.units import count_text, duration_text, list_text
 from p2pfl.updates.apart import Apart
 from p2pfl.updates.member import Member
 from p2pfl.updates.namesakes import VOUCHING_S, Namesakes
+from p2pfl.updates.quota import is_due
 from p2pfl.updates.rules import lag
 from p2pfl.updates.rules.progress import DONE, Work
 from p2pfl.updates.rules.seats import Seat
@@ -239,8 +240,28 @@ class Company:
             return _Wait(f"looking for {_names(progress.others.values())}")
         if stalled := [progress.others[key] for key in sorted(progress.stalled())]:
             return self._wait_for(stalled, f"paused until {_names(stalled)} trains again, {why}")
-        slowest = progress.held_back_by
+        slowest, own = progress.held_back_by, progress.own
+        if (
+            own.seat.most
+            and progress.others
+            and own.batches * DONE > progress.value() * own.seat.most
+        ):
+            return self._wait_for_progress(away, at_most)
         return self._wait_for([one for one in progress.others.values() if one.seat == slowest], "")
+
+    def _wait_for_progress(self, away: list[Work], at_most: str) -> _Wait:
+        """The wait of a member that is ahead, and may not take over the steps of others."""
+        progress = self._member.progress
+        last, value = (
+            min(progress.others.values(), key=lambda one: one.batches / one.plan),
+            progress.value(),
+        )
+        is_paused = last in away and not is_due(progress.own.batches, progress.own.seat.most, value)
+        can_go_on = not progress.held_back_by and any(
+            not one.seat.most for one in progress.others.values() if one not in away
+        )
+        text = f"paused until {last.seat.name} is back, {at_most}, since steps are limited here"
+        return _Wait(text if is_paused and not can_go_on else "", (f"progress {value}",), (last,))
 
     def _wait_for(self, members: list[Work], text: str) -> _Wait:
         """A wait that ends when these members take steps."""

@@ -29,7 +29,7 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet, SharedUpdates, ShareUpdates
 from p2pfl.errors import RunError
 from p2pfl.node.components import Components
-from p2pfl.node.config_checks import idle_in_run_by_epochs
+from p2pfl.node.config_checks import idle_in_run_by_epochs, idle_warnings
 from p2pfl.node.training.stop import Finished
 from p2pfl.node.work import Serial, Spawn
 from p2pfl.ports import Checkpoint
@@ -45,6 +45,7 @@ from p2pfl.updates.inbox import Lock, NoLock
 from p2pfl.updates.last_model import LastModel
 from p2pfl.updates.meetings import Meetings
 from p2pfl.updates.member import Member
+from p2pfl.updates.quota import Quota, quota_for
 from p2pfl.updates.rules import lag
 from p2pfl.updates.rules.progress import DONE
 from p2pfl.updates.rules.saved import Saved, as_text, from_text
@@ -72,6 +73,7 @@ class PlannedRun(SealedRun):
         member: holds the common model.
         task: keeps the weights that a task trains; None for a loop.
         progress: that of the swarm.
+        quota: limits this member's batches; None if nothing does.
         scores: the results of the script's means.
         is_resumed: the node has been in this run before.
         saved_run: the run that its checkpoint continues, even from before a first step; else 0.
@@ -98,7 +100,8 @@ class PlannedRun(SealedRun):
         earlier = from_text(saved.provenance.progress, saved.provenance.trained_by)
         result = keeper.sealed.provenance if keeper.sealed else None
         run = starting_run(node, seat, stop, earlier, result)
-        stop = stop.model_copy(update={"members": stop.members or 1, "run_number": run})
+        fewest = node.config.privacy.members if node.config.privacy.is_on else 1
+        stop = stop.model_copy(update={"members": stop.members or fewest, "run_number": run})
         super().__init__(
             node,
             keeper=keeper,
@@ -112,6 +115,8 @@ class PlannedRun(SealedRun):
         run, seal = sealing.ledger.own.run, sealing.ledger.own.result
         earlier = earlier if earlier.run == run else Saved()
         ended = seal if seal and seal.is_partial and seal.candidate.run == run else None
+        if charged := quota_for(node, run, is_next_wanted=bool(stop.next_run)):
+            seat = seat._replace(most=charged.most)
         _stop_mixing(node)
         replica, roster = (
             first_replica(node, node.state.x, earlier, ended),
@@ -120,6 +125,7 @@ class PlannedRun(SealedRun):
         self.member = member = Member(node, seat, replica, roster, lock or NoLock(), spawn)
         member.gossip.run, member.on_change = run, self._on_change
         self.progress = member.progress
+        self.quota = Quota(node, self.progress, charged) if charged else None
         # by name, since a member with a restored backup goes on under a new id
         trainers = {one.seat.name for one in self.progress.work.values() if one.batches}
         self.is_resumed = seat.name in trainers or replica.attempt > 0
@@ -133,7 +139,7 @@ class PlannedRun(SealedRun):
         self.advice = Advice(member)
         self.status = RunStatus(node, member, self.company, self.sealer)
         self.rng = rng.spawn(1)[0]
-        self.task = None if lock else TaskWeights(node, member, self.guests, self.rng)
+        self.task = None if lock else TaskWeights(node, member, self.guests, self.rng, self.quota)
         self.capabilities |= Capability.UPDATES.value
         self.handlers |= member.handlers
         self.waiting = "starting"
@@ -300,6 +306,8 @@ class PlannedRun(SealedRun):
         await sealer.tick()
         self._follow_members()
         self._follow_end()
+        if node.mode.spending is not None:
+            node.mode.spending.follow_run(self.waiting)
         self.status.observe(is_training=not (self.waiting or self._ending))
         if ledger.own != stated:
             self._woken.set()
@@ -406,4 +414,6 @@ def _stop_mixing(node: Components) -> None:
     node.calls.end_cycle()
     node.incompatible.is_in_run_by_epochs = True
     for warning in idle_in_run_by_epochs(node.config, is_loop=node.learner.is_loop):
+        log.warning("%s", warning)
+    for warning in idle_warnings(node.config, [("privacy.hours", "in a run by epochs")]):
         log.warning("%s", warning)

@@ -50,6 +50,8 @@ _POWERS = POWERS | {Rule.SQRT: 0.5}
 _MEASURES_EVERY = 50
 """Adam's second moments and running statistics travel every so many batches, and sooner at first:
 whenever the member's batches have grown by a quarter."""
+_PRIVATE_STEP_S = 0.25
+"""Stands for a private step's duration, which depends on the records and so must size no update."""
 
 
 class Weights(Protocol):
@@ -127,6 +129,8 @@ class Sharing:
         """Take note of a step, and return whether `share` has anything to do."""
         member, now = self._member, self._node.clock()
         self._step_s, self._stepped_at = now - self._stepped_at, now
+        if self._node.config.is_private:
+            self._step_s = _PRIVATE_STEP_S
         self._steps += not member.is_alone
         has_time = now >= member.pace.due
         if self.is_outdated or (has_time and not member.is_under_way):
@@ -138,6 +142,7 @@ class Sharing:
         self,
         *,
         may_send: bool = True,
+        must_send: bool = False,
         is_meeting: bool = False,
         is_closing: bool = False,
         is_last: bool = False,
@@ -145,6 +150,7 @@ class Sharing:
         """Add what has arrived, and hand a draft over if one is due.
 
         Args:
+            must_send: make one now; none may be under way.
             is_meeting: make one now, with the statistics; the member must be settled.
             is_closing: make one now, and a larger one; the member must be settled.
 
@@ -156,7 +162,7 @@ class Sharing:
         if self.is_outdated:
             self.reload()
         self._is_meeting = is_meeting
-        must_send = is_meeting or is_closing
+        must_send |= is_meeting or is_closing
         is_sending = must_send or (
             may_send and self._node.clock() >= member.pace.due and not member.is_under_way
         )

@@ -62,7 +62,7 @@ def starting_run(
         ConfigError: the plan has fewer epochs, so the batches so far would cut the run short.
     """
     run, before = saved.run, _work(saved).get(seat.key)
-    is_same = before is not None and before.plan == seat.plan
+    is_same = before is not None and before.seat.plan == seat.plan
     sealed = result.sealed if result and result.run >= run else None
     if result and sealed and (sealed.is_final or sealed.is_interim):
         is_complete = sealed.is_final and not sealed.shortfall
@@ -73,9 +73,9 @@ def starting_run(
         pass
     elif stop.next_run and not is_same:
         run += 1
-    elif seat.plan < before.plan and seat.epochs < before.seat.epochs:
+    elif seat.plan < before.seat.plan and seat.epochs < before.seat.epochs:
         raise ConfigError(
-            f"run {run} was planned with {before.plan:,} batches, but these epochs have "
+            f"run {run} was planned with {before.seat.plan:,} batches, but these epochs have "
             f"{seat.plan:,}; give the whole count and the same data to go on where it stopped, or "
             f"{next_run_option(node)} for a new run"
         )
@@ -84,7 +84,7 @@ def starting_run(
             "run %d goes on with %d batches in place of %d, and its schedule from %.0f%%",
             run,
             seat.plan,
-            before.plan,
+            before.seat.plan,
             100 * _work(saved, seat)[seat.key].reached / DONE,
         )
     elif stop.next_run:

@@ -122,6 +122,7 @@ class RunStatus:
                     "name": one.seat.name,
                     "steps": one.batches,
                     "plan": one.plan,
+                    "at_most": one.seat.most or None,
                     "last_at": one.reached / DONE,
                     **self._counting(one),
                 }
@@ -169,6 +170,8 @@ class RunStatus:
 
 def _steps_text(work: Work, progress: int) -> str:
     text = f"{work.seat.name} {work.batches:,} of {work.plan:,}"
+    if work.batches >= work.seat.most > 0:
+        text += ", its limit"
     if progress - work.reached > _EARLY * DONE:
         text += f", the last at {work.reached / DONE:.0%} of the run"
     return text

@@ -12,7 +12,9 @@ from p2pfl.errors import LearnerError
 from p2pfl.node.components import Components
 from p2pfl.ports import Update
 from p2pfl.updates.guests import Guests
+from p2pfl.updates.links import RETRY_S
 from p2pfl.updates.member import Member
+from p2pfl.updates.quota import Quota
 from p2pfl.updates.rules.pieces import Pieces
 from p2pfl.updates.sharing import Sharing
 
@@ -23,10 +25,16 @@ class TaskWeights:
     is_direct = True
 
     def __init__(
-        self, node: Components, member: Member, guests: Guests, rng: np.random.Generator
+        self,
+        node: Components,
+        member: Member,
+        guests: Guests,
+        rng: np.random.Generator,
+        quota: Quota | None,
     ) -> None:
         self._node = node
         self._member = member
+        self._quota = quota
         self._z = node.state.x.copy()
         # the node's own clock has this thread's time already
         self.sharing = Sharing(
@@ -40,14 +48,32 @@ class TaskWeights:
             post=lambda call: call(),
         )
 
+    def wait_s(self) -> float:
+        """See `TaskByEpochs`."""
+        quota, member = self._quota, self._member
+        if quota is None:
+            return 0.0
+        quota.count()
+        if quota.allows(member.progress.value()):
+            return 0.0
+        if (
+            member.progress.unsent > 0
+            and not member.is_under_way
+            and self._node.clock() >= member.pace.due
+        ):
+            self._share(must_send=True)
+        return RETRY_S / 10
+
     def steps_left(self) -> int:
         """See `TaskByEpochs`."""
-        return self._member.progress.batches_left
+        return 1 if self._quota else self._member.progress.batches_left
 
     def before_steps(self) -> Vector:
         """See `TaskByEpochs`."""
         if self.sharing.is_outdated or not self._member.inbox.is_empty:
             self.sharing.share(may_send=False)
+        if self._quota is not None:
+            self._quota.charge(self._member.gossip.run)
         return read_only(self._z)
 
     def after_steps(self, update: Update) -> None:
@@ -67,8 +93,11 @@ class TaskWeights:
 
     def close(self, *, is_last: bool) -> None:
         """Send a larger update now, unless its steps must be dropped; the member is settled."""
+        self._share(is_closing=True, is_last=is_last)
+
+    def _share(self, **options: bool) -> None:
         try:
-            self.sharing.share(is_closing=True, is_last=is_last)
+            self.sharing.share(**options)
         except LearnerError as error:
             self.sharing.reload()
             self._node.recorder.fault("training", f"{error}; the update was dropped")

@@ -33,7 +33,7 @@ NoisyCount: TypeAlias = Callable[[int, float], float]
 
 NO_HASHES: Hashes = np.empty(0, np.uint64)
 
-_WRITES = 300
+WRITES = 300
 """A longer plan reserves several steps at once."""
 _DIVISOR_SIGMAS = 3.0
 """A sum is divided by at least so many sigma, or small nodes would add mostly noise."""
@@ -123,7 +123,7 @@ class Budget:
         self.ledger = ledger or Ledger()
         self._save = save
         self._target = config.epsilon, config.delta
-        self._size_sigma = privacy.sigma_for(*self._target, max(config.steps, _WRITES))
+        self._size_sigma = privacy.sigma_for(*self._target, max(config.steps, WRITES))
         self._counting: privacy.Steps = {(1.0, self._size_sigma): 1}
         self.sigma = privacy.sigma_for(
             *self._target, config.steps, config.sample_rate, self._counting
@@ -200,7 +200,7 @@ class Budget:
         if not active:
             raise LearnerError("the privacy budget is spent")
         if not self._reserved:
-            block = min(math.ceil(self.config.steps / _WRITES), *(self._left[at] for at in active))
+            block = min(math.ceil(self.config.steps / WRITES), *(self._left[at] for at in active))
             self._charge(active, *self._kind, block)
             self._reserved = block
         divisor = max(self.config.sample_rate * self.size, _DIVISOR_SIGMAS * self.sigma)

@@ -50,6 +50,7 @@ log = logging.getLogger(__name__)
 _MARK_OF_0_1 = b'"p2pfl":"0.1.'
 _METADATA_BYTES = 2048
 
+_QUOTA = "quota.json"
 NEWEST = "checkpoint.safetensors"
 PREVIOUS = "checkpoint.previous.safetensors"
 FROZEN = "frozen.safetensors"
@@ -184,6 +185,17 @@ class Checkpoints:
             )
         found.check_model(self.layout)
         return found.saved
+
+    def save_quota(self, data: bytes) -> None:
+        """See `QuotaStore`."""
+        with atomic_write(self._newest.with_name(_QUOTA), private=True) as file:
+            file.write(data)
+
+    def load_quota(self) -> bytes | None:
+        """See `QuotaStore`."""
+        with suppress(FileNotFoundError):
+            return self._newest.with_name(_QUOTA).read_bytes()
+        return None
 
     def save_frozen(self, frozen: Callable[[], State]) -> None:
         """Write the frozen arrays for `export`, unless they are there; a failure is logged."""

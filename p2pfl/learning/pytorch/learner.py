@@ -33,7 +33,7 @@ from torch import Tensor, nn
 from p2pfl.core.cycle.cues import Cues
 from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.core.plan import Plan
+from p2pfl.core.plan import Plan, private_plan
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data
@@ -127,7 +127,7 @@ class TorchLearner(Learner):
         self.has_private = self._weights.has_private
         self.summary = f"{self._weights.summary}{self._describe_modes()}; on {self._device}"
         self._forward = Forward(task, module)
-        self.plan = self._plan = _plan_of(task, train)
+        self.plan = self._plan = _plan_of(task, train, mechanism)
         self._evaluator = Evaluator(
             task, module, self._device, self._forward, self._set_training_mode
         )
@@ -417,9 +417,11 @@ class TorchLearner(Learner):
         return f"; in eval mode: {abbreviated(fixed, others) if others else 'all layers'}"
 
 
-def _plan_of(task: Task, train: Data) -> Plan | None:
+def _plan_of(task: Task, train: Data, mechanism: Mechanism | None) -> Plan | None:
     if task.epochs is None:
         return None
+    if mechanism is not None:
+        return private_plan(task.epochs, mechanism.budget.config.steps)
     loader = Loader(train, tuple, "train_data()") if isinstance(train, tuple) else train
     if batches := loader.batches(task.batch_size):
         return Plan(task.epochs, batches)

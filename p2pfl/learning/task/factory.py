@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 
 from p2pfl.core.parameters import Layout
-from p2pfl.core.plan import Plan
+from p2pfl.core.plan import Plan, private_plan
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import swarm_seed
 from p2pfl.learning.data.data import Data, as_arrays, count, digest_of, subset
@@ -141,12 +141,14 @@ class Prepared(LoadedTask):
                 learner.plan = self._plan(train)
             else:
                 learner = NumpyLearner(self, train, seed, mechanism)
-                learner.plan = self._plan(train)
+                learner.plan = self._plan(train, mechanism)
         if task.path is None:
             return learner
         return cast(Learner, UserLearner(learner, task.path, self.swarm_seed, seed))
 
-    def _plan(self, train: Data) -> Plan | None:
+    def _plan(self, train: Data, mechanism: Mechanism | None = None) -> Plan | None:
+        if mechanism is not None and self.task.epochs:
+            return private_plan(self.task.epochs, mechanism.budget.config.steps)
         batches = math.ceil(count(train) / self.task.batch_size)
         return Plan(self.task.epochs, batches) if self.task.epochs else None
 

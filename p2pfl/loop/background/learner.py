@@ -35,6 +35,7 @@ from p2pfl.ports import Evaluation, Learner, State, Update
 
 if TYPE_CHECKING:
     from p2pfl.loop.watching.contract import Contract
+    from p2pfl.loop.watching.opacus import OpacusWatch
     from p2pfl.loop.watching.optimizers import LoopOptimizers
 
 log = logging.getLogger(__name__)
@@ -95,6 +96,7 @@ class LoopLearner(Learner):
         self._classes: tuple[Setting, ...] = ()
         self._optimizers: LoopOptimizers | None = None
         self.contract: Contract | None = None
+        self.opacus: OpacusWatch | None = None
         if not isinstance(weights, ArrayWeights):
             from p2pfl.loop.watching.contract import Contract
 

@@ -21,7 +21,7 @@ from p2pfl.loop.background.working_copy import Weights
 
 
 class PrivateLoop(LoopLearner):
-    """A joined loop that gets its gradients from here, one step whenever the node asks for it.
+    """A joined loop that gets its gradients from here; in gossip, whenever the node asks.
 
     Args:
         weights, optimizer, timing: see `LoopLearner`.
@@ -59,12 +59,21 @@ class PrivateLoop(LoopLearner):
         """Set the gradients at the node's weights; False if it asks for no step in this time."""
         if not self._await_request(timeout_s):
             return False
+        self.load(mixed)
+        self.set_gradients()
+        return True
+
+    def set_gradients(self) -> None:
+        """Charge one step, and set the gradients at the model's present weights."""
         if placement(self._module.parameters()) != self._placement:
             self._follow_module()
-        self.load(mixed)
         self._backward(self._loader)
         self._has_gradient = True
-        return True
+
+    def count(self, steps: int, loss: Any) -> float:
+        """Note a step of a run by epochs, without its loss; raises as `advance`."""
+        self._use_gradient()
+        return super().count(steps, None)
 
     def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
         """Hand over the step that followed `backward`.
@@ -72,12 +81,16 @@ class PrivateLoop(LoopLearner):
         Raises:
             TaskError: none did.
         """
+        self._use_gradient()
+        self._steps = 1
+        self._hand_over(mixed)
+
+    def _use_gradient(self) -> None:
         if not self._has_gradient:
             raise TaskError(
                 "with privacy, each swarm.step() must follow a swarm.private_backward()"
             )
-        self._has_gradient, self._steps = False, 1
-        self._hand_over(mixed)
+        self._has_gradient = False
 
     def flush(self, mixed: GossipState, timeout_s: float) -> bool:
         """Note the private values; no step is left to hand over."""

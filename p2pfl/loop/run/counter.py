@@ -8,6 +8,7 @@ own count. A *turn* is a point at which the plain script would step its schedule
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -16,6 +17,7 @@ from p2pfl.loop.background.start import OF_EPOCHS
 from p2pfl.loop.failures import consumer, is_break
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.run.planned import PlannedLoop
+from p2pfl.loop.run.private_plans import check_opacus
 from p2pfl.loop.run.step_notes import StepNotes
 from p2pfl.loop.schedules.schedules import Schedules
 from p2pfl.ports import pack_json, unpack_json
@@ -97,9 +99,23 @@ class Counter:
             batches.after_shared()
 
     def count(self, batches: int) -> None:
-        """Add batches of this member to the progress."""
-        if batches:
+        """Add batches of this member to the progress; under a quota, all that it was given."""
+        if self._run.quota is not None:
+            self._run.quota.count()
+        elif batches:
             self._run.progress.count(batches)
+
+    def take_batch(self) -> bool:
+        """Call before the script gets a batch; False if its quota has none left."""
+        if self.loop.pacing is None or self.loop.has_ended:
+            return True
+        with self.loop.checked():
+            return self.loop.pacing.take_batch()
+
+    @property
+    def left(self) -> float:
+        """The batches that its quota still allows; infinite without one."""
+        return math.inf if self._run.quota is None else self._run.quota.left
 
     # --- where the run stands --------------------------------------------------------------------
 
@@ -107,6 +123,8 @@ class Counter:
     def value(self) -> int:
         """The progress; it never falls, nor lags behind a member that waits in a meeting."""
         self._value = max(self._value, self._run.value, self._board.latest_progress)
+        if self._run.quota is not None:  # so that its batches last exactly until its last epoch
+            self._value = max(self._value, self._run.quota.value)
         return self._value
 
     @property
@@ -124,7 +142,11 @@ class Counter:
     def progress(self) -> float:
         """See `Swarm.progress`."""
         # in whole batches, so that it is rounded as the plain script's `step / steps`
-        done = self._batches.uncounted if self._batches and self.is_alone else 0
+        done = (
+            self._batches.uncounted
+            if self._batches and self.is_alone and not self._run.quota
+            else 0
+        )
         self._shown = max(self._shown, self.position + done)  # `done` is gone once a member comes
         return min(self._shown / self.plan.batches, 1.0)
 
@@ -169,6 +191,8 @@ class Counter:
         """See `StepListener`."""
         activity = self.activity
         assert activity is not None
+        if not self.steps:  # a script may turn to Opacus only now
+            check_opacus(self._learner, self.plan)
         self._notes.before_step()
         self.loop.own.follow_load()
         if self._batches and not self.schedules.is_counted and not self.loop.has_ended:
@@ -202,7 +226,9 @@ class Counter:
     def move_schedules(self, *, is_in_turn: bool = False, is_at_end: bool = False) -> None:
         """Bring the schedulers to the position; see `Schedules.move`."""
         if self.schedules:
-            self.schedules.is_counted &= self.is_alone
+            self.schedules.is_counted &= (
+                self.is_alone and self._run.progress.own.plan == self.plan.batches
+            )
             # the plain script takes no step at the rate which follows its last one
             position = min(self.position, self.plan.batches - (not is_at_end))
             self.schedules.move(position, is_in_turn=is_in_turn)
@@ -216,6 +242,7 @@ class Counter:
         if saved.get("meets") and not self.is_alone:  # or it would repeat meetings that are over
             self.loop.news.wait(lambda: self._run.meetings.has_found_run, in_meeting=True)
             self.loop.wait_while_paused()
+        self.count(0)
         self.schedules.begin(self.position, saved.get("schedules", {}) if is_resumed else None)
         self._trainable_at_start = self._find_trainable()
         first, latest = saved.get("trainable", ([], []))

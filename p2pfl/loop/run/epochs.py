@@ -20,6 +20,7 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.run.counter import Counter
 from p2pfl.loop.run.passes import END, Passes
 from p2pfl.loop.run.pending import Pending
+from p2pfl.updates.rules.progress import DONE
 
 log = logging.getLogger(__name__)
 
@@ -78,14 +79,21 @@ class _Open:
 
 
 class Epochs:
-    """What `Swarm.epochs` iterates over, and the `Batches` of its counter."""
+    """What `Swarm.epochs` iterates over, and the `Batches` of its counter.
 
-    def __init__(self, counter: Counter, learner: LoopLearner, loader: Iterable[Any]) -> None:
+    Args:
+        batches: the loader itself, or Opacus's `WholeBatches` of it.
+    """
+
+    def __init__(
+        self, counter: Counter, learner: LoopLearner, loader: Iterable[Any], batches: Iterable[Any]
+    ) -> None:
         self._counter = counter
         self._loop = counter.loop
         self._plan = counter.plan
         self._loader = loader
-        self._passes = Passes(loader, counter.plan.epoch_batches)
+        self._passes = Passes(batches, counter.plan.epoch_batches)
+        self._is_split = learner.opacus is not None and batches is not loader
         if learner.contract is not None:
             learner.contract.steps.listeners.append(self)
         self._skipped = 0
@@ -104,7 +112,7 @@ class Epochs:
         saved = counter.begin(self)
         if run.is_resumed:
             self._passes.resume(run.progress.own.batches, saved.get("passes", []))
-        while True:
+        while counter.left:
             number = self._reach(number)
             yield from counter.give(self._open_epoch(number))
             self._close_epoch()
@@ -240,12 +248,15 @@ class Epochs:
             self._now.given, self._now.is_exhausted, self._now.is_collected = 0, False, False
         while True:
             self._loop.wait_while_paused()
+            self._counter.count(0)
             # at the end of a pass, the loader is asked once more, as a `for` loop would
             if not self._passes.is_at_end and self._is_due(epoch):
                 break
             if (batch := self._draw()) is not END:
+                if not self._counter.take_batch():
+                    break
                 meetings = self._loop.place.meetings
-                yield batch
+                yield from batch if self._is_split else [batch]
                 if self._loop.place.meetings > meetings:
                     self._check_meeting_in_epoch()
                 self._after_batch()
@@ -277,7 +288,10 @@ class Epochs:
             return False
         plan, position, pending = self._plan, self._counter.position, self._pending
         end = (number + 1) * plan.epoch_batches
-        if self._counter.is_alone and position + pending.uncounted >= end:
+        if (quota := self._loop.run.quota) is not None:
+            if quota.value * plan.batches // DONE >= end:
+                return True
+        elif self._counter.is_alone and position + pending.uncounted >= end:
             return True
         if pending.drawn and self._now.drawn % plan.epoch_batches:
             return False
@@ -378,7 +392,7 @@ class Epochs:
             )
         pending, self._pending = self._pending, Pending()
         counted = pending.uncounted if self._counter.is_alone else pending.trained
-        self._skipped += pending.uncounted - counted
+        self._skipped += 0 if self._loop.run.quota else pending.uncounted - counted
         return counted
 
     def after_shared(self) -> None:

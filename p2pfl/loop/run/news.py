@@ -85,7 +85,7 @@ class News:
             if waited_s >= SILENT_S and told != (told := self._described()["text"]):
                 if in_meeting:  # a slow member's validation is no fault
                     self.say(told)
-                elif told:
+                elif told and self._run.halts_training():  # else it is only ahead of the others
                     log.warning("%s", told)
         return True
 

@@ -151,7 +151,9 @@ class OwnSteps:
         except LearnerError as error:
             self._learner.undo()
             self._sharing.reload()
-            self._failures = 1 + self._failures * (published == self._failed_at)
+            # under a quota, dropped steps count as published too
+            is_in_a_row = published == self._failed_at or self._run.quota is not None
+            self._failures = 1 + self._failures * is_in_a_row
             self._failed_at = self._run.progress.trained.batches
             is_wild = isinstance(error, WildStepsError)
             if not is_wild or self._failures == 1:
@@ -248,8 +250,12 @@ class OwnSteps:
         self.put_back()
         if self._at_meeting is not None or self.has_loaded():
             return
+        self.share_between_steps(is_meeting=True)
+
+    def share_between_steps(self, **options: bool) -> None:
+        """Call `Sharing.share`; a program's arrays get what has arrived with their next `mix`."""
         before = self._weights.read() if isinstance(self._weights, ArrayWeights) else None
-        self._guarded(partial(self._sharing.share, is_meeting=True))
+        self._guarded(partial(self._sharing.share, **options))
         if before is not None:
             added = self._weights.read() - before
             self._owed = added if self._owed is None else self._owed + added

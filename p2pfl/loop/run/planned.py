@@ -23,6 +23,7 @@ from p2pfl.loop.gossip.gossip import GossipLoop
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.run.news import News
 from p2pfl.loop.run.own_steps import OwnSteps
+from p2pfl.loop.run.pacing import Pacing
 from p2pfl.loop.run.place import Place
 from p2pfl.ports import Evaluation
 from p2pfl.results.rules import wording
@@ -65,6 +66,11 @@ class PlannedLoop:
         self.news = News(thread, run, quiet=quiet)
         self.place = Place(run.meetings.board)
         self.own = OwnSteps(thread, learner, run, checked, gossip.on_steps)
+        self.pacing: Pacing | None = None
+        if run.quota is not None:
+            self.pacing = Pacing(run.quota, run, self.own, self.news, thread.node.clock)
+            if learner.opacus is not None:
+                learner.opacus.on_noise = self.pacing.on_noise
         self.held = gossip.held
         self.has_last_batch = self.was_left = self.has_ended = self.has_late_steps = False
         self._gossip = gossip
@@ -209,9 +215,13 @@ class PlannedLoop:
             return
         run, member = self.run, self.run.member
         self._learner.notes = {**self._learner.notes, **self._learner.describe()}
-        self.place.reach(AFTER_END)
-        self._thread.call(partial(run.on_last_step, is_done=is_done))
         with self.own.without_loaded(puts_back=keeps_loaded):
+            if self.pacing is not None and not self.pacing.quota.left:
+                self.place.reach(DONE)
+                self.pacing.wait_for_end()
+                is_done = False  # the progress says so, unless the run was cut short meanwhile
+            self.place.reach(AFTER_END)
+            self._thread.call(partial(run.on_last_step, is_done=is_done))
             is_last = False
             while not (member.has_stopped or run.last_words):
                 self.settle()

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
+from dataclasses import replace
+from fractions import Fraction
+from math import inf
 from numbers import Integral, Real
 from typing import Any
 
@@ -71,6 +74,19 @@ def plan_of_steps(count: Any, every: Any, at_least: Any) -> Plan:
     if every is not None and not _is_count(every):
         raise ConfigError(f"swarm.steps: every is {every!r}, expected a number of steps >= 1")
     return _bounded(Plan(1, int(count), float(at_least), is_by_steps=True))
+
+
+def limited(plan: Plan, at_most: Any) -> Plan:
+    """Return the plan with a limit on this member's batches, or raise a `ConfigError`."""
+    call = f"swarm.{plan.unit}: at_most is {at_most!r}"
+    if isinstance(at_most, bool) or not (isinstance(at_most, Real) and 0 < float(at_most) < inf):
+        raise ConfigError(f"{call}, expected a share of the plan above 0, such as 1")
+    if float(at_most) < plan.at_least:
+        raise ConfigError(f"{call}, which is below at_least = {plan.at_least:g}")
+    most = int(Fraction(str(at_most)) * (plan.most or plan.batches))  # 0.29 * 100 is below 29
+    if most < plan.epochs:
+        raise ConfigError(f"{call}, which leaves {most} batches, expected at least {plan.epochs}")
+    return replace(plan, most=min(most, BATCHES_MAX))
 
 
 def _check(unit: str, count: Any, at_least: Any) -> None:

@@ -37,7 +37,7 @@ class StepNotes:
 
     def begin(self) -> None:
         """Call when the members have met."""
-        self._is_first = not self._run.is_resumed
+        self._is_first = not (self._run.is_resumed or self._thread.node.config.is_private)
         if self._is_first and self._learner.contract is None:
             self._arrays = self._sample()
 
@@ -53,6 +53,7 @@ class StepNotes:
             self._share_first(moved if np.count_nonzero(moved) >= _MOVED_MIN else moved[:0])
         self._is_first = False
         has_rate = self._learner.contract is not None and 0 <= rate <= REAL_MAX
+        has_rate &= self._learner.budget is None  # as in gossip, a private node withholds it
         if has_rate and (rates := self._rates.on_step(progress, float(rate))):
             # now and then the first step too, for members that have come since
             self._share(Note(rates=(rates,), first_step=() if rates.span % 5 else self._first_step))

@@ -31,6 +31,12 @@ class Marks(NamedTuple):
         rest = step % self.every
         return min(step - rest + self.every - 1 if rest else step, self.steps - 1)
 
+    def count_after(self, step: int) -> int:
+        """Return how many marks follow a step."""
+        last, every = self.steps - 1, self.every
+        between = (last - 1) // every - step // every + last // every - (step + 1) // every
+        return min(max(between, 0) + 1, last - step)
+
     def following(self, step: int, position: int) -> int:
         """Return the number that a member gets after this one, at this position of the swarm."""
         least = step + (self.first_from(step) == step)
@@ -53,16 +59,23 @@ class Steps:
         counter, marks = self._counter, self._marks
         counter.begin(self)
         step = self._first()
+        if 0 < counter.left <= marks.count_after(step):
+            counter.loop.news.warn_once(
+                f"this member may take only {counter.left} more steps, too few to get each "
+                "multiple of every= and the last step; give a larger every"
+            )
         counter.reach(step, has_skipped=True)
-        while True:
+        while counter.left:
             self._open(step)
+            if not counter.take_batch():
+                break
             yield from counter.give(step)
-            if counter.is_alone:  # the plain script does not make up for a turn that it skips
+            if counter.is_alone or counter.loop.run.quota:  # no skipped turn is made up for
                 counter.count(self.take_trained())
             counter.take_silent_turn()
             counter.loop.wait_while_paused()
             # a script that skips a number would skip it again
-            step = marks.following(step, max(counter.position, step + bool(self._idle)))
+            step = marks.following(step, max(self._position(step), step + bool(self._idle)))
             if step == marks.steps or counter.is_cut_short:
                 break
             if counter.loop.place.was_left_out and counter.next_meeting > step:
@@ -74,6 +87,16 @@ class Steps:
         is_ahead = counter.position < marks.steps - 1
         plans = {one.plan for one in counter.loop.run.progress.work.values()}
         counter.end(is_done=step == marks.steps and not (is_ahead and len(plans) > 1))
+
+    def _position(self, step: int) -> int:
+        """That of the counter, but a member with a quota keeps one batch for each mark."""
+        counter = self._counter
+        if counter.left <= self._marks.count_after(step):
+            return self._marks.steps
+        slowest = counter.loop.run.progress.held_back_by
+        if slowest and slowest.most and not counter.loop.run.quota:  # it may be at a mark already
+            return max(counter.position, counter.next_meeting)
+        return counter.position
 
     def _first(self) -> int:
         """Members that begin together all get step 0, though a quick one is past it already."""

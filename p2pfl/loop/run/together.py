@@ -35,6 +35,10 @@ _MISSED = (
     "this member has missed a meeting or was started again, so its best model and its patience "
     "may differ from the others'; `p2pfl export` gives the model that all end with"
 )
+_WITHHELD = (
+    "swarm.mean: no noise covers this member's score, so it is not sent; if it is of records that "
+    'need no protection, add "test": "public" to the privacy= of join'
+)
 
 
 class Together:
@@ -170,10 +174,16 @@ class Together:
 
     def mean(self, own: Part) -> dict[str | None, float]:
         """Pool this member's scores with the others', and return the means by name."""
+        if is_withheld := own.rows and self._thread.node.config.hides_test_results:
+            own = Part(self._me)
         standing = self.scoreboard.standing() if self.has_same_model else None
         own, point = own._replace(member=self._me, standing=standing), self._place.call.point
         parts = self._call(self._members, own).parts
         names = {key: one.seat.name for key, one in self._run.progress.work.items()}
+        if is_withheld:
+            if not any(part.rows for part in parts) and len(parts) == len(names):
+                raise ConfigError(_WITHHELD)
+            self._loop.news.warn_once(_WITHHELD)
         is_idle = self._run.plan.meets_every and not own.rows  # a trainer that does not validate
         for fault in faults_of(parts, names) if len(names) > 1 and not is_idle else ():
             self._loop.news.warn_once(f"swarm.mean: {fault}")

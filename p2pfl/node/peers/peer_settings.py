@@ -135,7 +135,11 @@ class PeerSettings:
         if not self._learner.has_data:
             return self._adopted
         settings = self._learner.settings
-        return settings if self._learner.budget is None else settings.without_data
+        return (
+            settings.without_data
+            if self._learner.budget or self._learner.has_own_noise
+            else settings
+        )
 
     def _verdict(self, node: str) -> Verdict:
         peer = self._peers[node]

@@ -82,6 +82,12 @@ class Spending:
             self.activity = "waits for an exchange"
         return math.inf
 
+    def follow_run(self, waiting: str) -> None:
+        """Take the state of a run by epochs, which schedules the steps in place of `wait_s`."""
+        self.is_over = not self.budget.steps_left
+        self.is_stepping = not (self.is_over or waiting)
+        self.activity = "spent" if self.is_over else waiting or "spread over the run"
+
     def _hours(self, others: Collection[float | None]) -> float:
         """The node's own, unless they have taken it ahead of or behind a site of its study."""
         hours, own = self.budget.config.hours, self.budget.share_left

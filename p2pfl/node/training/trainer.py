@@ -151,7 +151,7 @@ class Trainer:
                 await self._idle(wait_s)
             elif self.progress.cycles_of_run != stop.cycles:
                 await self._cycle()
-            is_spent = self.spending is not None and self.spending.is_over
+            is_spent = bool(self.spending and self.spending.is_over and not self.learner.plan)
             over = stop_reason(stop, cycles=self.progress.cycles_of_run, is_spent=is_spent)
             if not self.is_halted():
                 await between.evaluate_if_due(self.pace.step_s, is_last=bool(over))
@@ -291,7 +291,9 @@ class Trainer:
             return math.inf
         if self.is_halted():
             return math.inf
-        if self.spending is None:
+        if self.by_epochs is not None:
+            return self.by_epochs.wait_s()
+        if self.spending is None or self.learner.plan:
             return 0.0
         others = [claim.budget_left for claim in self.peers.trainers().values()]
         members, state = 1 + len(others), self.state

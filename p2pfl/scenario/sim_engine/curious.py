@@ -3,6 +3,7 @@
     curious   follows the protocol. From a peer's models and the flows in between it computes what
               that peer's training changed, with and without its momentum. It sends no extensions,
               like a node of 0.2, so that the peer learns no drift correction from their flows.
+              In a run by epochs, it reads each update that it gets.
     trap      claims ever greater ages, so that a peer catches up with trap weights, trains on
               them and sends the result.
 
@@ -30,6 +31,10 @@ from p2pfl.learning.private.inversion import Reading, Target
 from p2pfl.ports import HandlerResult, Response, Service, Transport
 from p2pfl.sim.host import Host
 from p2pfl.sim.world import World
+from p2pfl.updates.member import Member
+from p2pfl.updates.rules.pieces import Pieces
+from p2pfl.updates.rules.update import Change
+from p2pfl.updates.run import PlannedRun
 
 _OLDER = 11
 """A claimed age of this multiple makes a peer catch up, at the default `catch_up_ratio`."""
@@ -72,11 +77,12 @@ class Curious:
             world.hosts[at].address: Reading(target.arriving(x)) for at, x in records.items()
         }
         self.trap, self._target, self._beta, self._rng = trap, target, beta, world.rng("trap")
+        self._hosts = world.hosts
         self._seen: dict[str, _Seen] = {}
         self._trapped_at: dict[str, int] = {}
 
         def wrap(host: Host, inner: Transport) -> Transport:
-            return cast(Transport, _Tap(self, inner)) if host.place in places else inner
+            return cast(Transport, _Tap(self, inner, host)) if host.place in places else inner
 
         world.wrap_transport = wrap
 
@@ -101,6 +107,19 @@ class Curious:
             list(seen.momentum.learn(model, 1.0, steps - seen.steps, True, _norm(delta)))
         self._seen[address] = _Seen(model, model + flow, steps, seen.momentum)
 
+    def read_updates(self, member: Member) -> None:
+        """Read every update that reaches an attacker in a run by epochs."""
+        put = member.inbox.put
+
+        def read_and_put(change: Change) -> None:
+            Pieces([delta := np.zeros(self._target.layout.size, np.float32)]).add(change.move)
+            for host in self._hosts:
+                if host.address in self.readings and host.disk.node.startswith(change.entry.author):
+                    self._read(host.address, delta)
+            put(change)
+
+        member.inbox.put = read_and_put  # type: ignore[method-assign]
+
     def spring_trap(self, address: str, request: Exchange) -> Body:
         """Read what a peer made of the trap, and reply with the next one while ages allow it."""
         assert self.trap is not None
@@ -124,14 +143,17 @@ def _norm(vector: Vector) -> float:
 class _Tap:
     """Wraps an attacker's transport, or the service behind it, and reports the peers' models."""
 
-    def __init__(self, curious: Curious, inner: Any) -> None:
-        self._curious, self._inner = curious, inner
+    def __init__(self, curious: Curious, inner: Any, host: Host) -> None:
+        self._curious, self._inner, self._host = curious, inner, host
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
 
     def serve(self, service: Service) -> AbstractAsyncContextManager[None]:
-        return cast(Transport, self._inner).serve(cast(Service, _Tap(self._curious, service)))
+        if self._host.node and isinstance(run := self._host.node.current_run, PlannedRun):
+            self._curious.read_updates(run.member)
+        tap = _Tap(self._curious, service, self._host)
+        return cast(Transport, self._inner).serve(cast(Service, tap))
 
     async def request(
         self,

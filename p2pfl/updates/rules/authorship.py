@@ -56,7 +56,7 @@ class Authorship:
         """Sign this node's seat, unless that is done; a host has none."""
         seat = roster.seats.get(key_of(self.me))
         if seat is not None and seat.node == self.me and not seat.proof:
-            statement = self._statement("seat", run, _unpack_seat(pack(_terms(seat))))
+            statement = self._statement("seat", run, _signed_terms(_unpack_seat(pack(seat))))
             roster.put(seat._replace(proof=self.sign(statement)))
 
     def take_seats(
@@ -89,7 +89,7 @@ class Authorship:
             return False
         if not seat.proof:
             return _terms(seat) == known
-        self._check(seat, seat.proof, "seat", run, _terms(seat))
+        self._check(seat, seat.proof, "seat", run, _signed_terms(seat))
         return True
 
     def _may_pass(self, roster: Roster, seat: Seat) -> bool:
@@ -127,6 +127,11 @@ class Authorship:
         for call, part in parts:
             self._check(seats[part.member], part.proof, "part", run, call, part._replace(proof=b""))
         return True
+
+
+def _signed_terms(seat: Seat) -> tuple[Any, ...]:
+    """The seats in a checkpoint of release 0.11 were signed without the field `most`."""
+    return _terms(seat) if seat.most else _terms(seat)[:-1]
 
 
 def _terms(seat: Seat) -> Seat:

@@ -52,8 +52,8 @@ class Work(NamedTuple):
 
     @property
     def plan(self) -> int:
-        """See `Seat`."""
-        return self.seat.plan
+        """The batches that are expected of it: those of its script, unless it may take fewer."""
+        return min(self.seat.most or self.seat.plan, self.seat.plan)
 
     @property
     def weight(self) -> int:
@@ -89,7 +89,9 @@ def work_of(seats: Mapping[str, Seat], entries: Iterable[Entry]) -> dict[str, Wo
 def shares_of(work: Mapping[str, Work], power: float) -> dict[str, float]:
     """Return each member's share: a power of its rows, or of its plan unless all tell theirs."""
     has_rows = all(one.seat.rows for one in work.values())
-    sizes = {key: (one.seat.rows if has_rows else one.plan) ** power for key, one in work.items()}
+    sizes = {
+        key: (one.seat.rows if has_rows else one.seat.plan) ** power for key, one in work.items()
+    }
     total = sum(sizes.values())
     return {key: size / total for key, size in sizes.items()}
 

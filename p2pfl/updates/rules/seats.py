@@ -31,6 +31,7 @@ class Seat(NamedTuple):
         proof: its signature of all but the successor.
         pass_batches, meets_every: if its trainer decides by scores, the batches of its plan in one
             pass through its loader, and between two evaluations; see `loop/trainer/plan.py`.
+        most: the batches that it may take in this run; 0 if it has no limit.
     """
 
     node: NodeId
@@ -44,6 +45,7 @@ class Seat(NamedTuple):
     proof: Proof = b""
     pass_batches: Annotated[Count, ADDED] = 0
     meets_every: Annotated[Real, ADDED] = 0.0
+    most: Annotated[Count, ADDED] = 0
 
     @property
     def key(self) -> str:

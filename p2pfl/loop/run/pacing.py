@@ -1,0 +1,70 @@
+"""Has a script with a `Quota` wait while it is ahead of the run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from p2pfl.errors import RunError
+from p2pfl.loop.run.news import News
+from p2pfl.loop.run.own_steps import OwnSteps
+from p2pfl.ports import Clock
+from p2pfl.updates.quota import Quota
+from p2pfl.updates.run import PlannedRun
+
+
+class Pacing:
+    """All methods run in the script's thread."""
+
+    def __init__(
+        self, quota: Quota, run: PlannedRun, own: OwnSteps, news: News, clock: Clock
+    ) -> None:
+        self.quota = quota
+        self._run = run
+        self._own = own
+        self._news = news
+        self._clock = clock
+        self._noised = 0
+
+    def take_batch(self) -> bool:
+        """Wait until the next batch is due, and charge it; False if none is left."""
+        run, quota, board = self._run, self.quota, self._run.meetings.board
+        # a member that waits in a meeting adds nothing to the progress until this one has come
+        self._wait(lambda: not quota.left or quota.allows(max(run.value, board.latest_point)))
+        if not quota.left:
+            return False
+        quota.charge(run.number)
+        return True
+
+    def wait_for_end(self) -> None:
+        """Wait until the others are done too."""
+        self._wait(lambda: False)
+
+    def on_noise(self) -> None:
+        """Charge a step of Opacus that has no batch of its own, or raise a `RunError`."""
+        if self._noised >= self.quota.given:
+            if not self.quota.left:
+                raise RunError(
+                    f"this member has taken all {self.quota.most:,} steps of its plan, and a "
+                    "further one would spend more epsilon; call optimizer.step() once a batch"
+                )
+            self.quota.charge(self._run.number)
+        self._noised += 1
+
+    def _wait(self, is_due: Callable[[], bool]) -> None:
+        """The others may be waiting for this member's latest steps, so it goes on sharing."""
+        run, member = self._run, self._run.member
+
+        def is_ready() -> bool:
+            return run.is_over or (is_due() and not run.waiting)
+
+        def can_send() -> bool:
+            has_news = run.progress.unsent > 0 or self.quota.taken > run.progress.own.batches
+            return has_news and not (member.is_under_way or member.gossip.is_catching_up)
+
+        while not is_ready():
+            self._news.wait(lambda: is_ready() or can_send())
+            pause_s = max(member.pace.due - self._clock(), 0)
+            is_sending = not self._news.ask(partial(run.wait, is_ready, pause_s)) and can_send()
+            self.quota.count()
+            self._own.share_between_steps(may_send=False, must_send=is_sending)

@@ -1,0 +1,101 @@
+"""What `Swarm.epochs` and `Swarm.steps` check and change for a script with privacy or Opacus."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.plan import Plan, private_plan
+from p2pfl.errors import ConfigError
+from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.run.planned import PlannedLoop
+from p2pfl.loop.run.planning import limited, plan_of_epochs
+
+
+def epochs_of(
+    learner: LoopLearner, count: Any, loader: Any, at_least: Any, at_most: Any
+) -> tuple[Plan, Any]:
+    """Return any script's plan, and what gives its batches; or raise a `ConfigError`."""
+    if learner.budget is None:
+        if loader is None:
+            raise ConfigError("swarm.epochs needs a loader, unless join was given privacy=")
+        if learner.opacus is not None:
+            loader = learner.opacus.batches_of(loader)
+        return _capped(learner, plan_of_epochs(count, loader, at_least), at_most), loader
+    steps = learner.budget.config.steps
+    if plan_of_epochs(count, range(1), at_least).epochs > steps:
+        raise ConfigError(f"swarm.epochs: count is {count}, but privacy.steps is only {steps}")
+    plan = private_plan(int(count), steps)
+    batches = range(plan.epoch_batches)
+    if loader is not None and not (isinstance(loader, range) and loader == batches):
+        raise ConfigError(
+            f"swarm.epochs: with privacy, the node draws the records for privacy.steps = {steps} "
+            "steps, and a loader's length would tell the rows; leave out the loader"
+        )
+    return _capped(learner, plan, at_most), batches
+
+
+def steps_of(learner: LoopLearner, plan: Plan, at_most: Any) -> Plan:
+    """Complete any script's plan of `Swarm.steps`, or raise a `ConfigError`."""
+    if learner.budget is not None:
+        if plan.batches != (steps := learner.budget.config.steps):
+            raise ConfigError(
+                f"swarm.steps: count is {plan.batches}, but the noise is made for privacy.steps = "
+                f"{steps}; give both the same number"
+            )
+        plan = replace(private_plan(1, steps), is_by_steps=True)
+    return _capped(learner, plan, at_most)
+
+
+def _capped(learner: LoopLearner, plan: Plan, at_most: Any) -> Plan:
+    if learner.budget is None and learner.opacus is None:
+        return plan if at_most is None else limited(plan, at_most)
+    capped = limited(replace(plan, at_least=0), 1 if at_most is None else at_most)
+    if capped.most > (plan.most or plan.batches):
+        raise ConfigError(
+            f"swarm.{plan.unit}: at_most is {at_most}, but steps beyond the plan would spend more "
+            "epsilon; give at most 1"
+        )
+    return replace(capped, at_least=plan.at_least)
+
+
+def members_for(config: NodeConfig, wait_for: int | None) -> int | None:
+    """Return how many members begin together, or raise a `ConfigError`."""
+    privacy = config.privacy
+    if wait_for is None:
+        return privacy.members if privacy.is_on else None
+    if "members" in privacy.model_fields_set and wait_for in range(privacy.members):
+        raise ConfigError(
+            f"wait_for is {wait_for}, but privacy.members is {privacy.members}; leave out one"
+        )
+    return wait_for
+
+
+def check_opacus(learner: LoopLearner, plan: Plan) -> None:
+    """Raise a `ConfigError` if Opacus trains the model, and the run could overspend its epsilon."""
+    if learner.contract is None or (learner.opacus is not None and plan.most):
+        return
+    is_marked = any(hasattr(one, "summed_grad") for one in learner.contract.parameters())
+    noise = (getattr(one, "noise_multiplier", None) for one in learner.contract.optimizers())
+    if is_marked and 0 not in noise:
+        raise ConfigError(
+            "Opacus trains this model, and a fast member would overspend its epsilon; give "
+            "p2pfl.join the optimizer that make_private has returned, and write the loop yourself"
+        )
+
+
+def warn_of_earlier_steps(learner: LoopLearner, loop: PlannedLoop, own_steps: int) -> None:
+    """Tell a restarted script with Opacus what its new accountant does not know."""
+    if learner.opacus is None or (quota := loop.run.quota) is None:
+        return
+    if quota.taken:
+        loop.news.alert(
+            f"this member has used {quota.taken:,} of its {quota.most:,} steps before this start, "
+            "and takes only the rest; Opacus's accountant lacks them unless your script restores it"
+        )
+    elif own_steps or loop.run.number > 1:
+        loop.news.alert(
+            "this member has trained before this run; that adds to the epsilon which Opacus "
+            "reports, and voids it if those steps had no noise"
+        )

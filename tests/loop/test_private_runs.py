@@ -1,0 +1,221 @@
+"""Runs by epochs with `privacy=` and with Opacus: what they spend, and what they send."""
+
+import asyncio
+from functools import partial
+
+import numpy as np
+import pytest
+
+from p2pfl.core.wire.wire import encode
+from p2pfl.errors import ConfigError, RunError, TaskError
+from p2pfl.learning.datasets import digits
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.sim.network import Network
+from tests.loop.programs import Loops, join
+from tests.loop.test_at_most import killed_after, unequal
+
+torch = pytest.importorskip("torch")
+nn = torch.nn
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings(
+        "ignore:Secure RNG", "ignore:Full backward hook", "ignore:Optimal order"
+    ),
+]
+
+X, Y = (torch.tensor(one[:120]) for one in digits().train)
+STEPS = 12
+
+
+class Member:
+    """A script whose `kind` is plain, own, or one of Opacus: hooks, ghost, or either in pieces."""
+
+    def __init__(self, name, kind, folder, x=X, clip=1.0, test="own", wait_for=2):
+        self.name, self.kind, self.x, self.clip, self.wait_for = name, kind, x, clip, wait_for
+        self.privacy, self.folder, self.steps = {"test": test}, folder, []
+
+    def join(self):
+        torch.manual_seed(0)
+        self.model, self.loss, options = nn.Linear(64, 10), nn.CrossEntropyLoss(), {}
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.5, weight_decay=0.01)
+        self.optimizer.register_step_pre_hook(lambda *_: self.steps.append(1))
+        self.loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(self.x, Y), 30)
+        if self.kind == "own":
+            budget = {
+                "epsilon": 3,
+                "steps": STEPS,
+                "data": "d",
+                "directory": str(self.folder / self.name),
+            }
+            self.loader, options = None, {"privacy": budget | self.privacy, "data": (self.x, Y)}
+        elif self.kind != "plain":
+            self.add_opacus()
+            options = {"privacy": self.privacy}
+        return join(self.model, self.optimizer, name=self.name, **options)
+
+    def add_opacus(self):
+        self.engine = pytest.importorskip("opacus").PrivacyEngine(accountant="rdp")
+        from opacus.utils.batch_memory_manager import BatchMemoryManager
+
+        _, self.optimizer, *loss, self.loader = self.engine.make_private(
+            module=self.model,
+            optimizer=self.optimizer,
+            criterion=self.loss,
+            data_loader=self.loader,
+            noise_multiplier=1.0,
+            max_grad_norm=self.clip,
+            grad_sample_mode=self.kind.split()[0],
+        )
+        self.loss = loss[0] if loss else self.loss
+        if "pieces" in self.kind:
+            self.loader = BatchMemoryManager(
+                data_loader=self.loader, max_physical_batch_size=8, optimizer=self.optimizer
+            ).__enter__()
+
+    def score(self):
+        return float(nn.functional.cross_entropy(self.x @ self.model.weight.detach().T, Y))
+
+    def train(self, swarm, batch):
+        self.optimizer.zero_grad()
+        if self.kind == "own":
+            assert swarm.private_backward()
+        else:
+            self.loss(self.model(batch[0]), batch[1]).backward()
+        self.optimizer.step()
+        swarm.step(self.score())
+
+    def __call__(self, meets=False):
+        with self.join() as swarm:
+            for epoch in swarm.epochs(3, self.loader, wait_for=self.wait_for):
+                for batch in epoch:
+                    self.train(swarm, batch)
+                if meets:
+                    with swarm.together():
+                        swarm.mean(self.score(), rows=len(Y))
+                swarm.report(1 / (1 + self.score()), self.score(), test_rows=len(Y))
+        self.status, self.seal = swarm.status(), swarm.provenance.sealed.seal
+
+
+@pytest.mark.parametrize("kind", ["own", "hooks", "ghost", "hooks pieces", "ghost pieces"])
+def test_a_fast_member_takes_its_plan_and_no_more_despite_a_crash(kind, tmp_path):
+    loops, a, b = unequal(), Member("a", kind, tmp_path), Member("b", kind, tmp_path)
+
+    async def twice():
+        await killed_after(loops, 6, a.steps, a)
+        await loops.run("a", a)
+
+    async def both():
+        await asyncio.gather(twice(), loops.run("b", b))
+
+    loops.play(both)
+    assert len(a.steps) == len(b.steps) == STEPS
+    assert a.seal.is_complete
+    assert torch.equal(a.model.weight, b.model.weight)
+    if kind == "own":
+        assert all(2.99 < one.status["privacy"]["spent"] <= 3 for one in (a, b))
+    else:
+        assert b.engine.accountant.history == [(1.0, 0.25, STEPS)]
+        assert b.status["own_steps"] == STEPS
+
+
+@pytest.mark.parametrize(
+    ("kind", "test"), [("own", "own"), ("hooks", "own"), ("ghost pieces", "own"), ("own", "public")]
+)
+def test_a_record_changes_no_byte_if_no_gradient_passes(kind, test, tmp_path, monkeypatch):
+    """Scores that are declared public do change bytes, which shows that the test would notice."""
+    monkeypatch.setattr("p2pfl.learning.private.private.MARGIN", 0.0)
+    receive = Network._receive
+
+    def messages(x, folder):
+        sent = []
+
+        def tap(network, packet, source):
+            sent.append(encode(packet))
+            return receive(network, packet, source)
+
+        monkeypatch.setattr(Network, "_receive", tap)
+        seeded = partial(Mechanism, random_bytes=np.random.default_rng(0).bytes)
+        monkeypatch.setattr("p2pfl.learning.private.private.Mechanism", seeded)
+        a, b = Member("a", kind, folder, x, 0.0, test), Member("b", "plain", folder)
+        unequal().together(a=partial(a, meets=True), b=partial(b, meets=True))
+        assert a.seal.is_complete
+        return sent
+
+    one, other = (
+        messages(X, tmp_path / "1"),
+        messages(torch.cat([1 - X[:1], X[1:]]), tmp_path / "2"),
+    )
+    assert len(one) > 4 * STEPS
+    assert (one == other) == (test == "own")
+
+
+def test_in_a_mix_a_slow_private_member_does_its_whole_plan_and_each_states_its_own(tmp_path):
+    kinds = {"a": "plain", "b": "own", "c": "hooks"}
+    members = {name: Member(name, kind, tmp_path, wait_for=3) for name, kind in kinds.items()}
+    unequal().together(**members)
+    a, b, c = members.values()
+    assert len(a.steps) > len(b.steps) == len(c.steps) == STEPS
+    stated = {
+        one.name: (
+            {f.name: f.value for f in one.facts if f.name in ("epsilon", "noise")},
+            one.rows,
+            len(one.scores),
+        )
+        for one in a.seal.receipts
+    }
+    assert stated == {
+        "a": ({}, 120, 1),
+        "b": ({"epsilon": "3"}, 0, 0),
+        "c": ({"noise": "Opacus"}, 120, 0),
+    }
+
+
+def test_a_restart_of_a_seeded_script_draws_other_noise(tmp_path, caplog):
+    def first_draw():
+        with Member("a", "hooks", tmp_path).join():
+            return float(torch.randn(1))
+
+    assert len(*Loops().together(a=lambda: {first_draw() for _ in range(3)})) == 3
+    assert "a seed that others can guess" in caplog.text
+
+
+def two_steps_each(member):
+    swarm = member.join()
+    for _ in swarm.steps(STEPS - 1):
+        member.train(swarm, (X, Y)), member.train(swarm, (X, Y))
+
+
+def hidden_optimizer(member):
+    member.join().close()
+    join(member.model).steps(STEPS)
+
+
+def without_noise(member):
+    with member.join():
+        member.optimizer.original_optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("kind", "script", "error", "message"),
+    [
+        ("own", lambda one: one.join().epochs(3, [0] * 4), ConfigError, "would tell the rows"),
+        ("own", lambda one: one.join().steps(13), ConfigError, "privacy.steps = 12"),
+        ("own", lambda one: one.join().steps(12, at_most=2), ConfigError, "give at most 1"),
+        ("own", lambda one: one(meets=True), ConfigError, "no noise covers this member's score"),
+        ("own", lambda one: (one(), one()), ConfigError, "spent their privacy budget"),
+        ("hooks", lambda one: (one(), one()), ConfigError, "would spend it again"),
+        ("hooks", lambda one: one.join().steps(12, at_most=2), ConfigError, "give at most 1"),
+        ("hooks", two_steps_each, RunError, "all 11 steps"),
+        ("hooks", hidden_optimizer, ConfigError, "that make_private has returned"),
+        ("hooks", without_noise, TaskError, "lacks the noise"),
+    ],
+)
+def test_what_would_send_or_spend_more_is_refused(kind, script, error, message, tmp_path):
+    member = Member("a", kind, tmp_path, wait_for=1)
+
+    def program():
+        with pytest.raises(error, match=message):
+            script(member)
+
+    Loops().together(a=program)
+    assert len(member.steps) <= STEPS
