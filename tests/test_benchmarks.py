@@ -136,3 +136,14 @@ def test_both_directions_share_the_line_and_each_byte_counts_once():
     seconds, carried = map(float, printed.split())
     assert 1e6 < carried < 1.2e6
     assert seconds > 0.4  # at 2 MB/s, of which the first 128 kB are free
+
+
+@pytest.mark.slow
+def test_the_staleness_benchmark_can_switch_each_condition_off(load, command):
+    if not load("_race.course").DEBIAN_DATA.exists():
+        pytest.skip("needs Debian's dataset-fashion-mnist")
+    for _, switch in load("staleness").CONDITIONS.values():
+        with switch:  # raises if its target is gone
+            pass
+    (row,) = command("staleness conditions --cases churn --seeds 1")["conditions"]
+    assert math.isfinite(float(row["falling"]))

@@ -398,13 +398,14 @@ class GossipState(Replica):
             return misfit, MixResult(refused(Reason.SHAPE)), None
         if not cache.has_place(peer):
             return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
-        ours = Steps(self.age, self.own_steps, self.cycle_steps, self.rule.pace(now))
-        theirs = Steps(request.age, request.own_steps, request.cycle_steps, peers_pace)
+        ours = Steps(self.age, self.own_steps, self.cycle_steps)
+        own_pace = self.rule.pace(now)
+        theirs = Steps(request.age, request.own_steps, request.cycle_steps)
         if unequal := self._on_unequal_ages(peer, incarnation, request, ours, theirs, now):
             return unequal
         verdict = self.filter.judge(peer, self.x, request)
         if isinstance(verdict, Admitted):
-            peers_pace = peers_pace if ours.per_s else 0.0
+            peers_pace = peers_pace if own_pace else 0.0
             return self._mix(peer, incarnation, request, verdict, newest_steps, peers_pace, now)
         self.decline(peer, incarnation, request.seq, now)
         if verdict.refusal is not None:

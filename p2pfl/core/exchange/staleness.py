@@ -7,8 +7,8 @@ So a stale model x first catches up with its peer's v, alone, and is averaged on
 
 At `gossip.catch_up_ratio` s is 0, and any model is replaced, as a newcomer's is. Above that, the
 ages do not tell a sleeper from a slow device, or from the slower side of a split, whose training
-must be kept. Those have trained for about as long as the peer, and a sleeper has not. Requests
-state the steps and their speed, so no clocks are compared.
+must be kept. Those have run about as many cycles as the peer, and a sleeper has not. Requests
+state the steps, so no clocks are compared.
 
 That is the rule `catch-up`. Any other (`staleness_rules.py`) gives s for every model that is more
 than a few cycles behind, whatever the cause, and also scales the mixing weight of each exchange.
@@ -37,22 +37,11 @@ would lose 4."""
 
 
 class Steps(NamedTuple):
-    """What a request states of its sender's training: its age, and its steps.
-
-    Attributes:
-        per_s: steps a second; 0 from a node without the drift correction, which states none.
-    """
+    """What a request states of its sender's training: its age, and its steps."""
 
     age: int
     own: int
     per_cycle: int
-    per_s: float = 0.0
-
-    def cycle_over(self, other: Steps) -> float:
-        """Return how many times longer a cycle lasts than the other's; 1 if that is not known."""
-        if not (self.per_s and other.per_s):
-            return 1.0
-        return self.per_cycle / self.per_s * other.per_s / max(other.per_cycle, 1)
 
 
 class Staleness:
@@ -137,7 +126,6 @@ class Staleness:
         # The K of a first cycle is 1, and that of a loop without peers is large. Neither may make
         # a node that has trained look asleep.
         ran = max(now[young].own - before[young].own, 0) / max(before[young].per_cycle, 1)
-        ran *= max(before[young].cycle_over(before[old]), 1)
         could = (now[old].own - before[old].own) / max(before[old].per_cycle, now[old].per_cycle, 1)
         return ran + 1 + self._config.fresh_cycles < AWAKE_SHARE * could
 

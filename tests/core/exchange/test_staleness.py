@@ -9,7 +9,7 @@ import pytest
 from p2pfl.config import GossipConfig, RobustConfig
 from p2pfl.core.exchange import GossipState, staleness_rules
 from p2pfl.core.exchange.catch_up import Transfer
-from p2pfl.core.exchange.staleness import Staleness, Steps
+from p2pfl.core.exchange.staleness import Staleness
 from p2pfl.core.exchange.weighting import Pair
 from p2pfl.core.generations import age_of
 from p2pfl.core.parameters.parts import BLOCK, bitmap_of
@@ -150,15 +150,6 @@ def test_after_a_restart_it_puts_off_each_caller_once_so_that_its_own_call_is_ju
     old = gossip_state(np.ones(SIZE))
     assert isinstance(exchange(old, resumed), Busy)
     assert isinstance(exchange(old, resumed), Flow)
-
-
-@either_calls
-@pytest.mark.parametrize(("trained_s", "has_slept"), [(60, False), (5, True)])
-def test_a_device_with_long_steps_is_stale_only_if_it_has_slept(order, trained_s, has_slept):
-    rule = Staleness(GossipConfig(), 1, trusts_one_peer=True)
-    rule.on_request("j", *[Steps(1000, 0, 1, 2.0), Steps(1000, 0, 4, 40.0)][::order])
-    slow, fast = Steps(1000 + 2 * trained_s, 2 * trained_s, 1), Steps(3400, 2400, 4)
-    assert rule.on_request("j", *[slow, fast][::order]) == has_slept
 
 
 @pytest.fixture

@@ -74,22 +74,3 @@ async def test_a_healed_split_keeps_what_a_five_times_slower_side_has_learnt(swa
     swarm.network.links.repair(*cut)
     await asyncio.sleep(15)
     assert swarm.vectors() == pytest.approx(np.tile(learnt, (4, 1)), rel=0.02)
-
-
-@virtual
-async def test_no_node_with_long_cycles_gives_up_its_model_after_a_split(swarm: Swarm) -> None:
-    steps = np.eye(4, dtype=np.float32) / 100
-    nodes = [
-        swarm.start(name, Walker(step), train={"cycle_min_s": cycle_s})
-        for name, step, cycle_s in zip(NAMES, steps, (1.4, 1.4, 0.2, 0.2), strict=False)
-    ]
-    await asyncio.sleep(12)
-    lineages = [node.state.lineage for node in nodes]
-    addresses = [node.transport.address for node in nodes]
-    cut = swarm.network.links.partition(addresses[:2], addresses[2:])
-    await asyncio.sleep(15)
-    assert nodes[0].state.age < 0.6 * nodes[3].state.age
-    swarm.network.links.repair(*cut)
-    await asyncio.sleep(15)
-    assert nodes[0].state.age > 0.9 * nodes[3].state.age
-    assert [node.state.lineage for node in nodes] == lineages
