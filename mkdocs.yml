@@ -63,6 +63,7 @@ nav:
           - Changelog: changelog.md
       - Experiments:
           - Scenarios: scenarios.md
+          - Scenario scripts: scripts.md
           - Rehearse your own script: programs.md
           - Scenario keys: scenario-keys.md
           - Sweeps, replays and recordings: sweeps.md

@@ -12,7 +12,7 @@ import pytest
 
 from p2pfl.core import aggregation, topology
 from p2pfl.core.codecs import codecs
-from p2pfl.core.exchange import weighting
+from p2pfl.core.exchange import staleness_rules, weighting
 from p2pfl.core.replication.kinds import KINDS
 from p2pfl.core.topology_analysis import adjacency, diameter, ids
 from p2pfl.scenario.spec import FAULTS
@@ -28,6 +28,7 @@ REGISTRIES: tuple[dict[str, Any], ...] = (
     aggregation.RULES,
     topology.RULES,
     weighting.RULES,
+    staleness_rules.RULES,
     codecs.CODECS,
     attacks.ATTACKS,
     FAULTS,
@@ -120,7 +121,7 @@ def test_a_scenario_can_name_the_attack_and_it_pulls_honest_models_towards_zero(
 async def test_registering_the_codec_and_the_mixing_rule_is_enough_to_use_them(
     swarm: Swarm,
 ) -> None:
-    gossip = {"codec": "bfloat16", "mixing_rule": "hinge"}
+    gossip = {"codec": "bfloat16", "mixing_rule": "by-degree", "staleness_rule": "halving"}
     for name in ("a1", "b2"):
         node = swarm.start(name, Quadratic(np.ones(9, np.float32)), gossip=gossip)
     await asyncio.sleep(5)

@@ -168,6 +168,15 @@ def test_the_frames_and_the_plot_agree_with_the_figures(tmp_path):
     assert "<svg" in (tmp_path / "it.svg").read_text()
 
 
+@pytest.mark.slow
+def test_the_shipped_script_compares_topologies_over_seeds():
+    pytest.importorskip("pandas")
+    script = runpy.run_path(str(Path(__file__).parents[2] / "scenarios/compare_topologies.py"))
+    table = script["compare"](seeds=2, seconds=0.4)
+    assert sorted(table.index) == sorted(script["GRAPHS"])
+    assert (table["mean_accuracy"] > 0).all(axis=None)
+
+
 # --- real processes ------------------------------------------------------------------------------
 
 RULE = """
@@ -237,6 +246,7 @@ def test_a_run_by_epochs_follows_a_new_topology(engine, tmp_path, monkeypatch):
         faults={"events": [{"at": 1, "topology": [("n1", "n3"), ("n2", "n3")]}]},
     ).run(engine=engine)
     assert result.passed, result
-    assert result.graph(until=1).has_edge("n1", "n2") or engine == "processes"
+    if engine == "virtual":  # a slow machine may do nothing in the first second
+        assert result.graph(until=1).has_edge("n1", "n2")
     late = result.graph(since=np.quantile(result.trace.exchanges[:, 0], 0.7))
     assert set(late.edges) == {("n1", "n3"), ("n2", "n3")}
