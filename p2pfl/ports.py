@@ -10,6 +10,7 @@ import json
 from asyncio import Future
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -432,6 +433,18 @@ class Traffic:
     bytes_out: int = 0
     is_paced: bool = False
     pause_s: Callable[[], float] = _no_pause
+
+
+@dataclass(slots=True)
+class Progress:
+    """The transport sets `read`, whose result changes while the request or its reply moves."""
+
+    read: Callable[[], object] = lambda: None
+
+
+PROGRESS: ContextVar[Progress | None] = ContextVar("progress", default=None)
+"""The progress of the current task's request, if an `inactivity_timeout` watches it.
+As a context variable, it passes through any wrapper of a transport."""
 
 
 class Transport(Protocol):

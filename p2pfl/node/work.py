@@ -10,10 +10,13 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.ports import Executor, Scratch
+from p2pfl.ports import PROGRESS, Executor, Progress, Scratch
 from p2pfl.support.pages import page_out
 
 T = TypeVar("T")
+
+_READINGS = 4
+"""How often a request's progress is read within one `inactivity_timeout`."""
 
 
 class Spawn(Protocol):
@@ -55,6 +58,32 @@ class Signal:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._event.wait()
+
+
+@asynccontextmanager
+async def inactivity_timeout(idle_s: float, most_s: float) -> AsyncIterator[None]:
+    """Raise `TimeoutError` after `idle_s` without progress, or after `most_s` in all.
+
+    On a shared line, nobody can know how long a request should take. If a slow one were given up
+    and sent again, both copies would fill the line. So the transport says whether its bytes move.
+    """
+    loop, progress = asyncio.get_running_loop(), Progress()
+    latest = loop.time() + most_s
+
+    def look(before: object) -> None:
+        nonlocal timer
+        if (reading := progress.read()) != before and not timeout.expired():
+            timeout.reschedule(min(loop.time() + idle_s, latest))
+        timer = loop.call_later(idle_s / _READINGS, look, reading)
+
+    async with asyncio.timeout(idle_s) as timeout:
+        timer = loop.call_later(idle_s / _READINGS, look, None)
+        PROGRESS.set(progress)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            PROGRESS.set(None)
 
 
 class Serial:

@@ -35,11 +35,10 @@ from p2pfl.core.wire.messages import (
     unreachable_reply,
 )
 from p2pfl.errors import PeerError, PeerGone, PeerTimeout, PeerUnreachable, WireError
-from p2pfl.ports import PeerAnnouncement, Relay, Service, Traffic, held
+from p2pfl.ports import PROGRESS, PeerAnnouncement, Relay, Service, Traffic, held
 from p2pfl.sim.bandwidth import Bandwidth
 from p2pfl.sim.faults import Conditions, Links
 from p2pfl.sim.loop import NS, HostContext, VirtualLoop
-from p2pfl.support.inactivity import PROGRESS
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ update would wait for the previous reply as long as it then travels.
 
 Congestion control has three parts. Calls take turns (`call_slots.py`). Their size follows the
 measured rate, here for a backlog and in `rules/pace.py` for new updates. And a call is given up
-only when its bytes have stopped moving (`support/inactivity.py`).
+only when its bytes have stopped moving (`inactivity_timeout`).
 """
 
 from __future__ import annotations

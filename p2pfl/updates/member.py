@@ -123,6 +123,11 @@ class Member(Holder):
         """Whether the common model has all drafts so far, and is not about to be replaced."""
         return self._draft is None and not self.gossip.is_catching_up
 
+    @property
+    def _lag(self) -> int:
+        """See `Content.lag`; those who hear this member through a relay cannot measure it."""
+        return self.unconfirmed if self.is_far else 0
+
     def begin_anew(self, replica: Replica) -> None:
         """Go on with the same weights in another run."""
         self.gossip.replica, self.gossip.roster = replica, Roster([self.seat])
@@ -158,7 +163,7 @@ class Member(Holder):
             self._draft = draft
             if draft.change is not None:
                 self._own = Change(self._next_entry(draft), *draft.change, b"")
-                self._publish(self._own, draft.content._replace(note=self.next_note))
+                self._publish(self._own, draft.content._replace(note=self.next_note, lag=self._lag))
                 self.next_note = None
                 self._sent_at = self._node.clock()
                 self.links.announce()
@@ -227,7 +232,8 @@ class Member(Holder):
             self._published, self._draft, self._own = self._draft.counted, None, None
         elif change.move.size or change.statistics.size or change.moments:
             self.inbox.put(change)
-            self.staleness[change.entry.author] = lag.staleness(self.gossip, change.entry.author)
+            author, both_lags = change.entry.author, change.lag + self._lag
+            self.staleness[author] = lag.staleness(self.gossip, author, if_relayed=both_lags)
             self.received += 1
 
     def _on_note(self, author: str, note: Note) -> None:

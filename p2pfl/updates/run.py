@@ -47,6 +47,7 @@ from p2pfl.updates.meetings import Meetings
 from p2pfl.updates.member import Member
 from p2pfl.updates.quota import Quota, quota_for
 from p2pfl.updates.rules import lag
+from p2pfl.updates.rules.pace import crowding
 from p2pfl.updates.rules.progress import DONE
 from p2pfl.updates.rules.saved import Saved, as_text, from_text
 from p2pfl.updates.rules.seats import Roster
@@ -236,7 +237,8 @@ class PlannedRun(SealedRun):
         """All members stand idle at the start and at the end, so no news waits for a tick then."""
         if not isinstance(packet.body, ShareUpdates | SharedUpdates) and self._is_meeting:
             self._woken.set()
-            self.member.links.tick()
+            if packet.sender not in self.member.gossip.links:
+                self.member.links.tick()
 
     async def checkpoint(self, saved: Checkpoint) -> Checkpoint:
         """See `CommonModel`."""
@@ -269,7 +271,7 @@ class PlannedRun(SealedRun):
             if self.task is not None:
                 tasks.append(group.create_task(self._close_task(self.task), name="last updates"))
             while not (reason := await self._tick()):
-                await asyncio.sleep(_PAUSE_S)
+                await asyncio.sleep(_PAUSE_S * crowding(len(self.company.members)))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_TICK_S):
                         await self._woken.wait()
@@ -312,7 +314,7 @@ class PlannedRun(SealedRun):
         if ledger.own != stated:
             self._woken.set()
         if self._is_meeting:
-            node.documents.spread_now()
+            node.documents.spread_now(to_all=sealer.departure.is_parting)
         self._ticked.set()
         self._ticked.clear()
         is_heard = ledger.own == stated and node.documents.is_spread
@@ -381,8 +383,13 @@ class PlannedRun(SealedRun):
             self._end(sealing.ending)
         elif self.is_over:
             self._end(_ALL_DONE[self.plan.unit])
-        if sealing.phase is Phase.TOO_MANY and self._last.digest:
+        # without a seal, only the links show that all others have the same updates
+        if sealing.phase is Phase.TOO_MANY and self._last.digest and not self._owes_updates():
             self.sealer.departure.on_stop(self._ending, self._node.clock())
+
+    def _owes_updates(self) -> bool:
+        links = self.member.gossip.live_links(self._node.clock())
+        return any(link.owed_since is not None for link in links)
 
     def _end(self, reason: str) -> None:
         """Every member repeats the request, since a loop cannot go on if the first one is lost."""

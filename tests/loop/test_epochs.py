@@ -283,7 +283,7 @@ def test_a_loop_without_epochs_is_named_and_holds_nobody_up(loops, caplog):
         ({}, {"count": 2.5}, "count is 2.5"),
         ({}, {"loader": iter([1])}, "has no length; use swarm.steps"),
         ({}, {"loader": []}, "have 0 batches"),
-        ({}, {"wait_for": 51}, "expected 1 to 50 members"),
+        ({}, {"wait_for": 257}, "expected 1 to 256 members"),
         ({}, {"each_step": 0.1}, "each_step is float, expected a scheduler"),
         ({"result": "best"}, {}, "leave out result="),
         ({"seal": False}, {}, "needs seal = true"),

@@ -142,7 +142,7 @@ def test_a_third_member_passes_updates_on_while_a_link_fails_one_way():
     ("bytes_per_s", "warnings"), [(1e5, 6), pytest.param(3e6, 0, marks=extended)]
 )
 def test_members_are_told_if_their_line_is_too_small_for_them(bytes_per_s, warnings, caplog):
-    loops, scripts = crowd(6, bytes_per_s, 200_000, steps=130, step_s=0.02)
+    loops, scripts = crowd(6, bytes_per_s, 400_000, steps=200, step_s=0.02)
     play(loops, *scripts)
     assert caplog.text.count("the line is too small for 6 members, and would serve") == warnings
 

@@ -111,19 +111,23 @@ def test_a_third_of_a_stale_update_comes_later_as_far_as_memory_allows(monkeypat
     assert not later.moves
 
 
-def test_far_members_see_a_step_in_parts_and_the_result_has_it_once():
+@pytest.mark.parametrize("has_host", [False, True])
+def test_far_members_see_a_step_in_parts_and_the_result_has_it_once(has_host):
     def program(jump):
         weights, seen = np.zeros(3, np.float32), []
         with join(weights) as swarm:
-            for epoch in swarm.epochs(1, range(130), wait_for=2):
+            for epoch in swarm.epochs(1, range(170), wait_for=2):
                 for _ in epoch:
-                    weights = swarm.mix(weights + np.float32([jump * (len(seen) == 60), 1, 1]))
+                    weights = swarm.mix(weights + np.float32([jump * (len(seen) == 100), 1, 1]))
                     seen.append(weights[0])
         levels = np.array(seen)[1:][np.abs(np.diff(seen)) > 0.3]
         return levels, swarm.result()[0]
 
     loops = Loops()
     loops.host("a").latency_s = 10 * STEP_S
+    if has_host:
+        loops.host("b")
+        loops.world.loop.call_at(0.1, add_host(loops, 3))
     (own, _), (other, result) = loops.together(a=lambda: program(6), b=lambda: program(0))
     assert own[-2:] == pytest.approx([4.5, 3], abs=0.3)
     assert other == pytest.approx([2, 3], abs=0.3)

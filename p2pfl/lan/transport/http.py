@@ -71,8 +71,7 @@ from p2pfl.lan.transport.listener import (
     plain_host,
 )
 from p2pfl.lan.transport.outgoing import Outgoing, connection_error, drop_frames
-from p2pfl.ports import Relay, Service, Traffic, held
-from p2pfl.support.inactivity import PROGRESS
+from p2pfl.ports import PROGRESS, Relay, Service, Traffic, held
 from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:

@@ -11,11 +11,11 @@ from numbers import Integral, Real
 from typing import Any
 
 from p2pfl.core.plan import BATCHES_MAX, Plan, obstacle
-from p2pfl.core.results.seal import SITES_MAX
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.learning.data.data import Schema
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
+from p2pfl.updates.rules.seats import MEMBERS_MAX
 from p2pfl.updates.run import PlannedRun
 
 
@@ -29,10 +29,10 @@ def begin_run(
         RunError: the node has stopped.
     """
     node, unit = thread.node, plan.unit
-    if wait_for is not None and not (_is_count(wait_for) and wait_for <= SITES_MAX):
+    if wait_for is not None and not (_is_count(wait_for) and wait_for <= MEMBERS_MAX):
         raise ConfigError(
-            f"swarm.{unit}: wait_for is {wait_for!r}, expected 1 to {SITES_MAX} members, this one "
-            "included"
+            f"swarm.{unit}: wait_for is {wait_for!r}, expected 1 to {MEMBERS_MAX} members, this "
+            "one included"
         )
     if why := obstacle(node.config, keeps_models=node.keeps_models, reveals_rows=False):
         raise ConfigError(f"swarm.{unit} cannot be used: {why}; loop over your own {unit} instead")

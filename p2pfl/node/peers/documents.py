@@ -23,7 +23,6 @@ from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.replication.compression import compress, decompress
 from p2pfl.core.replication.documents import Document, DocumentStore
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Holding, Packet, Probe, Reason, Sync, Synced
@@ -300,6 +299,8 @@ class DocumentGossip:
         store, now = self.store, self.clock()
         room = min(_PIECE_BYTES_MAX, self.config.limits.header_bytes * 3 // 8)
         if self.peers.supports(peer, Capability.COMPRESSED_DOCUMENTS):
+            from p2pfl.core.replication.compression import compress  # a lone node never needs it
+
             return kind(store.digest(), compressed=compress(store, theirs, room, now))
         pieces = () if theirs is None else store.pieces_for(theirs, room, now)
         return kind(store.digest(), store.inventory(), pieces)
@@ -309,6 +310,8 @@ class DocumentGossip:
         inventory, pieces = message.inventory, message.pieces
         try:
             if message.compressed:
+                from p2pfl.core.replication.compression import decompress
+
                 inventory, pieces = decompress(self.store, message.compressed)
         except WireError as error:
             self.rpc.recorder.counters.count_peer_fault(sender, str(error)[:120])

@@ -75,8 +75,8 @@ from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
+from p2pfl.node.work import inactivity_timeout
 from p2pfl.ports import Clock, Learner, Transport
-from p2pfl.support.inactivity import inactivity_timeout
 
 log = logging.getLogger(__name__)
 

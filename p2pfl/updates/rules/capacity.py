@@ -24,15 +24,17 @@ class Capacity:
 
     def __init__(self, useful_bytes: int) -> None:
         self._useful_bytes = useful_bytes
-        self._shares = deque([1.0], _READINGS)
+        self._rates = deque([math.inf], _READINGS)
+        self._allowed_s = math.inf
 
     def record(self, bytes_per_s: float, step_s: float, period_s: float) -> None:
         """Take the rate of an update to each neighbour; infinite if the line had room for more."""
-        self._shares.append(bytes_per_s * max(_STEPS * step_s, period_s) / self._useful_bytes)
+        self._rates.append(bytes_per_s)
+        self._allowed_s = max(_STEPS * step_s, period_s)
 
     def warning(self, members: int) -> str:
         """Say that the line is too small for so many members, and what helps; else nothing."""
-        share = min(max(self._shares), 1.0)
+        share = min(max(self._rates) * self._allowed_s / self._useful_bytes, 1.0)
         served = max(round(0.5 + math.sqrt(0.25 + share * members * (members - 1))), 2)
         if served >= members:
             return ""

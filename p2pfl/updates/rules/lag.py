@@ -9,7 +9,6 @@ from __future__ import annotations
 from enum import Enum, auto
 from statistics import median_high
 
-from p2pfl.results.rules.trainers import key_of
 from p2pfl.updates.rules.gossip import Gossip
 from p2pfl.updates.rules.link import NO_ROW, Link
 
@@ -56,16 +55,16 @@ def unconfirmed(gossip: Gossip) -> int:
     return max(gossip.log.batches.get(gossip.stream, 0) - median_high(held), 0) if held else 0
 
 
-def staleness(gossip: Gossip, author: str) -> int:
+def staleness(gossip: Gossip, author: str, *, if_relayed: int) -> int:
     """Return the batches of this node's updates that a far neighbour lacked at its latest word.
 
-    It is 0 for any other author: those that wait for each other's updates do not swing.
+    It is 0 for a near one: those that wait for each other's updates do not swing.
     """
-    for peer, link in gossip.links.items():
-        if link.window and key_of(peer) == author:
+    for link in gossip.links.values():
+        if link.stream[0] == author and link.can_deliver:
             held = link.rows.get(gossip.stream, NO_ROW).batches
-            return max(gossip.log.batches.get(gossip.stream, 0) - held, 0)
-    return 0
+            return max(gossip.log.batches.get(gossip.stream, 0) - held, 0) if link.window else 0
+    return if_relayed
 
 
 def is_held_back(gossip: Gossip, now: float) -> bool:

@@ -146,9 +146,9 @@ class UpdatePace:
         """
         allowed_s = max(_FILL * self._period_s, round_trip_s / 4)
         factor = allowed_s / max(seconds - round_trip_s, allowed_s / (2 if may_grow else 1))
-        rate = (self.count + self._latest_measures) * factor / allowed_s
-        is_line_full = may_grow and factor < 2 and self._crowding > 1
-        self.capacity.record(rate if is_line_full else math.inf, self._step_s, self._period_s)
+        if may_grow and self._crowding > 1:
+            rate = (self.count + self._latest_measures) * factor / allowed_s
+            self.capacity.record(rate if factor < 2 else math.inf, self._step_s, self._period_s)
         if not may_grow:  # the time may be that of a wait for a silent neighbour
             factor = max(factor, 0.5)
         if factor < 1:  # the next update has no measures to carry

@@ -122,6 +122,7 @@ class SwarmProgress:
         self._me = me
         self._dropped = 0
         self._last_in_company: tuple[int, Mapping[str, Work]] = 0, {}
+        self._last_value: tuple[object, int] = None, 0
         self.follow(work, 0)
 
     # --- input -----------------------------------------------------------------------------------
@@ -172,8 +173,15 @@ class SwarmProgress:
 
     def value(self, further: int = 0) -> int:
         """Return the progress from 0 to `DONE`, after so many further batches of this member."""
-        own = self.own
-        members = own._replace(batches=own.batches + further), *self.others.values()
+        own, others, (known, value) = self.own, self.others, self._last_value
+        if known != (own, others, further):  # each step asks several times
+            value = self._value(own, others, further)
+            self._last_value = (own, others, further), value
+        return value
+
+    @staticmethod
+    def _value(own: Work, others: Mapping[str, Work], further: int) -> int:
+        members = own._replace(batches=own.batches + further), *others.values()
         work, weight = _sums(members)
         # rounded up, so that `value * plan // DONE` gives a lone member's batches back
         of_sums = min(-(-work * DONE // weight), _bound(members)[0])

@@ -78,6 +78,7 @@ class Content(NamedTuple):
         statistics: float32 that are added to the last values of the model.
         moments: see `SharedMoments.take_means` and `pack_moments`.
         factors: see `pack_products`.
+        lag: if its author is far from its neighbours, the batches by which they hear it late.
     """
 
     size: Count = 0
@@ -88,6 +89,7 @@ class Content(NamedTuple):
     moments: _Data = b""
     factors: _Data = b""
     note: Annotated[Note | None, optional(parsed(Note))] = None
+    lag: Annotated[int, count_to(50)] = 0
 
 
 class Update(NamedTuple):
@@ -105,6 +107,7 @@ class Change(NamedTuple):
     move: Move
     statistics: Vector
     moments: bytes
+    lag: int = 0
 
 
 unpack_update = unpacker(Update)
@@ -144,7 +147,9 @@ def decode(
         measured = _statistics(update.content, size, statistics)
     except WireError as error:
         raise WireError(f"update {update.entry.number} of {update.entry.author}: {error}") from None
-    return Change(update.entry, move._replace(products=products), measured, moments)
+    return Change(
+        update.entry, move._replace(products=products), measured, moments, update.content.lag
+    )
 
 
 def _move(content: Content, size: int) -> Move:

@@ -5,7 +5,8 @@ import socket
 
 import pytest
 
-from p2pfl.support.inactivity import PROGRESS, Progress, inactivity_timeout
+from p2pfl.node.work import inactivity_timeout
+from p2pfl.ports import PROGRESS, Progress
 from tests.lan.transport.test_http import come_true, encoded, exchange, packet, serving
 
 
