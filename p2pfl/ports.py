@@ -436,13 +436,13 @@ class Traffic:
 
 
 @dataclass(slots=True)
-class Progress:
+class RequestProgress:
     """The transport sets `read`, whose result changes while the request or its reply moves."""
 
     read: Callable[[], object] = lambda: None
 
 
-PROGRESS: ContextVar[Progress | None] = ContextVar("progress", default=None)
+REQUEST_PROGRESS: ContextVar[RequestProgress | None] = ContextVar("progress", default=None)
 """The progress of the current task's request, if an `inactivity_timeout` watches it.
 As a context variable, it passes through any wrapper of a transport."""
 

@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.ports import PROGRESS, Executor, Progress, Scratch
+from p2pfl.ports import REQUEST_PROGRESS, Executor, RequestProgress, Scratch
 from p2pfl.support.pages import page_out
 
 T = TypeVar("T")
@@ -67,8 +67,9 @@ async def inactivity_timeout(idle_s: float, most_s: float) -> AsyncIterator[None
     On a shared line, nobody can know how long a request should take. If a slow one were given up
     and sent again, both copies would fill the line. So the transport says whether its bytes move.
     """
-    loop, progress = asyncio.get_running_loop(), Progress()
+    loop, progress = asyncio.get_running_loop(), RequestProgress()
     latest = loop.time() + most_s
+    timer: asyncio.TimerHandle
 
     def look(before: object) -> None:
         nonlocal timer
@@ -78,12 +79,12 @@ async def inactivity_timeout(idle_s: float, most_s: float) -> AsyncIterator[None
 
     async with asyncio.timeout(idle_s) as timeout:
         timer = loop.call_later(idle_s / _READINGS, look, None)
-        PROGRESS.set(progress)
+        REQUEST_PROGRESS.set(progress)
         try:
             yield
         finally:
             timer.cancel()
-            PROGRESS.set(None)
+            REQUEST_PROGRESS.set(None)
 
 
 class Serial:

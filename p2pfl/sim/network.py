@@ -35,7 +35,7 @@ from p2pfl.core.wire.messages import (
     unreachable_reply,
 )
 from p2pfl.errors import PeerError, PeerGone, PeerTimeout, PeerUnreachable, WireError
-from p2pfl.ports import PROGRESS, PeerAnnouncement, Relay, Service, Traffic, held
+from p2pfl.ports import REQUEST_PROGRESS, PeerAnnouncement, Relay, Service, Traffic, held
 from p2pfl.sim.bandwidth import Bandwidth
 from p2pfl.sim.faults import Conditions, Links
 from p2pfl.sim.loop import NS, HostContext, VirtualLoop
@@ -143,7 +143,7 @@ class MemoryTransport:
                 waiter.set_result(reply)
 
         call, clock = self.call(address, packet, done), self.network.loop.time
-        if (progress := PROGRESS.get()) is not None:
+        if (progress := REQUEST_PROGRESS.get()) is not None:
             progress.read = lambda: call.moved_at and min(call.moved_at, clock())
         reply = await waiter
         if reply.address != address:

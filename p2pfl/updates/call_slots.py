@@ -32,6 +32,7 @@ class CallSlots:
         After that the call waits for a distant or a silent peer, and no longer loads the line.
         """
         await self._free.acquire()
+        is_held = True
 
         def release() -> None:
             nonlocal is_held
@@ -39,7 +40,7 @@ class CallSlots:
                 is_held = False
                 self._free.release()
 
-        is_held, most_s = True, IDLE_S if self._transfer_s is None else 2 * self._transfer_s
+        most_s = IDLE_S if self._transfer_s is None else 2 * self._transfer_s
         timer = asyncio.get_running_loop().call_later(most_s, release)
         try:
             yield

@@ -71,7 +71,7 @@ from p2pfl.lan.transport.listener import (
     plain_host,
 )
 from p2pfl.lan.transport.outgoing import Outgoing, connection_error, drop_frames
-from p2pfl.ports import PROGRESS, Relay, Service, Traffic, held
+from p2pfl.ports import REQUEST_PROGRESS, Relay, Service, Traffic, held
 from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
@@ -213,7 +213,7 @@ class HttpTransport:
         headers = {hdrs.CONTENT_TYPE: "application/msgpack", hdrs.CONTENT_LENGTH: str(body.size)}
         url = self._url(address, wire.name_of(packet.body))
         is_connected = False
-        if (progress := PROGRESS.get()) is not None:
+        if (progress := REQUEST_PROGRESS.get()) is not None:
             progress.read = body.progress
         try:
             async with self._session.post(

@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from p2pfl.node.work import inactivity_timeout
-from p2pfl.ports import PROGRESS, Progress
+from p2pfl.ports import REQUEST_PROGRESS, RequestProgress
 from tests.lan.transport.test_http import come_true, encoded, exchange, packet, serving
 
 
@@ -28,7 +28,7 @@ def request(client, listener):
 @pytest.mark.skipif(not hasattr(socket, "TCP_INFO"), reason="needs Linux's TCP_INFO")
 async def test_progress_follows_a_slow_reader_after_the_kernel_has_taken_the_request(listener):
     loop, readings = asyncio.get_running_loop(), set()
-    PROGRESS.set(progress := Progress())
+    REQUEST_PROGRESS.set(progress := RequestProgress())
     async with serving() as client, asyncio.TaskGroup() as group:
         call = group.create_task(request(client, listener))
         peer, _ = await loop.sock_accept(listener)
