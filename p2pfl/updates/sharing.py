@@ -109,7 +109,9 @@ class Sharing:
         self._deferral = Deferral(node.layout.size)
         self._moments = node.learner.moments if node.config.shares_moments else None
         self._watch = watch
-        self.guard = Guard(member, post, self._warn, is_on=node.config.train.guard)
+        # clipping bounds a private step, and its noise may well exceed the first weights
+        is_guarded = node.config.train.guard and not node.config.is_private
+        self.guard = Guard(member, post, self._warn, is_on=is_guarded)
         self._weighing = Weighing(member, watch, self._warn)
         self._generation = member.inbox.generation
         self._is_torn = self._is_meeting = False
