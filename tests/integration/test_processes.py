@@ -102,7 +102,8 @@ def test_faults_reach_real_nodes_and_appear_in_the_trace(tmp_path: Path) -> None
     assert trace.staleness.sum() > 20
     assert trace.stalls[2] < trace.stalls[0] + 1.5, "a pause that was done to it is no stall"
     assert np.isfinite(trace.distance[-1])
-    assert sorted(trace.links) == [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)]
+    assert sorted(trace.planned_links) == [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)]
+    assert {end for link in trace.links for end in link} == {0, 1, 2, 3}
     assert [(mark.at, mark.kind, mark.nodes) for mark in trace.marks] == [
         (APART[0], "partition", ()),
         (5.0, "pause", (2,)),
