@@ -36,7 +36,6 @@ from p2pfl.lan.interfaces import loopback_host
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints, may_be_of_0_1
 from p2pfl.lan.storage.documents_file import load_documents, save_documents
-from p2pfl.lan.storage.earlier_model import has_other_model, set_aside
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir, node_key
 from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.lan.storage.kept_models import ModelDirectory
@@ -251,7 +250,11 @@ def _open_state_directory(
     The order protects the data: lock, check the protection, record the budget, and only then write.
     """
     config, role, learner = ready.config, ready.role, ready.learner
-    is_replaced = ready.replaces_model and has_other_model(path, learner.layout)
+    is_replaced = False
+    if ready.replaces_model:
+        from p2pfl.lan.storage.earlier_model import has_other_model, set_aside
+
+        is_replaced = has_other_model(path, learner.layout)
     is_fixed = role.has_fixed_model and not is_replaced
     state = lasting.next_start(path, config.swarm, learner.layout if is_fixed else None)
     if lasting.protected is None:
