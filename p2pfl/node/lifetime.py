@@ -197,8 +197,8 @@ class Lifetime:
         node = self.node
         state, members, present = node.state, node.members, 1
         while True:
-            if node.recorder.lack_of_memory:  # or it would train on, and never mix
-                raise node.recorder.lack_of_memory
+            if error := node.recorder.lack_of_memory or node.recorder.rule_error:
+                raise error  # or it would train on, and never mix
             now = node.clock()
             for revocation in self.revocations.fresh() if self.revocations is not None else ():
                 node.trust.deny(revocation)

@@ -16,6 +16,7 @@ from typing import Final
 from p2pfl.core import events
 from p2pfl.core.events import ACCEPTED, STALENESS_EDGES, Outcome
 from p2pfl.core.exchange.mixing import MixResult
+from p2pfl.core.exchange.staleness_rules import RuleError
 from p2pfl.core.limits import smoothed
 from p2pfl.core.wire.messages import Body, payload_of
 from p2pfl.errors import ConfigError, OutOfMemoryError, lack_of_memory
@@ -98,7 +99,7 @@ class Recorder:
     Attributes:
         counters: totals since the node started.
         failing_s: for how long every exchange has failed, as of the latest one.
-        lack_of_memory: has made an exchange fail, for which the node stops.
+        lack_of_memory, rule_error: has made an exchange fail, for which the node stops.
     """
 
     def __init__(self, journal: Journal, clock: Clock, limit: int) -> None:
@@ -106,6 +107,7 @@ class Recorder:
         self.failing_s = 0.0
         self._failing_since = math.inf
         self.lack_of_memory: OutOfMemoryError | None = None
+        self.rule_error: RuleError | None = None
         self._journal = journal
         self._clock = clock
 
@@ -134,6 +136,8 @@ class Recorder:
         if lack := lack_of_memory(error, "an exchange"):
             self.lack_of_memory = lack
             return
+        if isinstance(error, RuleError):
+            self.rule_error = error
         if isinstance(error, ConfigError):  # a rule that the user has registered
             log.error("%s", error)
         else:

@@ -127,7 +127,7 @@ class LiveSwarm:
             await self.start(name)
 
     async def until(self, condition: Callable[[], T], timeout: float = 60.0) -> T:
-        """Wait until `condition()` is true, and return its value.
+        """Wait until `condition()` is true, and return its value; NaN, a missing score, is false.
 
         Raises:
             AssertionError: it is still false after `timeout` seconds.
@@ -136,7 +136,7 @@ class LiveSwarm:
         if not callable(condition):
             raise ConfigError("until needs a function, as in until(lambda: nodes.accuracy > 0.9)")
         deadline = time.monotonic() + timeout
-        while not (value := condition()):
+        while not (value := condition()) or (isinstance(value, float) and math.isnan(value)):
             if time.monotonic() >= deadline:
                 raise AssertionError(f"the condition is still false after {timeout:g} s")
             await asyncio.sleep(_POLL_S)

@@ -1,7 +1,10 @@
 """The fixture `live_swarm`, and what real nodes do under its faults."""
 
+import math
+
 import pytest
 
+from p2pfl.core.exchange import staleness_rules
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.events import Exchanged, PeerLeft
 from p2pfl.lan.storage.checkpoint_file import newest
@@ -59,6 +62,21 @@ async def test_a_node_that_fails_ends_the_test_at_once(live_swarm):
         async with live_swarm(points(), nodes=1) as nodes:
             await nodes.start("broken", task=points(model=Failing(2, 4, 2)))
             await nodes.until(lambda: False)
+
+
+async def test_a_staleness_rule_that_fails_stops_the_node(live_swarm, monkeypatch):
+    broken = staleness_rules.StalenessRule("own", lambda lag: 2)
+    monkeypatch.setattr(staleness_rules.RULES, "find", lambda name: broken)
+    with pytest.raises((ConfigError, ExceptionGroup)) as caught:  # a group if both fail at once
+        async with live_swarm(TASK, nodes=2, gossip={"staleness_rule": "own"}) as nodes:
+            await nodes.until(lambda: False)
+    assert "returned 2" in repr(caught.value)
+
+
+async def test_a_missing_score_ends_no_wait(live_swarm):
+    scores = iter([math.nan, 0.5])
+    async with live_swarm(TASK, nodes=0) as nodes:
+        assert await nodes.until(lambda: next(scores)) == 0.5
 
 
 async def test_mistakes_in_a_test_are_named_and_harm_no_node(live_swarm):

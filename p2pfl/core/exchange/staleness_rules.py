@@ -40,6 +40,10 @@ class Lag(NamedTuple):
 Discount: TypeAlias = Callable[[Lag], float]
 
 
+class RuleError(ConfigError):
+    """A registered function has failed. The node stops, since it could not mix any more."""
+
+
 class StalenessRule(NamedTuple):
     """A registered rule."""
 
@@ -47,13 +51,13 @@ class StalenessRule(NamedTuple):
     function: Discount
 
     def weight(self, lag: Lag) -> float:
-        """Call the function; raise `ConfigError` unless it returns a number from 0 to 1."""
+        """Call the function; raise `RuleError` unless it returns a number from 0 to 1."""
         try:
             weight: object = self.function(lag)
         except Exception as error:  # of a user's function, so it is no bug of the node
-            raise ConfigError(f"the staleness rule '{self.name}' raised {error!r}") from error
+            raise RuleError(f"the staleness rule '{self.name}' raised {error!r}") from error
         if not (isinstance(weight, Real) and 0 <= float(weight) <= 1):
-            raise ConfigError(
+            raise RuleError(
                 f"the staleness rule '{self.name}' returned {weight!r}, expected a number from "
                 "0 to 1"
             )
