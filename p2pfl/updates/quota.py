@@ -79,10 +79,14 @@ def quota_for(node: Components, run: int, *, is_next_wanted: bool) -> Charged | 
                 f"run {quota.run} has spent the epsilon that this script asks Opacus for, and a "
                 "further run would spend it again; if you want that, give join(next_run=True)"
             )
-        quota = Charged(layout=node.layout.digest, run=run, most=0)
+        quota = Charged(layout=node.layout.digest, run=run, most=plan.most)
     elif not plan.most:
         log.warning("run %d began with at_most, so its limit of %d batches holds", run, quota.most)
-    quota.most = plan.most or quota.most
+    elif node.config.is_private and plan.most > quota.most:
+        # the earlier steps had only the noise of the shorter plan
+        log.warning("run %d began with a limit of %d private steps, which holds", run, quota.most)
+    else:
+        quota.most = plan.most
     if budget is not None:
         quota.budget = max(quota.budget, budget.steps_left)
         if not quota.budget:

@@ -84,14 +84,15 @@ class Member:
         self.optimizer.step()
         swarm.step(self.score())
 
-    def __call__(self, meets=False):
+    def __call__(self, meets=False, epochs=3, at_most=None):
         with self.join() as swarm:
-            for epoch in swarm.epochs(3, self.loader, wait_for=self.wait_for):
+            for epoch in swarm.epochs(epochs, self.loader, wait_for=self.wait_for, at_most=at_most):
                 for batch in epoch:
                     self.train(swarm, batch)
                 if meets:
                     with swarm.together():
                         swarm.mean(self.score(), rows=len(Y))
+                        swarm.is_best(self.score())  # by mistake, not the mean
                 swarm.report(1 / (1 + self.score()), self.score(), test_rows=len(Y))
         self.status, self.seal = swarm.status(), swarm.provenance.sealed.seal
 
@@ -177,6 +178,33 @@ def test_a_restart_of_a_seeded_script_draws_other_noise(tmp_path, caplog):
 
     assert len(*Loops().together(a=lambda: {first_draw() for _ in range(3)})) == 3
     assert "a seed that others can guess" in caplog.text
+
+
+def test_a_restart_draws_other_noise_if_the_script_seeds_after_join(tmp_path):
+    def first_noise():
+        member = Member("a", "hooks", tmp_path)
+        with member.join() as swarm:
+            torch.manual_seed(7)
+            member.train(swarm, (0 * X, Y))  # which leaves only noise in the matrix's gradient
+            return float(member.model.weight.grad.sum())
+
+    assert len(*Loops().together(a=lambda: {first_noise() for _ in range(3)})) == 3
+
+
+@pytest.mark.parametrize(
+    ("kind", "first", "second", "most"),
+    [("hooks", {}, {"epochs": 6}, STEPS), ("own", {"at_most": 0.5}, {}, STEPS // 2)],
+)
+def test_a_restart_cannot_raise_the_limit(kind, first, second, most, tmp_path, caplog):
+    loops, a = unequal(), Member("a", kind, tmp_path, wait_for=1)
+
+    async def twice():
+        await killed_after(loops, 4, a.steps, partial(a, **first))
+        await loops.run("a", partial(a, **second))
+
+    loops.play(twice)
+    assert len(a.steps) == most
+    assert f"a limit of {most} private steps" in caplog.text
 
 
 def two_steps_each(member):

@@ -177,6 +177,8 @@ class Together:
         if is_withheld := own.rows and self._thread.node.config.hides_test_results:
             own = Part(self._me)
         standing = self.scoreboard.standing() if self.has_same_model else None
+        if standing and self._thread.node.config.hides_test_results:
+            standing = standing._replace(lowest=())  # `is_best` may have got its own score
         own, point = own._replace(member=self._me, standing=standing), self._place.call.point
         parts = self._call(self._members, own).parts
         names = {key: one.seat.name for key, one in self._run.progress.work.items()}

@@ -75,18 +75,29 @@ class OpacusWatch:
         self.on_noise: Callable[[], None] = lambda: None
         self._optimizer = optimizer
         self._starts = 0
+        self._seed: int | None = None
+        self._has_warned = False
         self._add_noise = optimizer.add_noise
 
     def begin(self, starts: int) -> None:
         """Start watching, in a node that has been started so many times."""
         optimizer, self._starts = self._optimizer, starts
         self._add_noise, optimizer.add_noise = optimizer.add_noise, self._noise
-        if not optimizer.secure_mode and (optimizer.generator or torch).initial_seed() < 2**32:
+        self._follow_seed()
+
+    def _follow_seed(self) -> None:
+        """Check each new seed, since a script may also set or restore one after `join`."""
+        optimizer, source = self._optimizer, self._optimizer.generator or torch
+        if optimizer.secure_mode or source.initial_seed() == self._seed:
+            return
+        if source.initial_seed() < 2**32 and not self._has_warned:
+            self._has_warned = True
             log.warning(
                 "Opacus draws its noise from a seed that others can guess, and with it they can "
-                "take the noise out; outside experiments, call torch.seed() before join"
+                "take the noise out; outside experiments, seed with torch.seed() only"
             )
         self._reseed(torch, optimizer.generator)
+        self._seed = source.initial_seed()
 
     def batches_of(self, loader: Any) -> Any:
         """Return what gives one item of a script's loader for each step with noise."""
@@ -107,6 +118,7 @@ class OpacusWatch:
 
     def _noise(self) -> None:
         self.on_noise()
+        self._follow_seed()
         self._add_noise()
         self._has_noise = self._optimizer.noise_multiplier > 0
 
