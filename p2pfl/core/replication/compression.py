@@ -8,6 +8,7 @@ document that the receiver already holds, the seal reaches it about once.
 from __future__ import annotations
 
 import zlib
+from itertools import count
 from typing import Annotated, Any, NamedTuple
 
 import msgpack
@@ -44,7 +45,7 @@ def compress(
     dictionary = store.data_of(shared) if shared else b""
     data, plain_room = _deflate(pieces, dictionary), room
     while 2 * len(data) < room and (plain_room := _GROWTH * plain_room) < DOCUMENT_BYTES_MAX:
-        more = store.pieces_for(theirs, plain_room, now)
+        more = store.pieces_for(theirs, plain_room, now)[:DOCUMENTS_MAX]
         if more == pieces or len(larger := _deflate(more, dictionary)) > room:
             break
         pieces, data = more, larger
@@ -75,10 +76,18 @@ def _deflate(value: object, dictionary: bytes = b"") -> bytes:
 
 
 def _inflate(data: bytes, check: Check, dictionary: bytes = b"") -> Any:
-    inflater = zlib.decompressobj(zdict=dictionary)
+    inflater, lists = zlib.decompressobj(zdict=dictionary), count()
+
+    def counted(values: list[Any]) -> list[Any]:  # a few kB could hold a million
+        if next(lists) > 2 * DOCUMENTS_MAX:
+            raise WireError("compressed documents have too many parts")
+        return values
+
     try:
         plain = inflater.decompress(data, DOCUMENT_BYTES_MAX)
-        values = msgpack.unpackb(plain, max_array_len=DOCUMENTS_MAX, max_map_len=0)
+        values = msgpack.unpackb(
+            plain, max_array_len=DOCUMENTS_MAX, max_map_len=0, list_hook=counted
+        )
     except (zlib.error, ValueError, RecursionError, msgpack.UnpackException) as error:
         raise WireError(f"compressed documents cannot be read: {type(error).__name__}") from None
     if not inflater.eof:

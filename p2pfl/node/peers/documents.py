@@ -85,6 +85,8 @@ class DocumentGossip:
     _activated: asyncio.Event = field(default_factory=asyncio.Event)
     _equal_at: dict[str, int] = field(default_factory=dict)
     """Peer -> `store.changes` when it last held the same documents."""
+    _plain: dict[str, None] = field(default_factory=dict)
+    """The peers whose present sync goes on without compression."""
     _spread_changes: int = 0
     _told: set[str] = field(default_factory=set)
     """The addresses of those that have the latest change: the peer that brought it, and a few."""
@@ -298,7 +300,7 @@ class DocumentGossip:
     def _message(self, kind: type[M], theirs: tuple[Holding, ...] | None, peer: str) -> M:
         store, now = self.store, self.clock()
         room = min(_PIECE_BYTES_MAX, self.config.limits.header_bytes * 3 // 8)
-        if self.peers.supports(peer, Capability.COMPRESSED_DOCUMENTS):
+        if self.peers.supports(peer, Capability.COMPRESSED_DOCUMENTS) and peer not in self._plain:
             from p2pfl.core.replication.compression import compress  # a lone node never needs it
 
             return kind(store.digest(), compressed=compress(store, theirs, room, now))
@@ -308,13 +310,17 @@ class DocumentGossip:
     def _receive(self, sender: str, message: Sync | Synced) -> tuple[Holding, ...] | None:
         """Take a message's pieces, and return its sender's inventory."""
         inventory, pieces = message.inventory, message.pieces
+        self._plain.pop(sender, None)
+        is_plain = inventory is not None
         try:
             if message.compressed:
                 from p2pfl.core.replication.compression import decompress
 
                 inventory, pieces = decompress(self.store, message.compressed)
-        except WireError as error:
-            self.rpc.recorder.counters.count_peer_fault(sender, str(error)[:120])
+        except WireError:  # an author may have given the two different bytes as one version
+            is_plain = True
+        if is_plain:
+            put_bounded(self._plain, sender, None, self.config.limits.max_peers)
         for piece in pieces:
             if not self.store.receive(piece, self.clock()):
                 # no penalty: an earlier piece may have come from another peer

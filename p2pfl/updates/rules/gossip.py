@@ -30,6 +30,7 @@ from p2pfl.updates.rules.link import NO_ROW, Link, Message, Rows, pack_rows, row
 from p2pfl.updates.rules.log import UpdateLog
 from p2pfl.updates.rules.parting import have_parted
 from p2pfl.updates.rules.progress import STARTS_PER_INCARNATION
+from p2pfl.updates.rules.records import LIST_MAX
 from p2pfl.updates.rules.replica import Replica
 from p2pfl.updates.rules.seats import Roster, Seats, heir_of
 from p2pfl.updates.rules.snapshot import Download, Snapshot, Span
@@ -200,6 +201,7 @@ class Gossip:
             window=link.own_window or 0,
             seats=seats,
             asks=facts.asks,
+            answers=link.said.asks,
         )
         return self._with_lacking(message, peer, most_bytes) if most_bytes else message
 
@@ -213,6 +215,10 @@ class Gossip:
         if before == rosters or is_latecomer or self._key not in seats:
             return tuple(seats.values())
         return (seats[self._key],)
+
+    def asks(self, now: float) -> tuple[str, ...]:
+        """Return the keys of the members whose updates this node may need from a third one."""
+        return self._members_to_ask_about(self._direct(now))
 
     def _members_to_ask_about(self, direct: Mapping[Stream, Rows]) -> tuple[str, ...]:
         """Those that it does not hear, or that disagree with it about their earlier streams."""
@@ -301,7 +307,8 @@ class Gossip:
             link.said, link.rows = message._replace(updates=(), offer=None, pieces=b""), rows
             link.stream = key_of(peer), message.start
             link.described = frozenset([self._key, key_of(peer), *message.asks])
-            link.first_rows = rows | link.first_rows
+            if len(link.first_rows) < LIST_MAX:
+                link.first_rows = rows | link.first_rows
             if message.asks != before.asks:
                 self._asked = {key for one in self.links.values() for key in one.said.asks}
         link.on_heard(now)
@@ -408,7 +415,7 @@ class Gossip:
     def tick(self, now: float) -> None:
         """Take note that time has passed, in which neighbours may have fallen silent."""
         self.choose_source(now)
-        self._asks = self._members_to_ask_about(self._direct(now))
+        self._asks = self.asks(now)
 
     def choose_source(self, now: float) -> None:
         """Decide whose snapshot to fetch, if anybody's."""

@@ -120,7 +120,13 @@ def neighbours_ahead(gossip: Gossip) -> set[str]:
 
 
 def is_level(gossip: Gossip, now: float) -> bool:
-    """Whether the weights have all updates that any neighbour has spoken of."""
+    """Whether the weights have all updates that any neighbour has spoken of, or has yet to."""
     if gossip.source or gossip.replica.waiting:
         return False
-    return all(_lead_of(gossip, link) <= 0 for link in gossip.live_links(now))
+    links = list(gossip.live_links(now))
+    # a member that has vanished may have got its last update through to only some of the others
+    has_stopped = {one.author: one.is_last for one in sorted(gossip.replica.entries.values())}
+    unheard = {key for key in gossip.asks(now) if not has_stopped.get(key)}
+    if any(unheard.difference(one.described, one.said.answers) for one in links if one.can_deliver):
+        return False
+    return all(_lead_of(gossip, link) <= 0 for link in links)

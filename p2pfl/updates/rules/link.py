@@ -49,6 +49,7 @@ class Row(NamedTuple):
 
 
 Rows: TypeAlias = Mapping[Stream, Row]
+_Keys: TypeAlias = Annotated[tuple[str, ...], many(matches("[0-9a-f]{8}"), LIST_MAX)]
 
 
 class Message(NamedTuple):
@@ -68,6 +69,7 @@ class Message(NamedTuple):
         given, pieces: of the snapshot that the receiver has asked for.
         window: of the line, as the sender has measured it; see `window.py`.
         asks: the keys of the members whose updates it may need from the receiver.
+        answers: the receiver's `asks`, as far as the sender has heard them.
         is_failing: its latest call to the receiver has failed.
     """
 
@@ -88,7 +90,8 @@ class Message(NamedTuple):
     given: Annotated[Span | None, optional(parsed(Span))] = None
     pieces: Annotated[bytes, packed(BYTES_MAX)] = b""
     window: Annotated[int, count_to(WINDOW_BITS)] = 0
-    asks: Annotated[tuple[str, ...], many(matches("[0-9a-f]{8}"), LIST_MAX)] = ()
+    asks: _Keys = ()
+    answers: _Keys = ()
     is_failing: Annotated[bool, flag] = False
 
 

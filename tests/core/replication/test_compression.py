@@ -2,6 +2,7 @@
 
 import zlib
 
+import msgpack
 import numpy as np
 import pytest
 
@@ -55,3 +56,15 @@ def test_malformed_and_oversized_data_are_refused(plain):
     for data in plain, zlib.compress(plain):
         with pytest.raises(WireError):
             decompress(store_with(1, SEAL), data)
+
+
+def test_a_full_store_reaches_a_newcomer():
+    giver, taker = store_with(0, b"x"), store_with(999, b"")
+    giver.restore(one for n in range(1, 257) for one in store_with(n, b"x"))
+    give(giver, taker)
+    assert len(taker) == 256
+
+
+def test_a_flood_of_lists_is_refused_before_it_is_built():
+    with pytest.raises(WireError, match="too many parts"):
+        decompress(store_with(1, SEAL), zlib.compress(msgpack.packb([[[]] * 256] * 256)))

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import WireError
-from p2pfl.updates.rules import log
+from p2pfl.updates.rules import lag, log
 from p2pfl.updates.rules.link import unpack_message
 from p2pfl.updates.rules.products import Matrix
 from p2pfl.updates.rules.records import pack
@@ -88,6 +88,18 @@ def test_the_messages_of_a_healthy_swarm_do_not_grow_with_it():
         assert len(set(map(state_of, members))) == 1
         sizes.add(talk(*members[:2], 0))
     assert len(sizes) == 1
+
+
+def test_a_member_is_not_level_until_the_others_have_said_what_they_hold_of_a_vanished_one():
+    a, b, gone = members = [Member(n, first_weights()) for n in range(3)]
+    for one, other in list(combinations(members, 2)) * 3:
+        talk(one, other, 0)
+    gone.step(0), talk(gone, b, 0), talk(a, b, 0)
+    del a.gossip.links[gone.id]
+    assert not lag.is_level(a.gossip, 0)
+    talk(a, b, 0)
+    assert lag.is_level(a.gossip, 0)
+    assert state_of(a) == state_of(gone)
 
 
 def test_the_start_sends_only_the_pieces_that_differ():
