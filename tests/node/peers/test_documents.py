@@ -214,3 +214,13 @@ async def test_new_peers_that_cannot_sync_do_not_keep_a_change_from_the_members(
     publish(author, b"second")
     await asyncio.sleep(2)
     assert notes(reader) == {b"second"}
+
+
+@virtual
+async def test_a_version_with_two_contents_does_not_keep_other_documents_from_spreading(swarm):
+    nodes = [start(swarm, name) for name in ("a1", "b2")]
+    for node, data in zip(nodes, (b"a", b"b"), strict=True):
+        node.documents.store.restore([Document("c" * 32, "note", 1, 99, 99 * data, b"", 0)])
+        publish(node, data)
+    await asyncio.sleep(5)
+    assert all(notes(node) > {b"a", b"b"} for node in nodes)
