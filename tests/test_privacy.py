@@ -84,6 +84,22 @@ def test_a_neighbour_reads_images_from_updates_and_with_privacy_none(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_task_by_epochs_spends_its_whole_budget_despite_a_crash(tmp_path):
+    (task := tmp_path / "task.py").write_text(BY_EPOCHS)
+    node = {"privacy": {"epsilon": 3, "steps": 20}}
+    nodes = Swarm(str(task), 3, node=node, compute={"step_s": 0.5})
+    nodes.run(5)
+    nodes.kill("n1")
+    nodes.run(5)
+    nodes.heal()
+    nodes.run()
+    assert 2.99 < nodes.trace.epsilon <= 3
+    assert len(nodes.ended_s) == 3
+    assert nodes.consensus_distance == 0
+    assert not any("partial" in note or "hours" in note for note in nodes.trace.notes)
+
+
+@pytest.mark.slow
 def test_the_example_learns_images_at_epsilon_3():
     node = {"privacy": {"epsilon": 3, "steps": 40, "hours": 0}}
     nodes = Swarm(str(EXAMPLES / "private_images.py"), 4, partition="iid", node=node)
