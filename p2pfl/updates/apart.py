@@ -8,11 +8,15 @@ from __future__ import annotations
 from collections.abc import Set
 
 from p2pfl.core.replication.reader import Reader
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.node.components import Components
 from p2pfl.results.rules.sealing import Sealing
 from p2pfl.results.rules.statement import STATEMENT
 from p2pfl.updates.rules import lag
 from p2pfl.updates.rules.gossip import Gossip
+
+ALL_DONE = {"epochs": "all epochs are done", "steps": "all steps are done"}
+"""The reasons that a member states for the regular end of its run."""
 
 
 class Apart:
@@ -20,11 +24,15 @@ class Apart:
 
     Attributes:
         awaited: those for whose steps this member waits, or did when its run began to end.
+        has_finished_alone: this member did its whole plan before it knew of another.
+        found_too_late: names by id of the trainers that it has seen since.
     """
 
     def __init__(self, node: Components, gossip: Gossip, sealing: Sealing) -> None:
         self.ids: frozenset[str] = frozenset()
         self.awaited: set[str] = set()
+        self.has_finished_alone = False
+        self.found_too_late: dict[str, str] = {}
         self._node = node
         self._gossip = gossip
         self._sealing = sealing
@@ -36,6 +44,7 @@ class Apart:
         """Find them among the members; see `Company` for the arguments."""
         self.ids = frozenset(
             self._across_a_given_up_wait(self.awaited.union(members - present), restarted)
+            | self._across_a_lone_finish(members)
             | self._crashing_at_the_end(members)
             | self._still_ignored()
         )
@@ -61,6 +70,17 @@ class Apart:
         if self.awaited:  # it joins the end of those who have waited beside it
             ending &= missed
         return ending - restarted
+
+    def _across_a_lone_finish(self, members: Set[str]) -> set[str]:
+        """That a node has finished says nothing about a run in which it never had a seat."""
+        peers, statements = self._node.peers, self._statements.read(self._node.documents.store)
+        if self.has_finished_alone:
+            for peer in peers.trainers():
+                if peers.supports(peer, Capability.UPDATES):
+                    self.found_too_late[peer] = peers.peer(peer).name
+            return set(self.found_too_late)
+        done = {node for node, one in statements.items() if one.ending in ALL_DONE.values()}
+        return done.difference(members)
 
     def _crashing_at_the_end(self, members: Set[str]) -> set[str]:
         """Such a member may be restarted too quickly for the failure detector, and never signs."""

@@ -79,6 +79,7 @@ class Company:
         self._completes = completes
         self._is_resumed = member.progress.own.batches > 0
         self._is_searching = self._is_resumed and bool(member.progress.others)
+        self._may_have_missed_end = not completes
         self._began_at = node.clock()
         self._waits = Waits(node.clock())
         self._namesakes = Namesakes(member.seat, node.peers, is_resumed=self._is_resumed)
@@ -105,6 +106,7 @@ class Company:
             self.has_begun = len(joined) + 1 >= self._sealing.members
         self._follow_waits()
         self._check_identity()
+        self._tell_if_nobody_answers(now)
         self._tell_of_old_hosts()
 
     def begin_anew(self) -> None:
@@ -300,6 +302,19 @@ class Company:
                     printable(text),
                     cure if self._node.learner.is_loop else "",
                 )
+
+    def _tell_if_nobody_answers(self, now: float) -> None:
+        """Members that have finished and left are as silent as those that are down for a while."""
+        self._may_have_missed_end &= len(self.present) == 1
+        if self._may_have_missed_end and self.waiting and now - self._began_at >= VOUCHING_S:
+            self._may_have_missed_end = False
+            has_limit = self.has_begun or self._node.learner.is_loop
+            log.warning(
+                "no other member has joined. This one cannot tell whether they are yet to come or "
+                "have finished, so it waits %s. If they have ended the run already, start them "
+                "again; or press Ctrl-C, and take their model with `p2pfl export` on their device",
+                f"for {self._sealing.terms.wait_s / 60:g} min" if has_limit else "without a limit",
+            )
 
     def _tell_of_old_hosts(self) -> None:
         peers = self._node.peers

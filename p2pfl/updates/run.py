@@ -38,6 +38,7 @@ from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.sealing import Planned
 from p2pfl.results.sealed_run import SealedRun
 from p2pfl.updates.advice import Advice
+from p2pfl.updates.apart import ALL_DONE
 from p2pfl.updates.arrivals import Arrivals
 from p2pfl.updates.company import Company
 from p2pfl.updates.guests import Guests
@@ -58,7 +59,6 @@ from p2pfl.updates.task import TaskWeights
 
 log = logging.getLogger(__name__)
 
-_ALL_DONE = {"epochs": "all epochs are done", "steps": "all steps are done"}
 _TICK_S = 0.25
 _PAUSE_S = 0.005
 
@@ -177,7 +177,7 @@ class PlannedRun(SealedRun):
     @property
     def value(self) -> int:
         """The progress; the news of the end may come before the last updates."""
-        return DONE if self._ending in _ALL_DONE.values() else self.progress.value()
+        return DONE if self._ending in ALL_DONE.values() else self.progress.value()
 
     def halts_training(self) -> bool:
         """See `Run`."""
@@ -195,7 +195,7 @@ class PlannedRun(SealedRun):
         """Take note that a loop has taken its last step; that ends the run for all."""
         is_done |= self.value == DONE
         early = f"{self._node.config.name} has stopped early"
-        self._end(_ALL_DONE[self.plan.unit] if is_done else early)
+        self._end(ALL_DONE[self.plan.unit] if is_done else early)
         self._woken.set()
 
     def save_soon(self) -> None:
@@ -382,7 +382,7 @@ class PlannedRun(SealedRun):
         ):
             self._end(sealing.ending)
         elif self.is_over:
-            self._end(_ALL_DONE[self.plan.unit])
+            self._end(ALL_DONE[self.plan.unit])
         # without a seal, only the links show that all others have the same updates
         if sealing.phase is Phase.TOO_MANY and self._last.digest and not self._owes_updates():
             self.sealer.departure.on_stop(self._ending, self._node.clock())
@@ -393,6 +393,9 @@ class PlannedRun(SealedRun):
 
     def _end(self, reason: str) -> None:
         """Every member repeats the request, since a loop cannot go on if the first one is lost."""
+        if self.member.is_alone and self.progress.value() == DONE:
+            # its model has a whole plan of work, and would replace that of members in mid-run
+            self.member.gossip.run, self.company.apart.has_finished_alone = 0, True
         self._ending = self._ending or reason
         self.waiting = ""
         self._sealing.finish(self._ending)

@@ -76,6 +76,11 @@ class RunStatus:
 
     def caveat(self) -> str:
         """Return the warning for a complete end that may be poor all the same; else nothing."""
+        if others := self._company.apart.found_too_late.values():
+            return (
+                f"This member finished before it found {list_text(sorted(others))}, so its model "
+                "has none of their training; start all members again, with wait_for or --members"
+            )
         final = self._sealer.final
         if final is None or final.is_partial or not (missed := self.missed()):
             return ""

@@ -278,3 +278,22 @@ def test_the_first_member_to_load_its_best_file_leaves_nobody_in_the_meeting(loo
 
     assert min(loops.together(**{f"n{rank}": partial(program, rank) for rank in range(3)})) >= 7
     assert not caplog.text
+
+
+@pytest.mark.parametrize("by_steps", [True, False], ids=["steps", "gossip"])
+def test_mixed_keeps_writes_to_weights_that_were_frozen_after_joining(loops, by_steps):
+    def program(rank):
+        site, kept = Site(rank), []
+        frozen, trained = site.model[1].weight, site.model[1].bias
+        with site.join() as swarm:
+            for step in swarm.steps(30, every=10, wait_for=2) if by_steps else range(30):
+                site.train(), swarm.step()
+                if step == 20:
+                    frozen.requires_grad_(False)
+                    with swarm.mixed():
+                        frozen.fill_(1.25)
+                        trained.data.fill_(0.25)
+                    kept = [bool(frozen.eq(1.25).all()), bool(trained.eq(0.25).any())]
+        return kept
+
+    assert pair(loops, program) == [[True, False]] * 2

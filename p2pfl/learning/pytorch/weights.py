@@ -111,6 +111,7 @@ class ModuleWeights:
         held = [] if keeps_modes else self._statistics_to_hold(shared)
         self._held = list(dict.fromkeys(self._tensors.places[name][0] for name in held))
         self._as_shown: dict[str, list[int]] | None = None
+        self._frozen_later: list[str] = []
         self._hooks: dict[nn.Module, ExitStack] | None = None
         self.has_private_head = self._has_private_matrix(-1)
         self._settings = ModuleSettings(
@@ -221,27 +222,32 @@ class ModuleWeights:
             self._local.restore(local)
 
     def on_shown(self) -> None:
-        """Take note of the buffers and local values, once another model stands in for the own."""
-        self._as_shown = self._side_checksums()
+        """Take note of the values that do not train, once another model stands in for the own."""
+        self._frozen_later = [name for name in self._trained if not self[name].requires_grad]
+        with unmerged(self._adapters):
+            self._as_shown = self._side_checksums()
 
     @contextmanager
     def keeping_writes(self) -> Iterator[None]:
         """A block that puts the own model back, but not what was written since `on_shown`.
 
-        That holds for all but the shared parameters. A script may update a frozen teacher there.
+        That holds for all but the shared parameters that still train. A script may update a frozen
+        teacher there.
         """
         shown, self._as_shown, written = self._as_shown, None, {}
         if shown is not None:
             with unmerged(self._adapters):
                 self._local.follow_changes(is_thorough=True)
-            now = self._side_checksums()
-            written = {n: self[n].detach().clone() for n in now if now[n] != shown.get(n)}
+                now = self._side_checksums()
+                written = {n: self[n].detach().clone() for n in now if now[n] != shown.get(n)}
         yield
-        for name, value in written.items():
-            self._tensors.assign(name, value)
+        if written:
+            with unmerged(self._adapters):
+                for name, value in written.items():
+                    self._tensors.assign(name, value)
 
     def _side_checksums(self) -> dict[str, list[int]]:
-        names = filter(self._tensors.has, (*self._measured, *self._local.names))
+        names = filter(self._tensors.has, (*self._measured, *self._local.names, *self._frozen_later))
         return {name: checksums(bytes_of(self[name])) for name in names}
 
     def descent(self, direction: Estimate) -> Callable[[float], None]:

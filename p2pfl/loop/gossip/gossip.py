@@ -185,8 +185,8 @@ class GossipLoop:
                 if not shown.provenance.has_mean:
                     weights.restore(self._learner.state_without_moments())
                 self._learner.load(self._state)
-            if of_hooks:
-                weights.redo(of_hooks)
+                if of_hooks:
+                    weights.redo(of_hooks)
         self._shown, self._is_shown_to_trainer = None, False
         self._redo_edits()
 

@@ -18,7 +18,7 @@ from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.loop.background.thread import REPEAT_S, SYNC_TIMEOUT_S, NodeThread
+from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.loop.gossip.gossip import GossipLoop
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.run.news import News
@@ -111,14 +111,7 @@ class PlannedLoop:
             RunError: they have not come.
         """
         run, wait_s = self.run, self.wait_s
-        begins_within = partial(self.news.wait, lambda: run.has_begun or run.is_over)
-        has_begun = begins_within(first_s := min(REPEAT_S, wait_s))
-        if not has_begun and self._is_alone:
-            log.warning(
-                "no other member has joined. If they have ended the run already, start them "
-                "again to complete it; or press Ctrl-C, and take their model with `p2pfl export`"
-            )
-        if not (has_begun or begins_within(wait_s - first_s)):
+        if not self.news.wait(lambda: run.has_begun or run.is_over, wait_s):
             raise RunError(
                 f"the run has not begun after {wait_s / 60:g} min of {run.waiting}. Start all "
                 "members within that time, or raise wait_minutes"
