@@ -35,7 +35,7 @@ from p2pfl.updates.rules.update import Change
 
 log = logging.getLogger(__name__)
 
-_BUSY_S = 0.005
+BUSY_S = 0.005
 _VALUES_PER_TURN = 1 << 18
 
 
@@ -100,9 +100,9 @@ class Holder:
                 await asyncio.sleep(0)
                 continue
             if crowd > 1:  # a turn looks at every link, so it serves several messages at once
-                await asyncio.sleep(_BUSY_S * (crowd - 1))
+                await asyncio.sleep(BUSY_S * (crowd - 1))
             if not self._has_work:
-                await self._woken.wait(_BUSY_S if self._can_write else pause_s)
+                await self._woken.wait(BUSY_S if self._can_write else pause_s)
 
     def wake(self) -> None:
         """Have `run` look at everything now."""

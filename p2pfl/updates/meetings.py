@@ -12,14 +12,12 @@ from p2pfl.node.components import Components
 from p2pfl.node.work import Signal
 from p2pfl.support.units import list_text
 from p2pfl.updates.member import Member
+from p2pfl.updates.namesakes import VOUCHING_S
 from p2pfl.updates.rules import lag
 from p2pfl.updates.rules.link import NO_ROW
 from p2pfl.updates.rules.meetings import NEVER, Board, Gathering
 from p2pfl.updates.rules.notes import Call, Held, Part
 from p2pfl.updates.rules.update import Stream
-
-_FINDING_S = 10.0
-"""A restarted member trains at once, while it may take so long to find the others."""
 
 
 def holding(member: str, origin: bytes, counts: Mapping[Stream, int]) -> Part:
@@ -82,7 +80,7 @@ class Meetings:
             )
             return all(link.rows.get(gossip.stream, NO_ROW).held >= sent for link in links)
 
-        await self.wait(has_arrived, _FINDING_S)
+        await self.wait(has_arrived, VOUCHING_S)
 
     @property
     def waiting(self) -> str:
@@ -97,13 +95,13 @@ class Meetings:
         gossip, now = self._member.gossip, self._node.clock()
         is_heard = any(link.said.run for link in gossip.links.values())
         is_found = not self._unfound and is_heard and lag.is_level(gossip, now)
-        return is_found or now >= self._started_at + _FINDING_S
+        return is_found or now >= self._started_at + VOUCHING_S
 
     def _present(self) -> Collection[str]:
         """Those who are still waited for."""
         member, now = self._member, self._node.clock()
         self._unfound -= member.present
-        present = member.present | (self._unfound if now < self._started_at + _FINDING_S else set())
+        present = member.present | (self._unfound if now < self._started_at + VOUCHING_S else set())
         waited_s = now - self._called_at
         if not member.gossip.run or waited_s >= 2 * self._wait_s:
             return ()

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from p2pfl.core.parameters import Vector, squared
+from p2pfl.core.parameters.initial import UNRELATED
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.node.components import Components
 from p2pfl.node.work import Spawn
@@ -38,8 +39,6 @@ _REQUEST_SHARE = 0.6
 _WATCH_S = 0.05
 _HELD_BACK_MAX_S = 2.0
 """A neighbour whose data plan is used up must not keep all others from sharing."""
-_FAR = 0.5
-"""A model at this share of another's norm is unrelated to it."""
 
 
 class Draft(NamedTuple):
@@ -246,7 +245,7 @@ class Member(Holder):
     def _on_replaced(self, distance: float) -> None:
         self.inbox.on_replaced()
         self._draft = self._own = None
-        if distance > _FAR * math.sqrt(squared(self.gossip.replica.weights)):
+        if distance > UNRELATED * math.sqrt(squared(self.gossip.replica.weights)):
             self._node.state.lineage += 1  # a program is told if it had loaded those weights
 
     def _after_message(self, message: Message) -> None:

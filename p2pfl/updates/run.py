@@ -42,6 +42,7 @@ from p2pfl.updates.apart import ALL_DONE
 from p2pfl.updates.arrivals import Arrivals
 from p2pfl.updates.company import Company
 from p2pfl.updates.guests import Guests
+from p2pfl.updates.holder import BUSY_S
 from p2pfl.updates.inbox import Lock, NoLock
 from p2pfl.updates.last_model import LastModel
 from p2pfl.updates.meetings import Meetings
@@ -60,7 +61,6 @@ from p2pfl.updates.task import TaskWeights
 log = logging.getLogger(__name__)
 
 _TICK_S = 0.25
-_PAUSE_S = 0.005
 
 
 class PlannedRun(SealedRun):
@@ -271,7 +271,7 @@ class PlannedRun(SealedRun):
             if self.task is not None:
                 tasks.append(group.create_task(self._close_task(self.task), name="last updates"))
             while not (reason := await self._tick()):
-                await asyncio.sleep(_PAUSE_S * crowding(len(self.company.members)))
+                await asyncio.sleep(BUSY_S * crowding(len(self.company.members)))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_TICK_S):
                         await self._woken.wait()

@@ -16,14 +16,11 @@ from p2pfl.updates.company import Company
 from p2pfl.updates.member import Member
 from p2pfl.updates.rules.notes import Counting
 from p2pfl.updates.rules.progress import DONE, TimeLeft, Work
-from p2pfl.updates.rules.shortfall import missed_share, shortfall
+from p2pfl.updates.rules.shortfall import NOTABLE, missed_share, shortfall
+from p2pfl.updates.rules.waits import ASLEEP_S
 
-_ASLEEP_S = 5.0
-"""A node that looks at its run less often has slept."""
 _NAMED_MAX = 8
 _STALE = 10
-_EARLY = 0.05
-"""A member's last step is worth a remark if it came so much of the run before the end."""
 
 
 class RunStatus:
@@ -41,7 +38,7 @@ class RunStatus:
     def observe(self, *, is_training: bool) -> None:
         """Follow the pace; it is measured anew whenever it may have changed."""
         now, present = self._node.clock(), self._company.present
-        if not is_training or present != self._present or now - self._observed_at > _ASLEEP_S:
+        if not is_training or present != self._present or now - self._observed_at > ASLEEP_S:
             self._time_left = TimeLeft(now)
         self._time_left.record(now, self._member.progress.work_left)
         self._observed_at, self._present = now, present
@@ -152,7 +149,7 @@ class RunStatus:
 
     def _outlook(self, outlook: str) -> str:
         progress, now = self._member.progress, self._node.clock()
-        is_awake = now - self._observed_at <= _ASLEEP_S
+        is_awake = now - self._observed_at <= ASLEEP_S
         if is_awake and (seconds := self._time_left.seconds(now, progress.work_left)):
             time = f"{math.ceil(seconds)} s" if seconds < 90 else rough_time(seconds)
             outlook += f", about {time} left"
@@ -177,6 +174,6 @@ def _steps_text(work: Work, progress: int) -> str:
     text = f"{work.seat.name} {work.batches:,} of {work.plan:,}"
     if work.batches >= work.seat.most > 0:
         text += ", its limit"
-    if progress - work.reached > _EARLY * DONE:
+    if progress - work.reached > NOTABLE * DONE:
         text += f", the last at {work.reached / DONE:.0%} of the run"
     return text

@@ -6,6 +6,9 @@ import math
 
 from p2pfl.core.parameters import Layout, Vector
 
+UNRELATED = 0.5
+"""A model at this share of another's norm is unrelated to it, and their average is neither."""
+
 
 def trained_arrays(layout: Layout, weights: Vector) -> int:
     """Count the arrays that are not plainly as a library initialises them; 0 for a new model.

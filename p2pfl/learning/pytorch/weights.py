@@ -247,7 +247,9 @@ class ModuleWeights:
                     self._tensors.assign(name, value)
 
     def _side_checksums(self) -> dict[str, list[int]]:
-        names = filter(self._tensors.has, (*self._measured, *self._local.names, *self._frozen_later))
+        names = filter(
+            self._tensors.has, (*self._measured, *self._local.names, *self._frozen_later)
+        )
         return {name: checksums(bytes_of(self[name])) for name in names}
 
     def descent(self, direction: Estimate) -> Callable[[float], None]:

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.parameters import Layout, Vector, squared
-from p2pfl.core.parameters.initial import trained_arrays
+from p2pfl.core.parameters.initial import UNRELATED, trained_arrays
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, Provenance
 from p2pfl.core.results.seal import OWN_WEIGHTS, TRAINED_BEFORE
@@ -40,8 +40,6 @@ _WARM_UP = 0.25
 """Weights that have come less than this share of the checkpoint's way are still the first ones."""
 _STARTS_KEPT = 8
 _RELATED_COSINE = 0.5
-UNRELATED = 0.5
-"""A model at this share of another's norm is unrelated to it, and their average is neither."""
 _LEAD = 20
 _HEAD_START = 100
 """A peer with fewer steps has merely begun the same run a moment earlier."""

@@ -21,6 +21,7 @@ import numpy as np
 from p2pfl.config import DeviceConfig
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.parameters import SQRT, Vector
+from p2pfl.core.parameters.initial import UNRELATED
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.errors import ConfigError, LearnerError, LockstepError
 from p2pfl.lockstep import wording
@@ -29,7 +30,6 @@ from p2pfl.lockstep.rules import coding
 from p2pfl.lockstep.rules.arithmetic import is_lopsided, steps_of_round, total_factor
 from p2pfl.lockstep.rules.notes import MEMBERS_MAX, Note
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.loop.background.start import UNRELATED
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.loop.lockstep.remainder import Remainder
 from p2pfl.loop.protocol import CloseCause

@@ -13,15 +13,13 @@ from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
 from p2pfl.updates.rules.progress import DONE
+from p2pfl.updates.rules.shortfall import NOTABLE
 from p2pfl.updates.run import PlannedRun
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Condition: TypeAlias = Callable[[], object]
-
-_LATE = 0.05
-"""A member that has missed more than this share of the run is told so."""
 
 
 class News:
@@ -57,7 +55,7 @@ class News:
     def _tell_if_late(self) -> None:
         run, own = self._run, self._run.progress.own
         ahead = max(one.reached for one in (own, *run.progress.others.values()))
-        if ahead / DONE - own.batches / own.plan > _LATE and not run.is_resumed:
+        if ahead / DONE - own.batches / own.plan > NOTABLE and not run.is_resumed:
             members = 1 + len(run.progress.others)
             has_waited = run.sealer.sealing.members >= members  # as one that has lost its state
             log.warning(

@@ -16,6 +16,8 @@ from collections.abc import Container, Iterable, Mapping
 from p2pfl.updates.rules.progress import DONE, LONG, Work
 from p2pfl.updates.rules.update import Entry
 
+NOTABLE = 0.05
+"""A late start or an early last step is worth a remark if it misses this share of the run."""
 _LITTLE = 10
 _IN_SIGHT = DONE // 5
 """Of the run; so long must a member have been absent, or too slow, before users are warned."""

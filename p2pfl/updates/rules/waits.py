@@ -12,7 +12,7 @@ from collections.abc import Collection
 from p2pfl.core.limits import put_bounded
 
 _MARKS_MAX = 4096
-_ASLEEP_S = 5.0
+ASLEEP_S = 5.0
 """A node that looks less often has slept, which is no fault of those it waits for."""
 
 
@@ -26,7 +26,7 @@ class Waits:
 
     def observe(self, marks: Collection[str], now: float) -> None:
         """Take what is awaited from now on."""
-        passed_s = min(now - self._observed_at, _ASLEEP_S)
+        passed_s = min(now - self._observed_at, ASLEEP_S)
         for mark in self._marks:
             put_bounded(self._seconds, mark, self.seconds(mark) + passed_s, _MARKS_MAX)
         self._marks, self._observed_at = set(marks), now
