@@ -18,7 +18,7 @@ from p2pfl.results.rules.statement import STATEMENT
 from p2pfl.results.rules.trainers import key_of
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, duration_text, list_text
-from p2pfl.updates.apart import Apart
+from p2pfl.updates.apart import ALL_DONE, Apart
 from p2pfl.updates.member import Member
 from p2pfl.updates.namesakes import VOUCHING_S, Namesakes
 from p2pfl.updates.quota import is_due
@@ -106,6 +106,7 @@ class Company:
             self.has_begun = len(joined) + 1 >= self._sealing.members
         self._follow_waits()
         self._check_identity()
+        self._check_if_too_late()
         self._tell_if_nobody_answers(now)
         self._tell_of_old_hosts()
 
@@ -177,6 +178,20 @@ class Company:
                 "the others know a later start of this member, so its state is from a backup, or "
                 f"was copied; delete {incompatible.home} and start it again under the same name"
             )
+
+    def _check_if_too_late(self) -> None:
+        """A member without `wait_for` must not train alone beside one that is sealing the run."""
+        ledger, links = self._sealing.ledger, self._member.gossip.links
+        if not self._member.is_alone or self._sealing.ending or ledger.own.members > 1:
+            return
+        for peer in (self.apart.ids & links.keys()) - self.restarted():
+            theirs, said = ledger.present().get(peer), links[peer].said
+            is_closed = said.number > 0 and not said.run
+            if is_closed and theirs and theirs.ending in ALL_DONE.values() and theirs.is_asking:
+                self.failure = (
+                    f"this member has come too late, so the model of {printable(theirs.name)} has "
+                    "none of its training; start all members again, with wait_for or --members"
+                )
 
     # --- waiting ---------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from p2pfl.updates.rules.notes import Counting
 from p2pfl.updates.rules.progress import DONE, TimeLeft, Work
 from p2pfl.updates.rules.shortfall import NOTABLE, missed_share, shortfall
 from p2pfl.updates.rules.waits import ASLEEP_S
+from p2pfl.updates.start import next_run_option
 
 _NAMED_MAX = 8
 _STALE = 10
@@ -74,9 +75,11 @@ class RunStatus:
     def caveat(self) -> str:
         """Return the warning for a complete end that may be poor all the same; else nothing."""
         if others := self._company.apart.found_too_late.values():
+            wait_for = "wait_for" if self._node.learner.is_loop else "--members"
             return (
                 f"This member finished before it found {list_text(sorted(others))}, so its model "
-                "has none of their training; start all members again, with wait_for or --members"
+                "has none of their training; start all members again, with "
+                f"{wait_for} and {next_run_option(self._node)}"
             )
         final = self._sealer.final
         if final is None or final.is_partial or not (missed := self.missed()):
