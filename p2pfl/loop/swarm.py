@@ -212,6 +212,9 @@ class Swarm:
                 if not (opacus.has_stepped or session.share):  # only a piece of a batch
                     return
                 opacus.has_stepped, loss = False, None
+            elif (contract := session.learner.contract) is not None and contract.has_opacus():
+                contract.warn_of_opacus()
+                loss = None
             if session.counter is not None:
                 session.counter.step(1, loss)
             else:

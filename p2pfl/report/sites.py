@@ -48,7 +48,7 @@ class Site:
     @property
     def has_noise(self) -> bool:
         """Whether it is private, or its script has added noise with Opacus."""
-        return self.is_private or "noise" in self.facts
+        return self.is_private or self.facts.get("noise") == "Opacus"
 
     @property
     def shares_statistics(self) -> bool:

@@ -205,7 +205,8 @@ class Answers:
         else:
             facts[WEIGHTING] = self.weighting.value
             if config.is_private:
-                facts |= {"noise": "Opacus", "test": privacy.test}
+                noise = "in some steps" if self.learner.has_plain_steps else "Opacus"
+                facts |= {"noise": noise, "test": privacy.test}
         return tuple(Fact(name, value) for name, value in facts.items() if value)
 
 

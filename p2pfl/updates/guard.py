@@ -54,6 +54,7 @@ class Guard:
         self._warn = warn
         self._is_on = is_on
         self._wild_members: set[str] = set()
+        self._keeping: set[str] = set()  # these go on with wild steps, and announce no more
         self._previous = 0.0  # the norm of the last movement that was kept
         self._rates = self._previous_rates = 0.0  # summed over the steps of a movement
         self._drops = 0
@@ -105,6 +106,8 @@ class Guard:
             if is_common or is_blank:
                 return True
             return False if any(one.batches for one in progress.others.values()) else None
+        if not self._drops:  # earlier accidents excuse nothing; who is still wild says so again
+            self._wild_members &= self._keeping
         if is_kept := is_common and self._drops >= LASTING:
             self._announce(Wild(is_kept=True))
         return is_kept
@@ -122,6 +125,7 @@ class Guard:
         if note.wild.is_dropped:
             self._warn(f"{name} has taken wild steps, and has dropped them; at that member, {CURE}")
         if note.wild.is_kept:
+            self._keeping.add(author)
             self._warn(
                 f"{name} goes on taking wild steps, as do most members that are present, so they "
                 "count as intended, and the model has them now; check its score"

@@ -36,6 +36,8 @@ class Charged(BaseModel):
     Attributes:
         most, taken: the batches that the member may take in this run, and those charged so far.
         budget: the private steps that were left when the run began.
+        lost: the ranges of charged batches that are not in the model.
+        has_plain_steps: some were taken without Opacus.
     """
 
     format: Literal[1] = 1
@@ -44,6 +46,8 @@ class Charged(BaseModel):
     most: NonNegativeInt
     taken: NonNegativeInt = 0
     budget: NonNegativeInt = 0
+    lost: tuple[tuple[NonNegativeInt, NonNegativeInt], ...] = ()
+    has_plain_steps: bool = False
 
 
 def _load(node: Components) -> Charged | None:
@@ -110,7 +114,7 @@ class Quota:
         self._stored = charged
         self._taken = charged.taken
         self._counted = self.taken
-        self._lost, self._warning = 0, ""
+        self._warning = ""
 
     @property
     def taken(self) -> int:
@@ -129,6 +133,17 @@ class Quota:
         """How far this member is through its quota, on the scale of the progress."""
         return min(-(-self._progress.own.batches * DONE // self.most), DONE)
 
+    @property
+    def lost(self) -> int:
+        """The batches that count in the progress, but are not in the model."""
+        batches = self._progress.own.batches
+        return sum(max(min(end, batches) - start, 0) for start, end in self._stored.lost)
+
+    @property
+    def has_plain_steps(self) -> bool:
+        """Whether this member has taken steps in the run that Opacus is not known to cover."""
+        return self._stored.has_plain_steps or (self.taken > 0 and not self._stored.taken)
+
     def allows(self, progress: int) -> bool:
         """Whether a further batch is due at this progress."""
         return is_due(self.taken, self.most, progress)
@@ -143,7 +158,9 @@ class Quota:
         has_ledger = self._node.learner.budget is not None  # which saves each step itself
         if not self.given or run != stored.run or not (has_ledger or taken < stored.taken):
             reserved = 0 if has_ledger else min(taken + math.ceil(self.most / WRITES), self.most)
-            self._save(stored.model_copy(update={"run": run, "taken": reserved}))
+            is_plain = self.has_plain_steps or not self._node.learner.has_own_noise
+            update = {"run": run, "taken": reserved, "has_plain_steps": is_plain}
+            self._save(stored.model_copy(update=update))
         self._taken, self.given = taken + 1, self.given + 1
 
     def _save(self, charged: Charged) -> None:
@@ -161,17 +178,19 @@ class Quota:
     def count(self) -> None:
         """Add all that was charged to the progress, and warn of what is not in the model."""
         taken, batches = self.taken, self._progress.own.batches
-        if self._counted > batches:
-            self._warn_of_lost(self._counted - batches)
         if taken > batches:
             self._progress.count(taken - batches)
+        if self._counted > batches:
+            self._record_lost(batches, self._counted)
         self._counted = taken
 
-    def _warn_of_lost(self, batches: int) -> None:
-        self._lost += batches
+    def _record_lost(self, since: int, until: int) -> None:
+        # a second crash may lose the same batches again
+        earlier = [(start, min(end, since)) for start, end in self._stored.lost if start < since]
+        self._save(self._stored.model_copy(update={"lost": (*earlier, (since, until))}))
         text = (
-            f"{self._lost:,} of this member's {self.most:,} steps were lost, as in a crash; they "
-            "count all the same, and are not taken again"
+            f"{self.lost:,} of this member's {self.most:,} steps were lost, as in a crash; they "
+            "count all the same, and only a next run can make up for them"
         )
         warnings = self._node.progress.warnings
         warnings[:] = [*(one for one in warnings if one != self._warning), text]

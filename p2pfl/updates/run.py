@@ -138,7 +138,7 @@ class PlannedRun(SealedRun):
         self.scores = ScoreHistory(run, saved.provenance.score_history)
         keeper.results.score_history = lambda: self.scores.as_text()
         self.advice = Advice(member)
-        self.status = RunStatus(node, member, self.company, self.sealer)
+        self.status = RunStatus(node, member, self.company, self.sealer, self.quota)
         self.rng = rng.spawn(1)[0]
         self.task = None if lock else TaskWeights(node, member, self.guests, self.rng, self.quota)
         self.capabilities |= Capability.UPDATES.value

@@ -111,6 +111,8 @@ class Sharing:
         self._watch = watch
         # clipping bounds a private step, and its noise may well exceed the first weights
         is_guarded = node.config.train.guard and not node.config.is_private
+        if is_guarded != node.config.train.guard and "guard" in node.config.train.model_fields_set:
+            self._warn("train.guard does nothing with privacy, where clipping bounds each step")
         self.guard = Guard(member, post, self._warn, is_on=is_guarded)
         self._weighing = Weighing(member, watch, self._warn)
         self._generation = member.inbox.generation

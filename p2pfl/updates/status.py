@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from p2pfl.core.results.seal import BYTES_SENT, COUNTED, LIMITED_BY, MISSED, STEPS, Fact
+from p2pfl.core.results.seal import BYTES_SENT, COUNTED, LIMITED_BY, MISSED, SHORT, STEPS, Fact
 from p2pfl.node.components import Components
 from p2pfl.results.rules.phases import TRAINS
 from p2pfl.results.rules.wording import limit_text
@@ -14,6 +14,7 @@ from p2pfl.results.sealer import Sealer
 from p2pfl.support.units import count_text, list_text, size_text
 from p2pfl.updates.company import Company
 from p2pfl.updates.member import Member
+from p2pfl.updates.quota import Quota
 from p2pfl.updates.rules.notes import Counting
 from p2pfl.updates.rules.progress import DONE, TimeLeft, Work
 from p2pfl.updates.rules.shortfall import NOTABLE, missed_share, shortfall
@@ -27,11 +28,19 @@ _STALE = 10
 class RunStatus:
     """Call `observe` several times a second."""
 
-    def __init__(self, node: Components, member: Member, company: Company, sealer: Sealer) -> None:
+    def __init__(
+        self,
+        node: Components,
+        member: Member,
+        company: Company,
+        sealer: Sealer,
+        quota: Quota | None,
+    ) -> None:
         self._node = node
         self._member = member
         self._company = company
         self._sealer = sealer
+        self._quota = quota
         self._observed_at = node.clock()
         self._time_left = TimeLeft(node.clock())
         self._present = company.present
@@ -48,6 +57,10 @@ class RunStatus:
     def _limit(self) -> str:
         pace = self._member.pace
         return "line" if pace.is_cut_by_line else "distance" if pace.is_far else "processor"
+
+    @property
+    def _lost(self) -> int:
+        return self._quota.lost if self._quota else 0
 
     def _counting(self, work: Work) -> dict[str, float | None]:
         if (found := self._member.countings.get(work.seat.key)) is None:
@@ -93,9 +106,12 @@ class RunStatus:
         """Return what this member's receipt says of its part."""
         own, traffic = self._member.progress.own, self._node.transport.traffic
         counting = self._member.countings.get(own.seat.key, Counting())
+        lost = f"{own.seat.name} lost {self._lost:,} of its {own.batches:,} steps"
         return (
+            # only this member knows of them; one such receipt makes the end partial for all
+            *([Fact(SHORT, lost)] if 2 * self._lost > own.batches else []),
             *([Fact(MISSED, missed)] if (missed := self.missed()) else []),
-            Fact(STEPS, f"{own.batches} {own.plan} {own.reached / DONE:.3f}"),
+            Fact(STEPS, f"{own.batches - self._lost} {own.plan} {own.reached / DONE:.3f}"),
             Fact(BYTES_SENT, str(traffic.bytes_out)),
             Fact(LIMITED_BY, self._limit),
             Fact(COUNTED, f"{counting.staleness:.1f} {counting.weight:.3g}"),

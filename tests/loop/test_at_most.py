@@ -6,7 +6,8 @@ from functools import partial
 import numpy as np
 import pytest
 
-from p2pfl.errors import ConfigError, StateError
+from p2pfl.core.results.seal import STEPS
+from p2pfl.errors import ConfigError, RunError, StateError
 from p2pfl.loop.run.steps import Marks
 from tests.loop.programs import Loops, join
 
@@ -138,3 +139,43 @@ def test_no_batch_is_taken_if_the_limit_is_unusable(terms, disk, error, message)
 
     loops.together(a=program)
     assert not seen
+
+
+def with_faults(name, nans=(), fails_at=None, wait_for=2, **options):
+    weights = np.ones(2, np.float32)
+    with join(weights, name=name, wait_minutes=0.1, **options) as swarm:
+        for step, _ in enumerate(swarm.steps(40, wait_for=wait_for, at_most=1)):
+            if step == fails_at:
+                raise KeyError
+            weights = swarm.mix(weights + (np.nan if step in nans else 0.1))
+    return swarm.provenance.sealed.seal
+
+
+def test_a_restart_that_discards_most_steps_ends_partial_until_a_next_run():
+    def program():
+        alone = partial(with_faults, "a", wait_for=1)
+        for fails_at in 30, 3:
+            with pytest.raises(KeyError):
+                alone(fails_at=fails_at, resume=False)
+        return alone(resume=False), alone(), alone(next_run=True)
+
+    ((first, again, following),) = Loops().together(a=program)
+    assert first.shortfall == again.shortfall == "a lost 35 of its 40 steps"
+    assert first.receipts[0].fact(STEPS).startswith("5 40 ")
+    assert following.is_complete
+
+
+@pytest.mark.parametrize("faulty", "ab")
+def test_scattered_failures_end_no_member_but_many_make_the_end_partial_for_all(faulty):
+    nans = [step for step in range(36) if step % 9 > 2]
+    programs = {name: partial(with_faults, name, nans * (name == faulty)) for name in "ab"}
+    for seal in unequal().together(**programs):
+        assert seal.shortfall.startswith(f"{faulty} lost")
+
+
+def test_failures_in_a_row_end_a_member_although_its_dropped_steps_count():
+    def broken():
+        with pytest.raises(RunError, match="10 times in a row"):
+            with_faults("a", range(3, 40))
+
+    assert unequal().together(a=broken, b=partial(with_faults, "b"))[1].is_partial

@@ -207,6 +207,62 @@ def test_a_restart_cannot_raise_the_limit(kind, first, second, most, tmp_path, c
     assert f"a limit of {most} private steps" in caplog.text
 
 
+@pytest.mark.parametrize(("kind", "at_most"), [("plain", None), ("plain", 1), ("hooks", None)])
+def test_a_restart_with_opacus_tells_of_steps_without_noise(kind, at_most, tmp_path, caplog):
+    def fails(member, at_most):
+        with member.join() as swarm:
+            for epoch in swarm.epochs(3, member.loader, wait_for=1, at_most=at_most):
+                for batch in epoch:
+                    member.train(swarm, batch)
+                raise KeyError
+
+    def program():
+        for one in kind, "hooks":
+            with pytest.raises(KeyError):
+                fails(Member("a", one, tmp_path), at_most)
+        last()
+
+    last = Member("a", "hooks", tmp_path, wait_for=1)
+    Loops().together(a=program)
+    assert last.seal.receipts[0].fact("noise") == ("Opacus" if kind == "hooks" else "in some steps")
+    assert ("void the epsilon" in caplog.text) == (kind == "plain")
+
+
+def test_gossip_gets_no_loss_if_opacus_comes_after_join(tmp_path, monkeypatch, caplog):
+    member, losses = Member("a", "plain", tmp_path), []
+    step = "p2pfl.loop.gossip.gossip.GossipLoop.step"
+    monkeypatch.setattr(step, lambda _, loss: losses.append(loss))
+
+    def program():
+        with member.join() as swarm:
+            member.kind = "hooks"
+            member.add_opacus()
+            member.train(swarm, (X, Y))
+
+    Loops().together(a=program)
+    assert losses == [None]
+    assert "the optimizer from make_private" in caplog.text
+
+
+@pytest.mark.parametrize("train", [{}, {"guard": True}])
+def test_who_asks_for_the_guard_is_told_that_it_is_off(train, tmp_path, monkeypatch, caplog):
+    monkeypatch.setitem(globals(), "join", partial(join, train=train))
+    Loops().together(a=Member("a", "own", tmp_path, wait_for=1))
+    assert ("train.guard does nothing" in caplog.text) == bool(train)
+
+
+def test_all_are_told_that_the_best_model_ignores_a_withheld_score(tmp_path, caplog):
+    a, b = Member("a", "own", tmp_path), Member("b", "plain", tmp_path)
+    Loops().together(a=partial(a, meets=True), b=partial(b, meets=True))
+    assert caplog.text.count("the best model was chosen without a,") == 2
+
+
+def one_piece_each(member):
+    swarm = member.join()
+    for _, piece in zip(swarm.steps(STEPS), member.loader, strict=False):
+        member.train(swarm, piece)
+
+
 def two_steps_each(member):
     swarm = member.join()
     for _ in swarm.steps(STEPS - 1):
@@ -234,6 +290,8 @@ def without_noise(member):
         ("hooks", lambda one: (one(), one()), ConfigError, "would spend it again"),
         ("hooks", lambda one: one.join().steps(12, at_most=2), ConfigError, "give at most 1"),
         ("hooks", two_steps_each, RunError, "all 11 steps"),
+        ("hooks pieces", one_piece_each, ConfigError, "only a piece"),
+        ("ghost pieces", one_piece_each, ConfigError, "only a piece"),
         ("hooks", hidden_optimizer, ConfigError, "that make_private has returned"),
         ("hooks", without_noise, TaskError, "lacks the noise"),
     ],

@@ -314,3 +314,15 @@ def test_arrays_may_go_back_but_not_blow_up(factor, is_wild, caplog):
     a, b = Loops().together(a=partial(program, "a"), b=partial(program, "b"))
     assert a == b == pytest.approx(1.3 if is_wild else 0.7, abs=0.05)
     assert (TOLD in caplog.text) == is_wild
+
+
+def test_an_old_accident_of_one_member_does_not_excuse_another():
+    def program(name, wild):
+        weights = np.ones(8, np.float32)
+        with join(weights, name=name) as swarm:
+            for step, _ in enumerate(swarm.steps(40, wait_for=2)):
+                weights = swarm.mix(weights + (100 if step in wild else 0.01))
+        return swarm.result()[0]
+
+    a, b = Loops().together(a=partial(program, "a", [4]), b=partial(program, "b", range(12, 36)))
+    assert a == b < 2

@@ -262,6 +262,8 @@ class Counter:
         except GeneratorExit:
             self.loop.was_left = is_break(program)
             raise
+        if self.plan.is_by_steps and self._learner.opacus is not None:
+            self._learner.opacus.check_whole_batch()
 
     def end(self, *, is_done: bool = False) -> None:
         """See `PlannedLoop.end`."""

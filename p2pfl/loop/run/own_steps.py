@@ -78,7 +78,8 @@ class OwnSteps:
         )
         self._cycle_began = self._node.clock()
         self._cycle_due = 0.0
-        self._failures, self._failed_at = 0, -1
+        self._failures = 0
+        self._retried_at: int | None = None  # the batches before the first step after a failure
         self._set_aside: Vector | DeviceCopy | None = None
         self._at_meeting: Vector | DeviceCopy | None = None  # z, until the next step
         self._met = MetModels(learner.contract)
@@ -99,6 +100,8 @@ class OwnSteps:
     def on_steps(self, steps: int, loss: Any) -> float:
         """Take note of steps of the program's optimizer, and return their rate."""
         self._on_steps(steps)
+        if self._retried_at is None:
+            self._retried_at = self._run.progress.trained.batches
         self.put_back()
         self._last_shown = self._at_meeting = None
         self._sharing.guard.on_steps(steps, rate := self._learner.count(steps, loss))
@@ -151,10 +154,10 @@ class OwnSteps:
         except LearnerError as error:
             self._learner.undo()
             self._sharing.reload()
-            # under a quota, dropped steps count as published too
-            is_in_a_row = published == self._failed_at or self._run.quota is not None
+            # under a quota, dropped steps are published too, so only later ones end a series
+            is_in_a_row = self._retried_at is None or published <= self._retried_at
             self._failures = 1 + self._failures * is_in_a_row
-            self._failed_at = self._run.progress.trained.batches
+            self._retried_at = None
             is_wild = isinstance(error, WildStepsError)
             if not is_wild or self._failures == 1:
                 cause = error if is_wild else "the loop's weights are not finite"

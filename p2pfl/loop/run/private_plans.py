@@ -76,9 +76,7 @@ def check_opacus(learner: LoopLearner, plan: Plan) -> None:
     """Raise a `ConfigError` if Opacus trains the model, and the run could overspend its epsilon."""
     if learner.contract is None or (learner.opacus is not None and plan.most):
         return
-    is_marked = any(hasattr(one, "summed_grad") for one in learner.contract.parameters())
-    noise = (getattr(one, "noise_multiplier", None) for one in learner.contract.optimizers())
-    if is_marked and 0 not in noise:
+    if learner.contract.has_opacus():
         raise ConfigError(
             "Opacus trains this model, and a fast member would overspend its epsilon; give "
             "p2pfl.join the optimizer that make_private has returned, and write the loop yourself"
@@ -89,12 +87,18 @@ def warn_of_earlier_steps(learner: LoopLearner, loop: PlannedLoop, own_steps: in
     """Tell a restarted script with Opacus what its new accountant does not know."""
     if learner.opacus is None or (quota := loop.run.quota) is None:
         return
+    learner.has_plain_steps = quota.has_plain_steps
+    if quota.has_plain_steps:
+        loop.news.alert(
+            "this member has trained in this run without Opacus, or has lost its record of that; "
+            "steps without noise void the epsilon which Opacus reports"
+        )
     if quota.taken:
         loop.news.alert(
             f"this member has used {quota.taken:,} of its {quota.most:,} steps before this start, "
             "and takes only the rest; Opacus's accountant lacks them unless your script restores it"
         )
-    elif own_steps or loop.run.number > 1:
+    if (own_steps and not quota.taken) or loop.run.number > 1:
         loop.news.alert(
             "this member has trained before this run; that adds to the epsilon which Opacus "
             "reports, and voids it if those steps had no noise"

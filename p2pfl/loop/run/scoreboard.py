@@ -43,6 +43,7 @@ class Scoreboard:
         self._away_since: dict[str, float] = {}
         self._unpooled: set[float] = set()
         self._newcomers: set[str] = set()
+        self._has_scored: dict[str, bool] = {}  # a private member attends without a score
 
     def standing(self) -> Standing:
         """Return what this member sends with its part of a mean."""
@@ -57,6 +58,8 @@ class Scoreboard:
         self.best.on_mean(parts)
         self._note()
         self._modes = self._modes or []
+        for part in parts:
+            self._has_scored[part.member] = self._has_scored.get(part.member) or part.rows > 0
         given = {score.value for part in parts for score in part.scores}
         self._unpooled = given - set(mean_of(parts).values())
         away = names.keys() - {part.member for part in parts if part.standing is not None}
@@ -102,7 +105,8 @@ class Scoreboard:
     def tell_of_doubts(self) -> None:
         """Warn at the end if the best model may be poor; warnings in mid-run are easily missed."""
         work, cure = self._loop.run.progress.work, "choose it with swarm.is_best, or"
-        unscored = sorted(work[key].seat.name for key in work.keys() - self.best.members)
+        scored = {key for key in self.best.members if self._has_scored.get(key, True)}
+        unscored = sorted(work[key].seat.name for key in work.keys() - scored)
         if self.is_heeded and unscored:
             text = f"the best model was chosen without {list_text(unscored)}, and may fit only "
             text += "the others' data;"

@@ -143,6 +143,19 @@ class Contract:
 
     # --- what trains -----------------------------------------------------------------------------
 
+    def has_opacus(self) -> bool:
+        """Whether an optimizer of Opacus has marked the parameters, and may add noise."""
+        is_marked = any(hasattr(one, "summed_grad") for one in self._shared)
+        noise = (getattr(one, "noise_multiplier", None) for one in self.optimizers())
+        return is_marked and 0 not in noise
+
+    def warn_of_opacus(self) -> None:
+        """Say once what is sent although Opacus trains the model, since `join` was not told."""
+        self._warn(
+            "Opacus trains this model, so the loss of its steps is not sent; but reported scores "
+            "are, without noise, unless p2pfl.join gets the optimizer from make_private"
+        )
+
     def _is_ours(self, optimizer: Any) -> bool:
         return optimizer in map(unwrapped, self._given) or bool(self.places(optimizer))
 

@@ -106,6 +106,14 @@ class OpacusWatch:
         is_split = hasattr(getattr(inner, "batch_sampler", None), "optimizer")
         return WholeBatches(inner) if is_split else loader
 
+    def check_whole_batch(self) -> None:
+        """Raise a `ConfigError` if a turn of `Swarm.steps` has ended amid a batch's pieces."""
+        if getattr(self._optimizer, "_is_last_step_skipped", False):
+            raise ConfigError(
+                "swarm.steps: this step took only a piece of a batch, and counting pieces would "
+                "reveal the batch's size; give the BatchMemoryManager's loader to swarm.epochs"
+            )
+
     def _reseed(self, *generators: Any) -> None:
         """Keep a restart from repeating its draws: equal noise in two steps would cancel."""
         if self._starts > 1 and not self._optimizer.secure_mode:
