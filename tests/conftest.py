@@ -164,6 +164,18 @@ class _StaggeredCollection:
         return (yield)
 
 
+@pytest.fixture
+def plain_documents(monkeypatch):
+    """Have nodes send their documents uncompressed, so that a test can read them in packets."""
+    from p2pfl.core.membership.peer_table import PeerTable
+    from p2pfl.core.wire.capabilities import Capability
+
+    def supports(peers, peer, capability, announced=PeerTable.supports):
+        return capability != Capability.COMPRESSED_DOCUMENTS and announced(peers, peer, capability)
+
+    monkeypatch.setattr(PeerTable, "supports", supports)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(_FrozenImports())
     if (worker := getattr(config, "workerinput", None)) and config.args == ["tests"]:

@@ -71,6 +71,7 @@ def told(packets):
         for status in packet.statuses:
             if status.node == packet.sender:
                 found |= {f"status.{k}" for k, v in wire.unpack_values(status.values).items() if v}
+        assert not getattr(packet.body, "compressed", b""), "use the fixture plain_documents"
         for piece in getattr(packet.body, "pieces", ()):
             if piece.author == packet.sender:
                 data = documents.setdefault((piece.name, piece.version, piece.size), bytearray())

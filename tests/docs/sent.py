@@ -208,8 +208,8 @@ PROTOCOL = names("""
         wants
     Summary: is_withheld version
     SwapMoments: start
-    Sync: digest inventory pieces
-    Synced: digest inventory pieces
+    Sync: digest inventory pieces compressed
+    Synced: digest inventory pieces compressed
     Term: seat update
     Update: digest nbytes sets_pace
     document: ends findings run

@@ -74,7 +74,8 @@ def test_all_meetings_end_and_connected_members_agree(seed):
                     await asyncio.sleep(rng.uniform(0, 8) * pick(failures, [0.05, 1]))
             for host, _ in others if max(a.means) < 6 else ():
                 mishaps.repair(host)
-            while not (7 in a.lacking and 7 in b.lacking):  # noqa: ASYNC110
+            # under heavy loss, an earlier meeting may turn out to be a member's last
+            while not all(7 in one.lacking or one.end for one in (a, b)):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
             for task in running.values():
                 task.cancel()

@@ -120,6 +120,7 @@ def unsealed(packet):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("plain_documents")
 def test_other_rows_change_no_packet_but_for_the_sealed_answers(clinics, monkeypatch):
     # The number and lengths of sums follow from totals, as SECURITY.md says. Edition 0 of `stats`
     # has the same ones for both tables, so any difference here would be a leak of the node.

@@ -262,7 +262,7 @@ class DocumentGossip:
                 theirs = self._receive(packet.sender, reply)
                 if reply.digest == self.store.digest():
                     return
-                if before == (before := (self.store.inventory(), theirs)):
+                if before == (before := (self.store.inventory(), theirs, not reply.compressed)):
                     return
                 request = self._message(Sync, theirs, packet.sender)
                 await asyncio.sleep(pause_s)

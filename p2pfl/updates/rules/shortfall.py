@@ -42,8 +42,8 @@ def missed_share(work: Work, progress: int) -> float:
     """Return how much of an ended run went on without a member; 0 if not worth a warning."""
     last_gap = progress - work.reached  # the others train on until they hear of an early stop
     missed = work.reached - work.attended + (last_gap if _is_much(last_gap, work, DONE) else 0)
-    if 0 < missed * work.batches < work.attended:  # a slow member needs longer for one batch
-        return 0.0
+    if work.batches:  # the time of a slow member's first batch is no absence
+        missed -= max(work.attended // work.batches - DONE // work.plan, 0)
     return missed / progress if progress and _is_much(missed, work, progress) else 0.0
 
 
