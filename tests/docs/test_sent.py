@@ -25,6 +25,8 @@ from tests.docs.sent import CLAIMS, PROTOCOL, ROWS
 from tests.study.studies import RANGES, checked, invitation_to, said, task_keys
 from tests.tables.made_up import patients
 
+pytestmark = pytest.mark.usefixtures("plain_documents")
+
 MANUAL = Path(__file__).parents[2] / "docs/node.md"
 KNOWN = PROTOCOL.union(*(claim.fields for claim in CLAIMS))
 EQUAL = {"train": {"weighting": "equal"}}
