@@ -25,6 +25,7 @@ class Meeter:
     loss: object = None  # of a meeting; with it, the script keeps a best model
     saved: list = field(default_factory=list)  # the meetings at which it has
     lacking: dict = field(default_factory=dict)
+    end: dict | None = None
 
     def __call__(self):
         self._rank, self.numbers = NAMES.index(self.name), []
