@@ -121,13 +121,14 @@ class Staleness:
             )
             put_bounded(self._was_discounted, peer, is_stale, self._limit)
             return is_stale
-        if before is None or self.weight(now[young].age, now[old].age) == 1:
+        if before is None:
             return False
         # The K of a first cycle is 1, and that of a loop without peers is large. Neither may make
         # a node that has trained look asleep.
         ran = max(now[young].own - before[young].own, 0) / max(before[young].per_cycle, 1)
         could = (now[old].own - before[old].own) / max(before[old].per_cycle, now[old].per_cycle, 1)
-        return ran + 1 + self._config.fresh_cycles < AWAKE_SHARE * could
+        has_slept = ran + 1 + self._config.fresh_cycles < AWAKE_SHARE * could
+        return has_slept and self.weight(now[young].age, now[old].age) < 1
 
 
 def caught_up(own: Vector, fresh: Vector, kept: float) -> Vector:

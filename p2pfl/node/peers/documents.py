@@ -149,9 +149,8 @@ class DocumentGossip:
         """Whether every member that this node has met was seen to hold what it holds."""
         return not self._lagging()
 
-    def _lagging(self) -> list[str]:
-        members = (one for one in self.members.verified() if one != self.me)
-        return [one for one in members if not self._is_equal(one)]
+    def _lagging(self) -> set[str]:
+        return set(self.members.verified()) - self._equal() - {self.me}
 
     def _start_syncs(self, first_pause_s: float, at_once: int = _FANOUT) -> None:
         async def sync(address: str, member: str | None) -> None:
@@ -209,7 +208,8 @@ class DocumentGossip:
         if self.store.changes != self._spread_changes:
             self._spread_changes, self._told = self.store.changes, set()
         # A peer that is known to hold the same has been told, by whichever side.
-        self._told |= {at for at, who in peers.items() if self._is_equal(who)}
+        equal = self._equal()
+        self._told |= {at for at, who in peers.items() if who in equal}
         untold = [at for at in free if at not in self._told] if self._spread_changes else []
         if new:
             candidates, count = new, most
@@ -229,8 +229,8 @@ class DocumentGossip:
         self._told |= {at for at, who in due if not new or (who and at not in self._failures)}
         return due
 
-    def _is_equal(self, member: str | None) -> bool:
-        return self._equal_at.get(member or "") == self.store.changes
+    def _equal(self) -> set[str]:
+        return {peer for peer, changes in self._equal_at.items() if changes == self.store.changes}
 
     def _peers(self) -> dict[str, str | None]:
         """Peers of another layout, and live members that this node has reached before."""
