@@ -120,7 +120,7 @@ class SwarmProgress:
     def __init__(self, me: str, work: Mapping[str, Work]) -> None:
         self.trained = Trained()
         self._me = me
-        self._dropped = 0
+        self._dropped = self._published = self._update_batches = 0
         self._last_in_company: tuple[int, Mapping[str, Work]] = 0, {}
         self._last_value: tuple[object, int] = None, 0
         self.follow(work, 0)
@@ -131,13 +131,18 @@ class SwarmProgress:
         """Take the work that is in the common model, which covers so many counted batches."""
         others = {key: one for key, one in work.items() if key != self._me}
         self._held = work[self._me], others, published
+        if published > self._published:
+            self._update_batches = published - max(self._published, self._dropped)
+            self._published = published
 
     def count(self, batches: int) -> None:
         """Count batches that this member has trained on."""
         own, now = self.own, self.value()
         idle = own.idle_from, own.idle_until
+        # Where each update spans much of the run, the progress jumps although nobody is absent.
+        jump = own.reached * max(self._update_batches - 1, 0) // max(own.batches, 1)
         # in a very short run, a single step of another member is a long time
-        if LONG * (now - own.reached) > now and (now - own.reached) * own.plan > 2 * DONE:
+        if LONG * (now - own.reached - jump) > now and (now - own.reached) * own.plan > 2 * DONE:
             idle = own.reached, now
         self.trained = Trained(self.trained.batches + batches, self.value(batches), *idle)
 
