@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Protocol
 
 from p2pfl.core.parameters import Layout
 from p2pfl.core.replication.documents import Document
+from p2pfl.core.results.listing import surplus
 from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, UNKNOWN, Provenance
 from p2pfl.errors import ConfigError
 from p2pfl.node.node import Node
@@ -214,6 +216,9 @@ def convert_checkpoint(
         if saved.age > 0:
             _convert_kept(BEST, files, learner, follower)
         files.save(saved)
+        # by their number; the next model that the node keeps applies its budget of bytes
+        for unwanted in surplus(files.listing(), math.inf, before.at):
+            files.delete(unwanted)
     except OSError as error:
         log.warning("the new model is not saved yet, and training goes on: %s", error.strerror)
     return saved
