@@ -247,7 +247,7 @@ class Links:
             return False
         calls.are_through, link.is_failing = True, False
         if message.updates:
-            link.lost_calls = 0
+            link.lost_calls, self._news_at = 0, node.clock()  # the others' are about to follow
         calls.window.on_call(result.seconds, sum(map(len, message.updates)))
         self._slots.on_transfer(result.seconds - (0 if is_first else calls.window.round_trip_s))
         self._size_window(link, calls)

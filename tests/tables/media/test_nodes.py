@@ -152,7 +152,7 @@ def test_a_scenario_splits_images_and_embeds_each_once(tmp_path, backbones, is_f
 
 
 @pytest.fixture
-def sent(monkeypatch):
+def sent(plain_documents, monkeypatch):
     """All that is written to any socket."""
     data = bytearray()
     send = socket.socket.send
