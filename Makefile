@@ -5,7 +5,8 @@ BIN := $(VENV)/bin
 LOWEST := .venv-lowest
 NEWEST := .venv-newest
 NEWEST_PYTHON := 3.15
-WITHOUT_TORCH := $(addprefix tests/,build cli core dashboard join_page lan lockstep node results roster scenario sim study sums support tables updates)
+WITHOUT_TORCH := $(addprefix tests/,build cli core dashboard lan lockstep node results scenario sim support updates \
+	$(addprefix products/,join_page roster study sums tables))
 STAMP := $(VENV)/.installed
 # what the demo needs, which is little, and a part of the whole
 DEMO_STAMP := $(VENV)/.installed-demo

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from p2pfl.products.tables.model.figures.measuring import of_two_classes
+from p2pfl.products.tables.model.scores import auc, rankable
 from p2pfl.report.estimates import pooled_auc
-from p2pfl.tables.model.figures.measuring import of_two_classes
-from p2pfl.tables.model.scores import auc, rankable
 
 RUNS = 300
 CASES = {

@@ -36,12 +36,12 @@ from p2pfl.config import NodeConfig, TableConfig
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import Copied, CopyModel, Packet, Sync, Synced, payload_of
 from p2pfl.learning.simulated.threads import one_thread
+from p2pfl.products.tables.model.learner import TableLearner
+from p2pfl.products.tables.model.predictor import Predictor
+from p2pfl.products.tables.model.site import Site
+from p2pfl.products.tables.spec.fitting import fit_spec
 from p2pfl.sim.network import Network
 from p2pfl.sim.world import World
-from p2pfl.tables.model.learner import TableLearner
-from p2pfl.tables.model.predictor import Predictor
-from p2pfl.tables.model.site import Site
-from p2pfl.tables.spec.fitting import fit_spec
 
 Columns = dict[str, Any]
 Maker = Callable[[np.random.Generator, int, int], Columns]

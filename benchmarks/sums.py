@@ -29,19 +29,19 @@ from _shared.report import finish, progress, table
 from p2pfl.config import TableConfig
 from p2pfl.learning import datasets
 from p2pfl.learning.partition import parse_partition, shards
-from p2pfl.roster.questions_folder import summed_model
-from p2pfl.sums.rules import in_memory
-from p2pfl.sums.rules.question import Result, Roster
-from p2pfl.tables.model import scores
-from p2pfl.tables.model.predictor import predictor_of
-from p2pfl.tables.model.site import Site
-from p2pfl.tables.spec.fitting import fit_spec
-from p2pfl.tables.spec.spec import Spec
-from p2pfl.tables.sums.arguments import Arguments, Regress, Train
-from p2pfl.tables.sums.fit import Fit
-from p2pfl.tables.sums.planner import plan
-from p2pfl.tables.sums.private_descent import Noise, descend_privately
-from p2pfl.tables.sums.training import EXACT_STEPS, PRIVATE_STEPS, examples_of, network_of
+from p2pfl.products.roster.questions_folder import summed_model
+from p2pfl.products.sums.rules import in_memory
+from p2pfl.products.sums.rules.question import Result, Roster
+from p2pfl.products.tables.model import scores
+from p2pfl.products.tables.model.predictor import predictor_of
+from p2pfl.products.tables.model.site import Site
+from p2pfl.products.tables.spec.fitting import fit_spec
+from p2pfl.products.tables.spec.spec import Spec
+from p2pfl.products.tables.sums.arguments import Arguments, Regress, Train
+from p2pfl.products.tables.sums.fit import Fit
+from p2pfl.products.tables.sums.planner import plan
+from p2pfl.products.tables.sums.private_descent import Noise, descend_privately
+from p2pfl.products.tables.sums.training import EXACT_STEPS, PRIVATE_STEPS, examples_of, network_of
 
 Rows = list[dict[str, Any]]
 

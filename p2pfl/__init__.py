@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from p2pfl.errors import P2pflError
     from p2pfl.loop import Swarm, join
     from p2pfl.node import Node
+    from p2pfl.products.tables.model.predictor import load
     from p2pfl.scenario.spec import Scenario
-    from p2pfl.tables.model.predictor import load
 
 __version__ = "0.11.0"
 __all__ = [
@@ -50,7 +50,7 @@ _HOMES = {
     "Scenario": "p2pfl.scenario.spec",
     "Swarm": "p2pfl.loop",
     "join": "p2pfl.loop",
-    "load": "p2pfl.tables.model.predictor",
+    "load": "p2pfl.products.tables.model.predictor",
     "start_node": "p2pfl.build",
 }
 

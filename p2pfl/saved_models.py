@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from p2pfl import products
+from p2pfl import product_loader
 from p2pfl.lan.storage.model_file import SavedModel, read_stored
 from p2pfl.lan.storage.protection import has_roster
 
@@ -10,5 +10,5 @@ from p2pfl.lan.storage.protection import has_roster
 def read_model(path: Path, choice: str | None = None, *, saves_first: bool = True) -> SavedModel:
     """As `read_stored`; a roster's site has no checkpoints, but models among its answers."""
     if path.is_dir() and has_roster(path):
-        return products.newest_model(path, choice)
+        return product_loader.newest_model(path, choice)
     return read_stored(path, choice, saves_first=saves_first)

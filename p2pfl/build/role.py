@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from p2pfl.build.next_run import DataMark
     from p2pfl.lan.storage.budget_file import BudgetFile
     from p2pfl.learning.private.private import Mechanism
-    from p2pfl.products import Sums
+    from p2pfl.product_loader import Sums
 
 Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 MakeLearner: TypeAlias = Callable[["Mechanism | None"], Learner]

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from p2pfl import products
+from p2pfl import product_loader
 from p2pfl.config import NO_TASK, DeviceConfig, PrivacyConfig, TableConfig
 from p2pfl.core.wire.introduction import NO_MODEL, VALUES_MAX
 from p2pfl.errors import ConfigError, StateError
@@ -70,7 +70,7 @@ class ModelFollower:
         self, config: DeviceConfig, found: StoredModel | None, invitation: Invitation | None
     ) -> None:
         self._config = config
-        self._specs: products.RelaySpecs | None = None
+        self._specs: product_loader.RelaySpecs | None = None
         self._has_warned = False
         if found is not None and (found.saved.own_steps or found.saved.learner):
             raise StateError(
@@ -79,8 +79,8 @@ class ModelFollower:
             )
         digest, values = _first_model(found, invitation)
         layout = opaque_layout(digest, values)
-        if found and found.about["layout"] == digest and products.SPEC_FACT in found.about:
-            self._specs = products.RelaySpecs(config, found)
+        if found and found.about["layout"] == digest and product_loader.SPEC_FACT in found.about:
+            self._specs = product_loader.RelaySpecs(config, found)
             layout = self._specs.layout
         self._first = NoData(layout)
 
@@ -93,16 +93,18 @@ class ModelFollower:
         if specs := self._specs:
             specs.begin(node)
         else:
-            node.documents.publish(products.OFFER, b"", node.clock())
+            node.documents.publish(product_loader.OFFER, b"", node.clock())
         while True:
             node.expect_other_layouts(bool(specs and specs.is_agreeing) or not node.age)
             await asyncio.sleep(_POLL_S)
             if node.is_vacating:
                 self._specs = None
                 return NoData(opaque_layout(NO_MODEL, 1))
-            if specs is None and node.documents.named(products.OFFER):
+            if specs is None and node.documents.named(product_loader.OFFER):
                 # this imports the code for tables, during which the node must go on answering
-                specs = self._specs = await node.executor(lambda: products.RelaySpecs(self._config))
+                specs = self._specs = await node.executor(
+                    lambda: product_loader.RelaySpecs(self._config)
+                )
             if specs and await specs.takes_new_spec(node):
                 return NoData(specs.layout)
             if called := self._first_caller(node) or (specs and specs.rescaled(node)):

@@ -19,9 +19,9 @@ from p2pfl.support import shell
 from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
-    from p2pfl.sums.rules.question import Question
+    from p2pfl.products.sums.rules.question import Question
+    from p2pfl.products.tables.sums.sheet import Sheet
     from p2pfl.support.records import Record
-    from p2pfl.tables.sums.sheet import Sheet
 
 R = TypeVar("R", bound="Record")
 
@@ -91,7 +91,7 @@ def asked(state_dir: Path, question: Question, *, quiet: bool = False) -> Mappin
         StateError: the node has no roster, or does not run.
     """
     from p2pfl.cli import asking
-    from p2pfl.tables.sums.planner import check
+    from p2pfl.products.tables.sums.planner import check
 
     check(question, asking.spec_of(state_dir))
     number = asking.ask(state_dir, question, quiet=quiet)
@@ -131,7 +131,7 @@ def parsed(kind: type[R], values: Mapping[str, Any]) -> R:
 
 
 def _file(sheet: Sheet, suffix: str) -> bytes:
-    from p2pfl.tables.sums.sheet import sheet_page
+    from p2pfl.products.tables.sums.sheet import sheet_page
 
     if suffix not in _SEPARATORS:
         return sheet_page(sheet).encode()

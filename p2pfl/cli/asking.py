@@ -15,14 +15,14 @@ from p2pfl.cli.output import echo
 from p2pfl.errors import StateError, SumError
 from p2pfl.lan.storage.identity import swarm_of
 from p2pfl.lan.storage.protection import has_roster
-from p2pfl.roster.questions_folder import Command, QuestionsFolder
-from p2pfl.sums.rules import wording
-from p2pfl.sums.rules.archive import Record
-from p2pfl.sums.rules.question import Question, Result
+from p2pfl.products.roster.questions_folder import Command, QuestionsFolder
+from p2pfl.products.sums.rules import wording
+from p2pfl.products.sums.rules.archive import Record
+from p2pfl.products.sums.rules.question import Question, Result
 from p2pfl.support import shell
 
 if TYPE_CHECKING:
-    from p2pfl.tables.spec.spec import Spec
+    from p2pfl.products.tables.spec.spec import Spec
 
 _POLL_S = 0.2
 
@@ -53,7 +53,7 @@ def spec_of(state_dir: Path) -> Spec:
     Raises:
         StateError: it has none.
     """
-    from p2pfl.tables.spec.spec import Spec
+    from p2pfl.products.tables.spec.spec import Spec
 
     if not (spec := folder_of(state_dir).status().spec):
         raise StateError(f"the node of {state_dir} has no table, and answers only node.sum")

@@ -14,7 +14,7 @@ from p2pfl.support import shell
 from p2pfl.support.units import size_text
 
 if TYPE_CHECKING:
-    from p2pfl.media import Kind
+    from p2pfl.products.media import Kind
 
 _NAME_HELP = "A name on the Hugging Face Hub, or a folder."
 
@@ -45,7 +45,7 @@ def backbones(
     Unless one is named, these are both defaults (568 MB). Copy DIR to the site, and give it
     --backbones DIR.
     """
-    from p2pfl.media.choice import copy_backbone
+    from p2pfl.products.media.choice import copy_backbone
 
     names: dict[Kind, str | None] = {"image": image_model, "text": text_model}
     written = []

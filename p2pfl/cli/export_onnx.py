@@ -12,13 +12,13 @@ from p2pfl.cli.new_files import check_new, write_new
 from p2pfl.cli.options import require_packages
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.products import SPEC_FACT
+from p2pfl.product_loader import SPEC_FACT
 from p2pfl.support import shell
 from p2pfl.support.units import count_text, list_text
 
 if TYPE_CHECKING:
-    from p2pfl.tables.model.predictor import Predictor
-    from p2pfl.tables.onnx.check import Checker, Comparison
+    from p2pfl.products.tables.model.predictor import Predictor
+    from p2pfl.products.tables.onnx.check import Checker, Comparison
 
 
 def export_onnx(
@@ -42,10 +42,10 @@ def export_onnx(
     """
     require_packages("an .onnx file", "onnx", "onnxruntime")
     from p2pfl.lan.storage.export import export_metadata
+    from p2pfl.products.tables.model.predictor import predictor_of
+    from p2pfl.products.tables.onnx.check import Checker
+    from p2pfl.products.tables.onnx.model import AS_IN_TABLE, Conversion
     from p2pfl.saved_models import read_model
-    from p2pfl.tables.model.predictor import predictor_of
-    from p2pfl.tables.onnx.check import Checker
-    from p2pfl.tables.onnx.model import AS_IN_TABLE, Conversion
 
     check_new(out, overwrite=overwrite)
     saved = read_model(source, model)
@@ -93,8 +93,8 @@ def export_onnx(
 
 def _further_values(predictor: Predictor, tables: tuple[Path, ...]) -> dict[str, list[str]]:
     """The different cells of the model's categories in some tables, by the key of the column."""
-    from p2pfl.tables.columns.table import name_key
-    from p2pfl.tables.reading.reading import read_for_prediction
+    from p2pfl.products.tables.columns.table import name_key
+    from p2pfl.products.tables.reading.reading import read_for_prediction
 
     categories = {
         key: one for key, one in predictor.spec.features.items() if one.kind == "category"

@@ -16,7 +16,7 @@ from p2pfl.cli.output import echo, progress_note
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.core.generations import steps_of
 from p2pfl.errors import ConfigError
-from p2pfl.products import SPEC_FACT
+from p2pfl.product_loader import SPEC_FACT
 from p2pfl.support.text import printable
 
 if TYPE_CHECKING:

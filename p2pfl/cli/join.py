@@ -27,7 +27,7 @@ from p2pfl.support.text import json_text
 from p2pfl.support.units import list_text
 
 if TYPE_CHECKING:
-    from p2pfl.study import Checked, Screen
+    from p2pfl.products.study import Checked, Screen
 
 _DECLINED = 1
 _HEADING_WIDTH = 11
@@ -96,7 +96,7 @@ def join(
     if until_stdin_closes:
         stop_when_stdin_closes()
     with gc_paused():
-        from p2pfl.study import check, read_invitation
+        from p2pfl.products.study import check, read_invitation
 
     if as_json and not only_check:
         raise ConfigError("--json prints the screen of --check; add that")
@@ -175,7 +175,7 @@ def _screen_text(screen: Screen) -> str:
 
 def _screen_lines(screen: Screen, width: int) -> Iterator[str]:
     """Lay out the screen. Every line of the author's has a mark, so none can pass for ours."""
-    from p2pfl.study.study import JOINERS
+    from p2pfl.products.study.study import JOINERS
 
     as_in_a_terminal = dict(zip(map(ord, JOINERS), (" ", ""), strict=True))
     if screen.code:

@@ -16,7 +16,7 @@ from p2pfl.cli.unattended import run_unattended
 from p2pfl.support import system
 
 if TYPE_CHECKING:
-    from p2pfl.join_page.server import JoinPage
+    from p2pfl.products.join_page.server import JoinPage
 
 
 def open_page(settings: Mapping[str, Any]) -> None:
@@ -25,8 +25,8 @@ def open_page(settings: Mapping[str, Any]) -> None:
     Args:
         settings: the site's own, for its node.
     """
-    from p2pfl.join_page.one_instance import Instance
-    from p2pfl.join_page.server import JoinPage
+    from p2pfl.products.join_page.one_instance import Instance
+    from p2pfl.products.join_page.server import JoinPage
 
     own = json.loads(json.dumps(settings, default=str))  # they are stored as plain values
     instance = Instance(own)

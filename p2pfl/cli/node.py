@@ -38,7 +38,7 @@ from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
-    from p2pfl.sums.service import Sums
+    from p2pfl.products.sums.service import Sums
 
 Attend: TypeAlias = Callable[["RunningNode", "Prepared"], Awaitable[str]]
 

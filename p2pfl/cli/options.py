@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import click
 
-from p2pfl import products
+from p2pfl import product_loader
 from p2pfl.cli.completion import state_dirs
 from p2pfl.errors import ConfigError
 from p2pfl.support.files import read_bounded
@@ -166,7 +166,7 @@ def layout_of(task: str, swarm: str | None) -> str:
     """The digest of a task's model in a swarm; a task file is executed."""
     from p2pfl.learning.task import build_learner, find_task
 
-    if products.may_be_table(task) and products.is_table(task):
+    if product_loader.may_be_table(task) and product_loader.is_table(task):
         raise ConfigError(f"the model of {task} depends on all sites' tables; leave --task out")
     learner = build_learner(find_task(task, allow_code=True), swarm=swarm or "default", seed=0)
     return learner.layout.digest

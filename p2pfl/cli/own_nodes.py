@@ -29,7 +29,7 @@ def own_node_lines() -> list[str]:
 
 def _purpose(state_dir: Path) -> str:
     if (state_dir / STUDY_FOLDER).is_dir():
-        from p2pfl.study.approval import approved_study
+        from p2pfl.products.study.approval import approved_study
 
         if (study := approved_study(state_dir)) is not None:
             return f"study '{study.name}'"

@@ -20,7 +20,7 @@ from p2pfl.support.text import json_text
 from p2pfl.support.units import and_list
 
 if TYPE_CHECKING:
-    from p2pfl.roster.questions_folder import QuestionsFolder
+    from p2pfl.products.roster.questions_folder import QuestionsFolder
 
 _ENDED_SHOWN = 20
 _WIDTH_MAX = 100
@@ -57,7 +57,7 @@ def questions(
     site numbers the questions for itself.
     """
     from p2pfl.cli import asking
-    from p2pfl.roster.questions_folder import Command
+    from p2pfl.products.roster.questions_folder import Command
 
     if sum(number is not None for number in (approve, decline, show)) > 1:
         raise click.UsageError("give only one of --approve, --decline and --show")
@@ -87,7 +87,7 @@ def questions(
 
 
 def _tell(folder: QuestionsFolder, number: int, verb: str, *, as_json: bool) -> None:
-    from p2pfl.roster import question_list
+    from p2pfl.products.roster import question_list
 
     record = folder.archive.record(number)
     entry = question_list.entry(record, folder.status())
@@ -102,7 +102,7 @@ def _tell(folder: QuestionsFolder, number: int, verb: str, *, as_json: bool) -> 
 
 
 def _listing(folder: QuestionsFolder) -> dict[str, Any]:
-    from p2pfl.roster.question_list import listing
+    from p2pfl.products.roster.question_list import listing
 
     return listing(folder, lambda sentence: echo(f"p2pfl: {sentence}", err=True))
 
@@ -132,7 +132,7 @@ def _lines(folder: QuestionsFolder, command: str) -> Iterator[str]:
 
 
 def _entry_lines(entry: dict[str, Any], command: str) -> Iterator[str]:
-    from p2pfl.sums.rules.calls import PROGRAM
+    from p2pfl.products.sums.rules.calls import PROGRAM
 
     number = entry["number"]
     is_call = entry["program"] == PROGRAM

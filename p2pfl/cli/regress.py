@@ -66,9 +66,9 @@ def regress(
     The figures are those of one pooled table. Every site has to approve; Ctrl-C leaves the
     question open.
     """
-    from p2pfl.sums.rules.question import Question
-    from p2pfl.tables.sums.fit import Fit, parse_increases, parse_references
-    from p2pfl.tables.sums.fit_sheet import fit_sheet
+    from p2pfl.products.sums.rules.question import Question
+    from p2pfl.products.tables.sums.fit import Fit, parse_increases, parse_references
+    from p2pfl.products.tables.sums.fit_sheet import fit_sheet
 
     output = answers.Output(**outputs)
     levels, sizes = parse_references(references), parse_increases(increases)
@@ -88,7 +88,7 @@ def regress(
 
 
 def _check_named(names: Sequence[str], columns: Sequence[str]) -> None:
-    from p2pfl.tables.columns.table import name_key
+    from p2pfl.products.tables.columns.table import name_key
 
     for name in names:
         if name_key(name) not in map(name_key, columns):
@@ -100,7 +100,7 @@ def _check_named(names: Sequence[str], columns: Sequence[str]) -> None:
 def _needed_by(state_dir: Path, number: int) -> list[str]:
     """The columns in which the rows of an earlier regression have a value."""
     from p2pfl.cli.asking import question_of
-    from p2pfl.tables.sums.arguments import Regress
+    from p2pfl.products.tables.sums.arguments import Regress
 
     question = question_of(state_dir, number)
     if question.program != Regress.program:

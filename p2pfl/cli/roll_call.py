@@ -38,7 +38,7 @@ def roll_call(state_dir: Path, heard: tuple[str, ...], again: bool, as_json: boo
     telephone, and never from the host. `p2pfl join` asks for them itself if it has a terminal.
     """
     from p2pfl.cli import asking
-    from p2pfl.roster.questions_folder import Command
+    from p2pfl.products.roster.questions_folder import Command
 
     if again and heard:
         raise click.UsageError("--again makes new digits, so it does not go with --heard")

@@ -9,9 +9,9 @@ from typing import Any
 
 from p2pfl.cli.asking import command_for
 from p2pfl.dashboard.attendance import Attendance
-from p2pfl.sums.rules import wording
-from p2pfl.sums.rules.archive import Record
-from p2pfl.sums.service import Sums
+from p2pfl.products.sums.rules import wording
+from p2pfl.products.sums.rules.archive import Record
+from p2pfl.products.sums.service import Sums
 
 
 class RosterNews:

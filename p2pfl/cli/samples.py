@@ -68,7 +68,7 @@ def samples(
 
 
 def _clinics() -> _Samples:
-    from p2pfl.tables.task.samples import CLINICS, LABEL, NEW_PATIENTS, sample_files
+    from p2pfl.products.tables.task.samples import CLINICS, LABEL, NEW_PATIENTS, sample_files
 
     return _Samples(
         files={name: text.encode() for name, text in sample_files().items()},
@@ -82,8 +82,8 @@ def _clinics() -> _Samples:
 
 def _digits() -> _Samples:
     from p2pfl.learning.datasets import digits
-    from p2pfl.media.extra import require_extra
-    from p2pfl.media.samples import NEW_IMAGES, SITES, sample_images
+    from p2pfl.products.media.extra import require_extra
+    from p2pfl.products.media.samples import NEW_IMAGES, SITES, sample_images
 
     require_extra("image", "training on images")
     return _Samples(
@@ -98,7 +98,7 @@ def _digits() -> _Samples:
 
 
 def _tickets() -> _Samples:
-    from p2pfl.media.samples import NEW_TICKETS, SITES, TICKET_LABEL, sample_tickets
+    from p2pfl.products.media.samples import NEW_TICKETS, SITES, TICKET_LABEL, sample_tickets
 
     return _Samples(
         files=sample_tickets(),

@@ -20,10 +20,10 @@ from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
 
 if TYPE_CHECKING:
+    from p2pfl.products.tables.columns.table import Table
+    from p2pfl.products.tables.model.overlap import Overlap
+    from p2pfl.products.tables.report.scoring import Score
     from p2pfl.report.estimates import Estimate
-    from p2pfl.tables.columns.table import Table
-    from p2pfl.tables.model.overlap import Overlap
-    from p2pfl.tables.report.scoring import Score
 
 _TITLES = {"auc": "AUC", "log_loss": "log loss", "rmse": "RMSE", "mae": "MAE", "r2": "R²"}
 _VERDICTS = {"better": "better", "worse": "worse", "unclear": "no clear difference"}
@@ -56,12 +56,12 @@ def score(models: tuple[str, ...], file: Path, as_json: bool, quiet: bool, **opt
     or a folder with a folder of images for each class.
     """
     from p2pfl.lan.storage.identity import IDENTITY
+    from p2pfl.products.tables.model.labelled_rows import apply_models
+    from p2pfl.products.tables.model.predictor import embedders_for, predictor_of
+    from p2pfl.products.tables.model.site import read_options
+    from p2pfl.products.tables.report.scoring import scores_of
+    from p2pfl.products.tables.serving.served_model import model_id
     from p2pfl.saved_models import read_model
-    from p2pfl.tables.model.labelled_rows import apply_models
-    from p2pfl.tables.model.predictor import embedders_for, predictor_of
-    from p2pfl.tables.model.site import read_options
-    from p2pfl.tables.report.scoring import scores_of
-    from p2pfl.tables.serving.served_model import model_id
 
     if len(set(models)) < len(models):
         raise ConfigError("a model is named twice; NODE:NAME takes another one of the same node")
@@ -124,8 +124,8 @@ def _path_and_choice(word: str) -> tuple[Path, str | None]:
 
 def _overlap(path: Path, table: Table) -> Overlap | None:
     """How many of these rows a node has trained on; None if that is not known."""
-    from p2pfl.tables.model.overlap import overlap
-    from p2pfl.tables.task.resuming import earlier_history
+    from p2pfl.products.tables.model.overlap import overlap
+    from p2pfl.products.tables.task.resuming import earlier_history
 
     history = earlier_history(path) if path.is_dir() else None
     if history is None:

@@ -21,8 +21,8 @@ from p2pfl.support import system
 from p2pfl.support.units import count_text, size_text
 
 if TYPE_CHECKING:
-    from p2pfl.tables.serving.served_model import ModelSource, ServedModel
-    from p2pfl.tables.serving.server import PredictionServer
+    from p2pfl.products.tables.serving.served_model import ModelSource, ServedModel
+    from p2pfl.products.tables.serving.server import PredictionServer
 
 _TEXT_OPTIONS = [option for option in FORMAT_OPTIONS if option[0] != "--sheet"]
 
@@ -87,10 +87,10 @@ def serve(
     the node has a new result, or the file is replaced, that is served within seconds. Each answer
     has the id of its model.
     """
-    from p2pfl.tables.model.predictor import embedders_for
-    from p2pfl.tables.model.site import read_options
-    from p2pfl.tables.serving.served_model import ModelSource
-    from p2pfl.tables.serving.server import PredictionServer
+    from p2pfl.products.tables.model.predictor import embedders_for
+    from p2pfl.products.tables.model.site import read_options
+    from p2pfl.products.tables.serving.served_model import ModelSource
+    from p2pfl.products.tables.serving.server import PredictionServer
 
     given = {name: value for name, value in options.items() if value not in (None, ())}
     config = from_mapping(given, TableConfig, where="options")

@@ -22,7 +22,7 @@ from p2pfl.support.units import count_text
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials
-    from p2pfl.tables.analytics.report import Report
+    from p2pfl.products.tables.analytics.report import Report
 
 _TIMEOUT_S = 20.0
 _ASKED_MAX = 8
@@ -115,9 +115,9 @@ def _summed(
 ) -> None:
     """The statistics of all sites of a roster together."""
     from p2pfl.cli.stats_text import bars
-    from p2pfl.sums.rules.question import Question
-    from p2pfl.tables.sums.statistics import Statistics
-    from p2pfl.tables.sums.statistics_sheet import statistics_sheet
+    from p2pfl.products.sums.rules.question import Question
+    from p2pfl.products.tables.sums.statistics import Statistics
+    from p2pfl.products.tables.sums.statistics_sheet import statistics_sheet
 
     if number is None:
         values = answers.asked(state_dir, Question("stats", {"columns": list(columns)}))
@@ -130,10 +130,10 @@ def _summed(
 
 
 def _write_mistakes(state_dir: Path | None, out: Path, *, overwrite: bool, as_json: bool) -> None:
-    from p2pfl.media import write_mistakes
-    from p2pfl.tables.model.mistakes import worst_mistakes
-    from p2pfl.tables.model.predictor import load
-    from p2pfl.tables.task.resuming import last_site
+    from p2pfl.products.media import write_mistakes
+    from p2pfl.products.tables.model.mistakes import worst_mistakes
+    from p2pfl.products.tables.model.predictor import load
+    from p2pfl.products.tables.task.resuming import last_site
 
     if state_dir is None:
         raise ConfigError(
@@ -161,9 +161,9 @@ def _saved_report(folder: Path) -> Report:
     """
     from p2pfl.lan.storage.documents_file import load_documents
     from p2pfl.lan.storage.identity import is_in_use, swarm_of
-    from p2pfl.tables.analytics.own_findings import load_own, with_own
-    from p2pfl.tables.analytics.report import make_report
-    from p2pfl.tables.analytics.sites import SiteReader
+    from p2pfl.products.tables.analytics.own_findings import load_own, with_own
+    from p2pfl.products.tables.analytics.report import make_report
+    from p2pfl.products.tables.analytics.sites import SiteReader
 
     swarm = swarm_of(folder)
     published = SiteReader().read(load_documents(folder))
@@ -218,7 +218,7 @@ async def request_report(address: str, credentials: Credentials | None) -> Repor
     import aiohttp
 
     from p2pfl.lan.transport.status_request import read_body, request_statuses, session
-    from p2pfl.tables.analytics.report import Report
+    from p2pfl.products.tables.analytics.report import Report
 
     (reply,) = await request_statuses([address], credentials, _TIMEOUT_S / 4)
     if reply.outcome == "keyed":
@@ -253,7 +253,7 @@ def _only(report: Report, names: Sequence[str]) -> Report:
     Raises:
         ConfigError: it has no such column.
     """
-    from p2pfl.tables.columns.table import name_key
+    from p2pfl.products.tables.columns.table import name_key
 
     known = [name_key(column.name) for column in (report.label, *report.columns) if column]
     keys = [*map(name_key, names)]

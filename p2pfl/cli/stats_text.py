@@ -8,12 +8,12 @@ import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 
 from p2pfl.cli.output import table_lines
+from p2pfl.products.tables.analytics.columns import PERCENTILES, ColumnReport, Figures
+from p2pfl.products.tables.analytics.findings import Metrics
+from p2pfl.products.tables.analytics.report import Report, ScoreReport, SiteReport
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import one_line
 from p2pfl.support.units import date_text, figure, list_text
-from p2pfl.tables.analytics.columns import PERCENTILES, ColumnReport, Figures
-from p2pfl.tables.analytics.findings import Metrics
-from p2pfl.tables.analytics.report import Report, ScoreReport, SiteReport
 
 _ALL = "(all)"
 _NONE = "-"

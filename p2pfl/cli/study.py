@@ -62,9 +62,9 @@ def study(
     columns and classes, but no figure. Edit it, then make its invitation with `p2pfl invite`.
     """
     from p2pfl.lan.credentials.invitation import study_digest
-    from p2pfl.study import load_study, parse_study
-    from p2pfl.study.draft import draft_for_data, draft_for_task
-    from p2pfl.study.study import with_task_file
+    from p2pfl.products.study import load_study, parse_study
+    from p2pfl.products.study.draft import draft_for_data, draft_for_task
+    from p2pfl.products.study.study import with_task_file
 
     given = {key: value for key, value in options.items() if value not in (None, ())}
     if source.suffix.lower() == ".toml":
@@ -110,8 +110,8 @@ def invite_to_study(
     """Write the invitation to the study at `path`, and say what to do with it."""
     from p2pfl.lan.addresses import parse
     from p2pfl.lan.credentials.keys import SwarmKey
-    from p2pfl.study import invite_to, load_study
-    from p2pfl.study.keys import earlier_key, keep_key
+    from p2pfl.products.study import invite_to, load_study
+    from p2pfl.products.study.keys import earlier_key, keep_key
     from p2pfl.support.atomic_write import atomic_write
 
     found = load_study(path)

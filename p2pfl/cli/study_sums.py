@@ -22,20 +22,20 @@ from p2pfl.cli.output import echo
 from p2pfl.cli.roster_news import RosterNews
 from p2pfl.cli.typed_lines import TypedLines, has_terminal
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.roster.answers_page import Answer, answers_page, read_answers
-from p2pfl.roster.questions_folder import Command, QuestionsFolder, Status
-from p2pfl.sums.rules import wording
-from p2pfl.sums.rules.archive import Record
-from p2pfl.sums.rules.calls import is_call
-from p2pfl.sums.rules.roll_call import Standing
+from p2pfl.products.roster.answers_page import Answer, answers_page, read_answers
+from p2pfl.products.roster.questions_folder import Command, QuestionsFolder, Status
+from p2pfl.products.sums.rules import wording
+from p2pfl.products.sums.rules.archive import Record
+from p2pfl.products.sums.rules.calls import is_call
+from p2pfl.products.sums.rules.roll_call import Standing
+from p2pfl.products.tables.sums.sheet import wrapped
 from p2pfl.support import shell
 from p2pfl.support.files import read_bounded
 from p2pfl.support.text import one_line
-from p2pfl.tables.sums.sheet import wrapped
 
 if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
-    from p2pfl.sums.service import Overview
+    from p2pfl.products.sums.service import Overview
 
 _POLL_S = 0.2
 _OTHERS_S = 120.0

@@ -30,7 +30,7 @@ from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, list_text
 
 if TYPE_CHECKING:
-    from p2pfl.tables.spec.spec import Spec
+    from p2pfl.products.tables.spec.spec import Spec
 
 _SHOWN_CLASSES = 6
 _SHOWN_FILES = 10
@@ -79,12 +79,16 @@ def predict(
     """
     import numpy as np
 
+    from p2pfl.products.tables.model.predictions_file import predicted_names, predictions_csv
+    from p2pfl.products.tables.model.predictor import embedders_for, predictor_of
+    from p2pfl.products.tables.model.site import read_options
+    from p2pfl.products.tables.model.thresholds import (
+        chosen_classes,
+        parse_thresholds,
+        rare_class_note,
+    )
+    from p2pfl.products.tables.task.resuming import EMBEDDINGS
     from p2pfl.saved_models import read_model
-    from p2pfl.tables.model.predictions_file import predicted_names, predictions_csv
-    from p2pfl.tables.model.predictor import embedders_for, predictor_of
-    from p2pfl.tables.model.site import read_options
-    from p2pfl.tables.model.thresholds import chosen_classes, parse_thresholds, rare_class_note
-    from p2pfl.tables.task.resuming import EMBEDDINGS
 
     if out is None and as_json:
         raise ConfigError("--json describes a written file; add --out FILE")
@@ -195,7 +199,7 @@ def spec(
     Sites that are given it with --spec use it as it is; --epsilon and the byzantine fault model
     need one. It holds means, quantiles and levels of the tables: read it before you pass it on.
     """
-    from p2pfl.tables.spec.spec_file import spec_text
+    from p2pfl.products.tables.spec.spec_file import spec_text
 
     check_new(out, overwrite=overwrite, inputs=tuple(map(Path, sources)))
     config = _table_config(options)
@@ -223,11 +227,11 @@ def _spec_of(
     sources: tuple[str, ...], config: TableConfig, *, private: bool, quiet: bool
 ) -> tuple[Spec, list[str]]:
     """Fit a spec to tables, or take that of a model; also return the warnings of their nodes."""
-    from p2pfl.products import is_folder
-    from p2pfl.tables.analytics.rehearsal import fit_and_check, private_refusals
-    from p2pfl.tables.model.predictor import load
-    from p2pfl.tables.model.site import Site
-    from p2pfl.tables.reading.reading import describe, is_table
+    from p2pfl.product_loader import is_folder
+    from p2pfl.products.tables.analytics.rehearsal import fit_and_check, private_refusals
+    from p2pfl.products.tables.model.predictor import load
+    from p2pfl.products.tables.model.site import Site
+    from p2pfl.products.tables.reading.reading import describe, is_table
 
     if len(sources) == 1 and not is_table(sources[0]):
         if config != TableConfig():

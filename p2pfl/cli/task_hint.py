@@ -15,9 +15,9 @@ from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import NetworkError, P2pflError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import Invitation
+from p2pfl.products.tables.analytics.report import Report
 from p2pfl.support import shell, system
 from p2pfl.support.units import list_text
-from p2pfl.tables.analytics.report import Report
 
 _TIMEOUT_S = 8.0
 _COLUMNS_SHOWN = 12

@@ -18,7 +18,7 @@ from p2pfl.support import shell
 from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
-    from p2pfl.sums.rules.question import Question
+    from p2pfl.products.sums.rules.question import Question
 
 
 @click.command(
@@ -62,9 +62,9 @@ def train(
     Ctrl-C leaves the question open.
     """
     from p2pfl.lan.storage import checkpoint_file
-    from p2pfl.roster.questions_folder import summed_model
-    from p2pfl.tables.sums.sheet import wrapped
-    from p2pfl.tables.sums.trained import Training, training_lines
+    from p2pfl.products.roster.questions_folder import summed_model
+    from p2pfl.products.tables.sums.sheet import wrapped
+    from p2pfl.products.tables.sums.trained import Training, training_lines
 
     if out is not None:
         if out.suffix.lower() != ".safetensors":
@@ -96,8 +96,8 @@ def train(
 
 def _question(state_dir: Path, epsilon: float | None, steps: int | None) -> Question:
     from p2pfl.cli.asking import privacy_of
-    from p2pfl.tables.sums.arguments import Train
-    from p2pfl.tables.sums.training import EXACT_STEPS, PRIVATE_STEPS
+    from p2pfl.products.tables.sums.arguments import Train
+    from p2pfl.products.tables.sums.training import EXACT_STEPS, PRIVATE_STEPS
 
     budget = privacy_of(state_dir)
     if epsilon is None:

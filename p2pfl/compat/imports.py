@@ -6,7 +6,7 @@ It is asked only for modules of p2pfl. Its tables are read when the first of tho
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec
@@ -30,6 +30,10 @@ class _Finder:
         from p2pfl.compat import names
 
         loader: Any
+        if name.split(".")[1] in names.PRODUCTS:
+            new = name.replace("p2pfl.", "p2pfl.products.", 1)
+            loader = _Alias(new)
+            return ModuleSpec(name, loader) if importlib.util.find_spec(new) else None
         if name in names.MOVED:
             loader = _Alias(names.MOVED[name])
             return ModuleSpec(name, loader)

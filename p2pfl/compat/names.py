@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-# --- paths of 0.2 to 0.10 -------------------------------------------------------------------------
+# --- paths of 0.2 to 0.11 -------------------------------------------------------------------------
 
 
 def _moved(old: str, new: str, modules: str) -> dict[str, str]:
@@ -67,24 +67,30 @@ MOVED: dict[str, str] = {
     **_moved("learning", "learning.data", "batches scaling workers"),
     **_moved("", "build", "without_data"),
     **_moved("lan", "node", "model_change"),
-    **_moved("", "tables", "analytics"),
-    **_moved("analytics", "tables.analytics", "alone analyst checks columns comparison drift"),
-    **_moved("analytics", "tables.analytics", "findings label_profile noised own_findings"),
-    **_moved("analytics", "tables.analytics", "report sites"),
+    **_moved("", "products.tables", "analytics"),
+    **_moved("analytics", "products.tables.analytics", "alone analyst checks columns comparison"),
+    **_moved("analytics", "products.tables.analytics", "drift"),
+    **_moved("analytics", "products.tables.analytics", "findings label_profile noised"),
+    **_moved("analytics", "products.tables.analytics", "own_findings"),
+    **_moved("analytics", "products.tables.analytics", "report sites"),
     "p2pfl.analytics.figures": "p2pfl.support.units",
-    **_moved("tables", "tables.task", "scaled_task follower resuming samples"),
-    **_moved("tables", "tables.model", "encoding network learner carry_over scores site holdout"),
-    **_moved("tables", "tables.model", "predictor predictions_file"),
-    **_moved("tables", "tables.spec", "spec_file summary fitting agreement published"),
-    **_moved("tables", "tables.cells", "conversion dates identifiers levels missing options"),
-    **_moved("tables", "tables.reading", "description features frames header label leaks sources"),
-    "p2pfl.tables.workbook": "p2pfl.tables.workbooks.process",
-    **_moved("tables", "tables.columns", "table limits"),
-    "p2pfl.tables.schema": "p2pfl.support.records",
+    **_moved("products.tables", "products.tables.task", "scaled_task follower resuming samples"),
+    **_moved("products.tables", "products.tables.model", "encoding network learner carry_over"),
+    **_moved("products.tables", "products.tables.model", "scores site holdout"),
+    **_moved("products.tables", "products.tables.model", "predictor predictions_file"),
+    **_moved("products.tables", "products.tables.spec", "spec_file summary fitting agreement"),
+    **_moved("products.tables", "products.tables.spec", "published"),
+    **_moved("products.tables", "products.tables.cells", "conversion dates identifiers levels"),
+    **_moved("products.tables", "products.tables.cells", "missing options"),
+    **_moved("products.tables", "products.tables.reading", "description features frames header"),
+    **_moved("products.tables", "products.tables.reading", "label leaks sources"),
+    "p2pfl.products.tables.workbook": "p2pfl.products.tables.workbooks.process",
+    **_moved("products.tables", "products.tables.columns", "table limits"),
+    "p2pfl.products.tables.schema": "p2pfl.support.records",
     **_moved("readers", "support.readers", "arrow columns delimited grid numbers"),
     **_moved("scenario", "scenario.engine", "run director injectors stage observe churn traces"),
-    "p2pfl.scenario.table_files": "p2pfl.tables.scenarios.files",
-    "p2pfl.scenario.table_learners": "p2pfl.tables.scenarios.learners",
+    "p2pfl.scenario.table_files": "p2pfl.products.tables.scenarios.files",
+    "p2pfl.scenario.table_learners": "p2pfl.products.tables.scenarios.learners",
     **_moved("scenario", "scenario.sim_engine", "stage_sim learners baseline"),
     **_moved("scenario", "scenario.sim_engine", "central curious peek"),
     **_moved("scenario", "scenario.sweep", "sweep_ids sweep_table workers"),
@@ -106,9 +112,9 @@ MOVED: dict[str, str] = {
     "p2pfl.scenario.process_config": "p2pfl.scenario.process_engine.config",
     "p2pfl.scenario.stage_processes": "p2pfl.scenario.process_engine.stage",
     "p2pfl.node.lockstep_mode": "p2pfl.lockstep.mode",
-    "p2pfl.node.sums": "p2pfl.sums.service",
+    "p2pfl.node.sums": "p2pfl.products.sums.service",
     "p2pfl.core.lockstep": "p2pfl.lockstep.rules",
-    "p2pfl.core.sums": "p2pfl.sums.rules",
+    "p2pfl.core.sums": "p2pfl.products.sums.rules",
     "p2pfl.node.lockstep": "p2pfl.lockstep",
     "p2pfl.node.results": "p2pfl.results",
     **_moved("core.results", "results.rules", "attendance candidates contributors ends"),
@@ -120,23 +126,27 @@ MOVED: dict[str, str] = {
     **_moved("core.lockstep", "lockstep.rules", "absences arithmetic coding ending notes rounds"),
     **_moved("core.lockstep", "core.replication", "blobs"),
     **_moved("node.lockstep", "lockstep", "links member wording"),
-    **_moved("core.sums", "sums.rules", "accounts archive calls in_memory messages protocol"),
-    **_moved("core.sums", "sums.rules", "question respondent roll_call session wording"),
-    **_moved("tables", "support", "readers"),
-    **_moved("tables.readers", "support.readers", "arrow columns delimited grid numbers"),
-    **_moved("tables.readers", "tables.reading", "json_lines"),
-    **_moved("report", "tables.report", "participants scoring summed"),
-    **_moved("report", "roster", "answers_page"),
-    **_moved("lan.storage", "roster", "question_list questions_folder"),
-    **{f"p2pfl.lan.storage.roster_{name}": f"p2pfl.roster.{name}" for name in ("file", "ledger")},
-    **{f"p2pfl.build.roster_{name}": f"p2pfl.roster.{name}" for name in ("rows", "site")},
-    "p2pfl.build.roster_study": "p2pfl.roster.study_site",
-    "p2pfl.build.table_roles": "p2pfl.tables.roles.training",
-    "p2pfl.dashboard.questions": "p2pfl.roster.view",
-    "p2pfl.scenario.engine.table_files": "p2pfl.tables.scenarios.files",
-    "p2pfl.scenario.sim_engine.table_learners": "p2pfl.tables.scenarios.learners",
-    "p2pfl.tables.columns.schema": "p2pfl.support.records",
-    "p2pfl.tables.model.figures.records": "p2pfl.report.figures",
+    **_moved("core.sums", "products.sums.rules", "accounts archive calls in_memory messages"),
+    **_moved("core.sums", "products.sums.rules", "protocol"),
+    **_moved("core.sums", "products.sums.rules", "question respondent roll_call session wording"),
+    **_moved("products.tables", "support", "readers"),
+    **_moved("products.tables.readers", "support.readers", "arrow columns delimited grid numbers"),
+    **_moved("products.tables.readers", "products.tables.reading", "json_lines"),
+    **_moved("report", "products.tables.report", "participants scoring summed"),
+    **_moved("report", "products.roster", "answers_page"),
+    **_moved("lan.storage", "products.roster", "question_list questions_folder"),
+    **{
+        f"p2pfl.lan.storage.roster_{name}": f"p2pfl.products.roster.{name}"
+        for name in ("file", "ledger")
+    },
+    **{f"p2pfl.build.roster_{name}": f"p2pfl.products.roster.{name}" for name in ("rows", "site")},
+    "p2pfl.build.roster_study": "p2pfl.products.roster.study_site",
+    "p2pfl.build.table_roles": "p2pfl.products.tables.roles.training",
+    "p2pfl.dashboard.questions": "p2pfl.products.roster.view",
+    "p2pfl.scenario.engine.table_files": "p2pfl.products.tables.scenarios.files",
+    "p2pfl.scenario.sim_engine.table_learners": "p2pfl.products.tables.scenarios.learners",
+    "p2pfl.products.tables.columns.schema": "p2pfl.support.records",
+    "p2pfl.products.tables.model.figures.records": "p2pfl.report.figures",
     **_moved("loop", "loop.background", "thread runtime simulated timing start learner arrays"),
     **_moved("loop", "loop.background", "working_copy"),
     **_moved("loop", "loop.watching", "contract optimizers games activity"),
@@ -144,9 +154,26 @@ MOVED: dict[str, str] = {
     **_moved("loop", "loop.schedules", "schedulers cadence"),
     **_moved("loop", "loop.gossip", "private"),
     **_moved("loop", "loop.lockstep", "remainder round_steps"),
+    **_moved("updates", "updates.replication", "admission call_slots holder host inbox last_model"),
+    **_moved("updates", "updates.replication", "links"),
+    **_moved("updates", "updates.members", "apart company guests meetings member namesakes quota"),
+    **_moved("updates", "updates.members", "start"),
+    **_moved("updates", "updates.training", "guard sharing task weighing"),
+    **_moved("updates", "updates.reporting", "advice arrivals score_history status"),
+    **_moved("updates.rules", "updates.rules.model", "coding common log notes products records"),
+    **_moved("updates.rules", "updates.rules.model", "replica snapshot update"),
+    **_moved("updates.rules", "updates.rules.local", "author budget deferral factors gain pieces"),
+    **_moved("updates.rules", "updates.rules.local", "unsent"),
+    **_moved("updates.rules", "updates.rules.plan", "progress saved seats shortfall waits"),
+    **_moved("updates.rules", "updates.rules.network", "authorship capacity gossip lag link pace"),
+    **_moved("updates.rules", "updates.rules.network", "parting source window"),
+    **_moved("updates.rules", "updates.rules.collectives", "best comparison meetings"),
 }
 """Modules that moved as a whole: old path -> new."""
 MOVED |= _under_moved_packages(MOVED)
+
+PRODUCTS = frozenset(["tables", "media", "sums", "roster", "study", "join_page"])
+"""Packages that moved from the top into `products`, with all that is in them."""
 
 NOW_PACKAGES = frozenset(
     [
@@ -157,9 +184,9 @@ NOW_PACKAGES = frozenset(
         "p2pfl.core.privacy",
         "p2pfl.learning.private",
         "p2pfl.learning.data",
-        "p2pfl.tables.task",
-        "p2pfl.tables.spec",
-        "p2pfl.tables.reading",
+        "p2pfl.products.tables.task",
+        "p2pfl.products.tables.spec",
+        "p2pfl.products.tables.reading",
         "p2pfl.scenario.sweep",
     ]
 )
@@ -278,8 +305,8 @@ NAMES: Mapping[str, Mapping[str, str]] = {
         Sighting="PeerAnnouncement",
         Surroundings="DeviceState",
     ),
-    "p2pfl.tables.reading.folder": _from("products", "is_folder"),
-    "p2pfl.tables.reading.sources": _from("products", "ENDINGS"),
+    "p2pfl.products.tables.reading.folder": _from("product_loader", "is_folder"),
+    "p2pfl.products.tables.reading.sources": _from("product_loader", "ENDINGS"),
 }
 """Old names in modules that remain."""
 
@@ -290,8 +317,8 @@ NAMES_OF_0_2 = frozenset(
         "p2pfl.lan.discovery.mdns",
         "p2pfl.lan.storage.checkpoint_file",
         "p2pfl.loop.swarm",
-        "p2pfl.tables.reading.folder",
-        "p2pfl.tables.reading.sources",
+        "p2pfl.products.tables.reading.folder",
+        "p2pfl.products.tables.reading.sources",
     ]
 )
 """The modules of `NAMES` whose old names need no notice."""

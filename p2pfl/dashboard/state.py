@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from p2pfl import products
+from p2pfl import product_loader
 from p2pfl.core.durations import CostPause
 from p2pfl.core.events import (
     ACCEPTED,
@@ -119,7 +119,7 @@ class DataReport:
     @property
     def has_sites(self) -> bool:
         """Whether some member has published anything of a table."""
-        return any(map(self._node.documents.store.named, products.TABLE_DOCUMENTS))
+        return any(map(self._node.documents.store.named, product_loader.TABLE_DOCUMENTS))
 
     async def json(self) -> bytes:
         """The `tables.analytics.report.Report`."""
@@ -135,7 +135,7 @@ class DataReport:
         return self._json
 
     def _make(self, documents: Collection[Document], live: Collection[str]) -> bytes:
-        self._report = self._report or products.reporter(self._node.config.swarm)
+        self._report = self._report or product_loader.reporter(self._node.config.swarm)
         return self._report(documents, live)
 
 

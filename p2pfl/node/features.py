@@ -27,15 +27,15 @@ if TYPE_CHECKING:
     from p2pfl.results.keeper import Keeper
     from p2pfl.results.sealed_run import SealedRun
     from p2pfl.results.sealer import Sealer
-    from p2pfl.updates.host import Host
-    from p2pfl.updates.inbox import Lock
+    from p2pfl.updates.replication.host import Host
+    from p2pfl.updates.replication.inbox import Lock
     from p2pfl.updates.run import PlannedRun
 
 __all__ = ["Keeper", "Lock", "LockstepMode", "Member", "PlannedRun", "SealedRun", "Sealer"]
 
 _MODULES = {
     "Keeper": "p2pfl.results.keeper",
-    "Lock": "p2pfl.updates.inbox",
+    "Lock": "p2pfl.updates.replication.inbox",
     "LockstepMode": "p2pfl.lockstep.mode",
     "Member": "p2pfl.lockstep.member",
     "PlannedRun": "p2pfl.updates.run",
@@ -101,7 +101,7 @@ class HostOnDemand:
     @cached_property
     def host(self) -> Host:
         """It holds the run's common model."""
-        from p2pfl.updates.host import Host
+        from p2pfl.updates.replication.host import Host
 
         self._called.set()
         return Host(self._node, self._sealer(), self._spawn)

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from p2pfl import __version__, products
+from p2pfl import __version__, product_loader
 from p2pfl.core.parameters.parameters import OPAQUE
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import SIGNED_AT, STEPS, Seal
@@ -22,7 +22,7 @@ from p2pfl.report.study import author_words, digest_of
 from p2pfl.report.verification import Verification, verify
 from p2pfl.support.records import Record
 from p2pfl.support.wall_clock import likeliest
-from p2pfl.updates.score_history import Curves, curves_of
+from p2pfl.updates.reporting.score_history import Curves, curves_of
 
 FORMAT = "p2pfl-report-1"
 
@@ -128,10 +128,12 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         ConfigError: the model has no seal, or is that of a member without data.
         StateError: its seal or its spec cannot be read.
     """
-    if products.SUMS_FACT in saved.about:
-        return products.summed.make_report(saved, path, now)
+    if product_loader.SUMS_FACT in saved.about:
+        return product_loader.summed.make_report(saved, path, now)
     seal = _seal_of(saved, path)
-    table = products.TableModel(saved, path) if products.SPEC_FACT in saved.about else None
+    table = (
+        product_loader.TableModel(saved, path) if product_loader.SPEC_FACT in saved.about else None
+    )
     verification = verify(saved, seal, table.layout if table else None)
     sites, missing = read_sites(seal)
     is_sound = verification.status != "failed"

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from importlib.resources import files
 from xml.etree.ElementTree import Element, tostring  # nosec B405 # written, never parsed
 
-from p2pfl import products
+from p2pfl import product_loader
 from p2pfl.core.results.seal import SIGNED_AT, SINCE
 from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.storage.provenance_text import time_text
@@ -50,7 +50,7 @@ def alerts(report: Report) -> Iterator[wording.Alert]:
     if report.training is None:
         yield from wording.alerts(report)
     else:
-        yield from products.summed.alerts(report)
+        yield from product_loader.summed.alerts(report)
         yield from wording.calibration_alerts(report)
 
 
@@ -72,14 +72,14 @@ def _parts(report: Report) -> Iterator[Content]:
         kind = "alert failed" if has_failed else "alert"
         yield tag("p", tag("strong", f"{alert.title}. "), alert.text, class_=kind)
     if is_summed and not has_failed:
-        yield from _first_screen(report, products.summed.summary(report))
-        yield from products.summed.sections(report)
-        yield section(_NOT_SHOWN, bullets(products.summed.limits(report)))
-        yield products.summed.protection(report)
+        yield from _first_screen(report, product_loader.summed.summary(report))
+        yield from product_loader.summed.sections(report)
+        yield section(_NOT_SHOWN, bullets(product_loader.summed.limits(report)))
+        yield product_loader.summed.protection(report)
     elif not has_failed:
         yield from _first_screen(report, wording.summary(report))
         yield from results.sections(report)
-        yield None if report.subject.kind == "task" else products.participants(report)
+        yield None if report.subject.kind == "task" else product_loader.participants(report)
         yield score_history(report)
         yield work(report)
         yield method.shares(report)
@@ -87,7 +87,7 @@ def _parts(report: Report) -> Iterator[Content]:
         yield _warnings(report)
         yield section(_NOT_SHOWN, bullets(wording.limits(report)))
         yield _protection(report)
-    yield products.summed.checks(report) if is_summed else _checks(report)
+    yield product_loader.summed.checks(report) if is_summed else _checks(report)
     yield tag(
         "footer",
         f"Report on model {report.model_id}, made by {report.made_by}, {day(report.made_at)}.",

@@ -26,7 +26,7 @@ from p2pfl.errors import ConfigError, P2pflError, PeerTimeout, PeerUnreachable
 from p2pfl.events import Event, Exchanged, Scored
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.learning.task import BUILT_IN
-from p2pfl.products import may_be_table
+from p2pfl.product_loader import may_be_table
 
 T = TypeVar("T")
 

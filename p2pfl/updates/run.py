@@ -37,26 +37,26 @@ from p2pfl.results.keeper import Keeper
 from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.sealing import Planned
 from p2pfl.results.sealed_run import SealedRun
-from p2pfl.updates.advice import Advice
-from p2pfl.updates.apart import ALL_DONE
-from p2pfl.updates.arrivals import Arrivals
-from p2pfl.updates.company import Company
-from p2pfl.updates.guests import Guests
-from p2pfl.updates.holder import BUSY_S
-from p2pfl.updates.inbox import Lock, NoLock
-from p2pfl.updates.last_model import LastModel
-from p2pfl.updates.meetings import Meetings
-from p2pfl.updates.member import Member
-from p2pfl.updates.quota import Quota, quota_for
-from p2pfl.updates.rules import lag
-from p2pfl.updates.rules.pace import crowding
-from p2pfl.updates.rules.progress import DONE
-from p2pfl.updates.rules.saved import Saved, as_text, from_text
-from p2pfl.updates.rules.seats import Roster
-from p2pfl.updates.score_history import ScoreHistory
-from p2pfl.updates.start import first_replica, own_seat, starting_run
-from p2pfl.updates.status import RunStatus
-from p2pfl.updates.task import TaskWeights
+from p2pfl.updates.members.apart import ALL_DONE
+from p2pfl.updates.members.company import Company
+from p2pfl.updates.members.guests import Guests
+from p2pfl.updates.members.meetings import Meetings
+from p2pfl.updates.members.member import Member
+from p2pfl.updates.members.quota import Quota, quota_for
+from p2pfl.updates.members.start import first_replica, own_seat, starting_run
+from p2pfl.updates.replication.holder import BUSY_S
+from p2pfl.updates.replication.inbox import Lock, NoLock
+from p2pfl.updates.replication.last_model import LastModel
+from p2pfl.updates.reporting.advice import Advice
+from p2pfl.updates.reporting.arrivals import Arrivals
+from p2pfl.updates.reporting.score_history import ScoreHistory
+from p2pfl.updates.reporting.status import RunStatus
+from p2pfl.updates.rules.network import lag
+from p2pfl.updates.rules.network.pace import crowding
+from p2pfl.updates.rules.plan.progress import DONE
+from p2pfl.updates.rules.plan.saved import Saved, as_text, from_text
+from p2pfl.updates.rules.plan.seats import Roster
+from p2pfl.updates.training.task import TaskWeights
 
 log = logging.getLogger(__name__)
 

@@ -6,10 +6,10 @@ import torch
 from torch import nn
 
 from p2pfl.learning.pytorch import mirror
-from p2pfl.updates.rules.author import Author
-from p2pfl.updates.rules.common import CommonModel
-from p2pfl.updates.rules.pieces import Pieces
-from p2pfl.updates.rules.products import Matrix
+from p2pfl.updates.rules.local.author import Author
+from p2pfl.updates.rules.local.pieces import Pieces
+from p2pfl.updates.rules.model.common import CommonModel
+from p2pfl.updates.rules.model.products import Matrix
 from tests.accelerator.standin import NAME
 from tests.loop.programs import Loops, join
 

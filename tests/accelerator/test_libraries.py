@@ -8,7 +8,7 @@ import torch
 
 import p2pfl
 from p2pfl.learning.task import find_task
-from p2pfl.media import named
+from p2pfl.products.media import named
 from tests.accelerator.standin import NAME
 from tests.accelerator.test_tasks import accelerated
 from tests.learning.pytorch.test_learner import delta, learner
@@ -16,7 +16,7 @@ from tests.loop.lockstep import RATE, loop
 from tests.loop.test_lockstep import NORTH, Slope
 from tests.loop.test_lockstep_trainers import fit_lightning, fit_transformers
 from tests.loop.test_swarm import LOCAL
-from tests.media.tiny import noise_png, tiny_image_model, tiny_text_model
+from tests.products.media.tiny import noise_png, tiny_image_model, tiny_text_model
 from tests.test_models import export, exported, run, tiny_gpt
 
 TASK = """

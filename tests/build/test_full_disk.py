@@ -10,10 +10,10 @@ import pytest
 import p2pfl
 from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.lan.storage.identity import IDENTITY, StateDir
+from p2pfl.products.tables.task import follower
 from p2pfl.support import atomic_write
-from p2pfl.tables.task import follower
 from tests.lan.transport.test_http import come_true
-from tests.tables.made_up import patients, write
+from tests.products.tables.made_up import patients, write
 
 OPTIONS = {"bind": "127.0.0.1", "mdns": False, "page": False, "label": "state", "ignore": "cost"}
 

@@ -6,11 +6,11 @@ import pytest
 
 import p2pfl
 from p2pfl.lan.storage.state_files import FINISH_REQUEST
-from p2pfl.roster.view import roster_view
-from p2pfl.sums.rules.question import Question
+from p2pfl.products.roster.view import roster_view
+from p2pfl.products.sums.rules.question import Question
 from tests.dashboard.page_nodes import events, http_client
-from tests.roster.clinics import Clinics, until
-from tests.tables.made_up import patients, write
+from tests.products.roster.clinics import Clinics, until
+from tests.products.tables.made_up import patients, write
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
 from p2pfl.lan.storage.export import export
 from tests.lan.transport.test_http import come_true
-from tests.tables.made_up import patients, write
+from tests.products.tables.made_up import patients, write
 
 HERE = {"bind": "127.0.0.1", "mdns": False, "swarm": "clinics"}
 

@@ -8,12 +8,12 @@ import pytest
 import p2pfl
 from p2pfl.cli import options
 from tests.cli.commands import output, refusal
-from tests.tables.made_up import orders, patients, write
-from tests.tables.test_nodes import STATE, train
+from tests.products.tables.made_up import orders, patients, write
+from tests.products.tables.test_nodes import STATE, train
 
 pytest.importorskip("onnx", reason="the extra onnx is not installed")
 
-from p2pfl.tables.onnx.check import open_session
+from p2pfl.products.tables.onnx.check import open_session
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import pytest
 from p2pfl.build import config_from_options, prepare, run_node
 from p2pfl.build.next_run import FILE
 from p2pfl.cli.next_run import offer_next_run
-from tests.tables.made_up import patients, write
+from tests.products.tables.made_up import patients, write
 
 pytestmark = pytest.mark.slow
 

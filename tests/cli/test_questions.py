@@ -10,11 +10,11 @@ from p2pfl.build import run_node
 from p2pfl.cli import asking
 from p2pfl.cli.roster_news import RosterNews
 from p2pfl.errors import SumError
-from p2pfl.roster.questions_folder import Command
-from p2pfl.sums.rules.question import Question
+from p2pfl.products.roster.questions_folder import Command
+from p2pfl.products.sums.rules.question import Question
 from tests.cli.commands import json_output, output, refusal
-from tests.roster.clinics import NAMES, Clinics, until
-from tests.tables.made_up import patients, write
+from tests.products.roster.clinics import NAMES, Clinics, until
+from tests.products.tables.made_up import patients, write
 
 AGE = Question("stats", {"columns": ["age"]})
 ASK = Command(verb="ask", program=AGE.program, arguments=AGE.arguments)

@@ -7,7 +7,7 @@ from statistics import fmean
 
 import pytest
 
-from p2pfl.media import scan_folder
+from p2pfl.products.media import scan_folder
 from tests.cli.commands import json_output, output, refusal
 
 
@@ -31,7 +31,7 @@ def test_each_site_gets_other_digits(tmp_path):
 
 
 def test_images_name_the_extra_in_the_light_installation(tmp_path, monkeypatch):
-    monkeypatch.setattr("p2pfl.media.extra.find_spec", lambda module: None)
+    monkeypatch.setattr("p2pfl.products.media.extra.find_spec", lambda module: None)
     assert refusal("samples", tmp_path, "--images").endswith("pip install 'p2pfl-node[media]'")
 
 

@@ -5,8 +5,8 @@ import pytest
 
 import p2pfl
 from tests.cli.commands import json_output, output, refusal
-from tests.tables.made_up import patients, write
-from tests.tables.test_nodes import STATE, train
+from tests.products.tables.made_up import patients, write
+from tests.products.tables.test_nodes import STATE, train
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from http.client import HTTPConnection
 import pytest
 
 from tests.cli.commands import refusal
-from tests.tables.made_up import patients, write
-from tests.tables.test_nodes import STATE, train
+from tests.products.tables.made_up import patients, write
+from tests.products.tables.test_nodes import STATE, train
 
 
 @pytest.mark.slow

@@ -11,8 +11,8 @@ import pytest
 
 from p2pfl.learning.datasets import digits
 from tests.cli.commands import output, p2pfl, refusal
-from tests.roster.clinics import NAMES, Clinics
-from tests.tables.made_up import patients, write
+from tests.products.roster.clinics import NAMES, Clinics
+from tests.products.tables.made_up import patients, write
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "ridge_sum.py"
 

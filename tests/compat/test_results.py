@@ -16,7 +16,7 @@ from p2pfl.build.next_run import DataMark, finished_run
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.storage.checkpoint_file import NEWEST, newest
 from p2pfl.node.peers.peering import Peering
-from p2pfl.study import check
+from p2pfl.products.study import check
 from tests.cli.commands import json_output, output
 
 HERE = Path(__file__).parent

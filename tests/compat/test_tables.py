@@ -7,10 +7,10 @@ import pytest
 
 import p2pfl
 from p2pfl.config import TableConfig
-from p2pfl.tables.model.site import Site
-from p2pfl.tables.spec.fitting import fit_spec
-from p2pfl.tables.spec.spec import Spec
-from p2pfl.tables.spec.summary import Summary
+from p2pfl.products.tables.model.site import Site
+from p2pfl.products.tables.spec.fitting import fit_spec
+from p2pfl.products.tables.spec.spec import Spec
+from p2pfl.products.tables.spec.summary import Summary
 
 RELEASED = Path(__file__).parent / "0.3" / "tables"
 OTHER = {"state": "cost", "cost": "state"}

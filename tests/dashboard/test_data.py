@@ -4,11 +4,11 @@ import json
 
 from p2pfl.dashboard.state import DataReport
 from p2pfl.lan.discovery import host_names
+from p2pfl.products.tables.analytics.findings import Findings
+from p2pfl.products.tables.spec.published import FINDINGS
 from p2pfl.sim.isolation import outside
-from p2pfl.tables.analytics.findings import Findings
-from p2pfl.tables.spec.published import FINDINGS
+from tests.products.tables.made_up import patients
 from tests.sim.sites import Sites, until
-from tests.tables.made_up import patients
 
 
 def test_sites_behind_nats_see_each_other_live(tmp_path, monkeypatch):

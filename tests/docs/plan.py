@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 ELSEWHERE: Mapping[str, str] = {
     r"python3 -m venv |pip install ": "needs a package index",
-    r"curl .*:8000/": "needs `p2pfl serve`; tests/tables/serving/test_server.py sends the same",
+    r"curl .*:8000/": "needs `p2pfl serve`; the tests of serving send the same",
     r"\. \.venv/bin/activate": "belongs to the reader's shell",
 }
 """Never run."""
@@ -22,7 +22,7 @@ PARSED: Mapping[str, str] = {
     "public host; tests/integration/test_sites.py",
     r"p2pfl join ": "needs a host and three sites; tests/integration/test_study.py",
     r"p2pfl node readings\.csv": "needs the reader's own table; the tutorial runs the like",
-    r"p2pfl stats --swarm heart": "needs four hospitals; tests/tables/analytics/test_nodes.py",
+    r"p2pfl stats --swarm heart": "needs four hospitals; see tests/products/tables/analytics",
     r"p2pfl (backbones|node scans/)": "needs a model hub; tests/extended/test_backbones.py",
     r"p2pfl samples .* --images": "needs the extra `media`; tests/cli/test_samples.py",
     r"p2pfl (regress|train|questions|stats north --out) ": "needs a roster; tests/cli/test_sums.py",

@@ -13,10 +13,10 @@ from p2pfl.core.wire import wire
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task.factory import build_learner
 from p2pfl.lockstep.rules.notes import unpack_note
+from p2pfl.products.tables.analytics.findings import Findings
+from p2pfl.products.tables.task.task import TableTask
 from p2pfl.sim.network import Network
 from p2pfl.sim.program import Program
-from p2pfl.tables.analytics.findings import Findings
-from p2pfl.tables.task.task import TableTask
 from tests.results.runs import until_ended
 from tests.sim.sites import Sites
 

@@ -1,8 +1,8 @@
 """Every field that a node sends, with the words in which users are told of it.
 
 Enter a new field under the claim that covers it. If there is none, add one, and put its words into
-"What is sent" of docs/node.md and into `study/screen.py`. `PROTOCOL` is only for what says nothing
-of a site or its data by itself.
+"What is sent" of docs/node.md and into `products/study/screen.py`. `PROTOCOL` is only for what says
+nothing of a site or its data by itself.
 """
 
 import re

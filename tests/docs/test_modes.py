@@ -10,16 +10,23 @@ import pytest
 import p2pfl
 from p2pfl.core.results import seal
 from p2pfl.errors import P2pflError
-from p2pfl.join_page.choices import _why_not_here
 from p2pfl.lan.credentials.invitation import STUDY_BYTES_MAX
 from p2pfl.lockstep.rules.notes import MEMBERS_MAX
-from p2pfl.study import parse_study
-from p2pfl.sums.rules import question
+from p2pfl.products.join_page.choices import _why_not_here
+from p2pfl.products.study import parse_study
+from p2pfl.products.sums.rules import question
 from tests.cli.commands import refusal, written
 from tests.docs.reading import ROOT
-from tests.study.studies import LOOPBACK, RANGES, checked, invitation_to, task_keys, text_of
-from tests.tables.made_up import patients, write
-from tests.tables.test_nodes import train
+from tests.products.study.studies import (
+    LOOPBACK,
+    RANGES,
+    checked,
+    invitation_to,
+    task_keys,
+    text_of,
+)
+from tests.products.tables.made_up import patients, write
+from tests.products.tables.test_nodes import train
 
 PAGE = (ROOT / "docs/modes.md").read_text(encoding="utf-8")
 TABLES, TASK, SUMS, GOSSIP, LOCKSTEP, EPOCHS = range(6)

@@ -16,14 +16,14 @@ from p2pfl.core.results.seal import Receipt
 from p2pfl.core.wire.messages import Body, Packet
 from p2pfl.lockstep.rules.notes import Note
 from p2pfl.node.status import FIELDS
+from p2pfl.products.study.approval import write_node_files
+from p2pfl.products.tables.analytics.findings import Findings
+from p2pfl.products.tables.spec.summary import Summary
 from p2pfl.results.rules.statement import Statement
-from p2pfl.study.approval import write_node_files
-from p2pfl.tables.analytics.findings import Findings
-from p2pfl.tables.spec.summary import Summary
 from tests.docs.recording import Configured, record, told
 from tests.docs.sent import CLAIMS, PROTOCOL, ROWS
-from tests.study.studies import RANGES, checked, invitation_to, said, task_keys
-from tests.tables.made_up import patients
+from tests.products.study.studies import RANGES, checked, invitation_to, said, task_keys
+from tests.products.tables.made_up import patients
 
 pytestmark = pytest.mark.usefixtures("plain_documents")
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pfl.updates.rules.author import Author
-from p2pfl.updates.rules.coding import unpack_products
-from p2pfl.updates.rules.common import NO_MOVE, CommonModel
-from p2pfl.updates.rules.pieces import Pieces
-from p2pfl.updates.rules.products import Matrix
+from p2pfl.updates.rules.local.author import Author
+from p2pfl.updates.rules.local.pieces import Pieces
+from p2pfl.updates.rules.model.coding import unpack_products
+from p2pfl.updates.rules.model.common import NO_MOVE, CommonModel
+from p2pfl.updates.rules.model.products import Matrix
 
 MATRIX, SIZE = Matrix(0, 300, 256), 300 * 256
 

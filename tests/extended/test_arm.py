@@ -15,7 +15,7 @@ from p2pfl.lan.credentials.keys import SwarmKey
 from tests.integration.conftest import nodes  # noqa: F401
 from tests.integration.nodes import PROGRAM, mixed
 from tests.integration.test_end import model_id
-from tests.tables.made_up import patients, write
+from tests.products.tables.made_up import patients, write
 
 HERE = Path(__file__).parent
 END_S = 1800.0

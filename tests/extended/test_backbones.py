@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from p2pfl.learning.datasets import digits
-from p2pfl.media import Places, known, named, pinned
-from p2pfl.media.samples import sample_images
+from p2pfl.products.media import Places, known, named, pinned
+from p2pfl.products.media.samples import sample_images
 from tests.cli.commands import output
 
 pytest.importorskip("transformers", reason="needs the extra: pip install '.[media]'")

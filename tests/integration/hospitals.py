@@ -26,7 +26,7 @@ from p2pfl.lan.credentials.keys import SwarmKey
 from tests.integration.internet import PROXY, Internet
 from tests.integration.netns import Lan
 from tests.integration.nodes import Nodes, p2pfl, until_together
-from tests.tables.made_up import write
+from tests.products.tables.made_up import write
 
 ROUND_TRIP_S = 0.08
 TRAINING_S = 60

@@ -25,7 +25,7 @@ from p2pfl.errors import StateError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.lan.storage.identity import node_key
-from p2pfl.roster.questions_folder import Command, QuestionsFolder
+from p2pfl.products.roster.questions_folder import Command, QuestionsFolder
 from tests.integration.internet import Internet
 from tests.integration.nodes import PATIENCE_S, Nodes, p2pfl
 

@@ -21,7 +21,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from p2pfl.study import read_invitation
+from p2pfl.products.study import read_invitation
 from tests.integration.internet import Internet
 from tests.integration.nodes import PATIENCE_S
 

@@ -7,13 +7,12 @@ import sys
 
 import pytest
 
-from p2pfl import products
+from p2pfl import product_loader
 from tests.integration.nodes import PATIENCE_S
 
 WITHOUT_PRODUCTS = """
 import sys
-for name in "tables", "media", "sums", "roster", "study", "join_page":
-    sys.modules[f"p2pfl.{name}"] = None  # importing it, or a module of it, now raises
+sys.modules["p2pfl.products"] = None  # importing it, or a module of it, now raises
 """
 COMMANDS = f"""{WITHOUT_PRODUCTS}
 from p2pfl.cli import main
@@ -89,6 +88,6 @@ async def test_a_scenario_and_a_task_file_run(tmp_path):
     assert "stopped: " in done.stdout
 
 
-@pytest.mark.parametrize("name", products._ENTRIES)
+@pytest.mark.parametrize("name", product_loader._ENTRIES)
 def test_an_entry_loads_from_a_product(name):
-    assert getattr(products, name).__name__.rpartition(".")[2] == name
+    assert getattr(product_loader, name).__name__.rpartition(".")[2] == name

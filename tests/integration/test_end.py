@@ -10,7 +10,7 @@ from p2pfl.lan.credentials.invitation import INVITATION_FILE
 from p2pfl.lan.credentials.keys import SwarmKey
 from tests.integration.internet import Internet, needs_nat
 from tests.integration.nodes import p2pfl
-from tests.tables.made_up import patients, write
+from tests.products.tables.made_up import patients, write
 
 pytestmark = pytest.mark.slow
 END_S = 400.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.integration.internet import needs_nat
 from tests.integration.nodes import p2pfl
 from tests.integration.roster import distance, fit
-from tests.tables.made_up import patients, write
+from tests.products.tables.made_up import patients, write
 
 
 @needs_nat

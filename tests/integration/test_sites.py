@@ -12,7 +12,7 @@ from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.results.rules.pace import SETTLING_STEPS
 from tests.integration.internet import PROXY, Internet, needs_nat
 from tests.integration.nodes import alive, mixed, p2pfl, until_together
-from tests.tables.made_up import patients, write
+from tests.products.tables.made_up import patients, write
 
 LOGIN = "clinic:s3cret"
 WARDS = ("east", "west", "north")

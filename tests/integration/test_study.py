@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.internet import Internet, needs_nat
 from tests.integration.nodes import PATIENCE_S, PROGRAM, p2pfl
-from tests.tables.made_up import patients, write
+from tests.products.tables.made_up import patients, write
 
 
 @pytest.mark.extended

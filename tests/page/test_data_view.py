@@ -5,11 +5,11 @@ import re
 import pytest
 
 from p2pfl.dashboard.server import DATA_VIEW, HEADERS, assets
-from p2pfl.tables.analytics.findings import Metrics, Scores
+from p2pfl.products.tables.analytics.findings import Metrics, Scores
 from tests.page.visit import CONTRASTS, texts, visit
-from tests.tables.analytics.published import changed, documents, report_on
-from tests.tables.made_up import patients
-from tests.tables.media.made_up import HASHED, tickets
+from tests.products.tables.analytics.published import changed, documents, report_on
+from tests.products.tables.made_up import patients
+from tests.products.tables.media.made_up import HASHED, tickets
 
 URL = "http://127.0.0.1/"
 MARKUP = "<img src=x onerror=alert(1)>"

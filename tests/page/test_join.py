@@ -11,13 +11,13 @@ from contextlib import ExitStack
 import pytest
 
 import p2pfl
-from p2pfl.join_page.server import _assets
 from p2pfl.lan.storage.state_files import FINISH_REQUEST
-from p2pfl.roster.questions_folder import Command, QuestionsFolder
-from p2pfl.study import read_invitation
-from tests.join_page.studies import MARKUP, SUMS, TABLES, invitation
+from p2pfl.products.join_page.server import _assets
+from p2pfl.products.roster.questions_folder import Command, QuestionsFolder
+from p2pfl.products.study import read_invitation
 from tests.page.visit import CONTRASTS, REFUSED, texts, wait
-from tests.tables.made_up import patients, write
+from tests.products.join_page.studies import MARKUP, SUMS, TABLES, invitation
+from tests.products.tables.made_up import patients, write
 
 LOCAL = "--bind", "127.0.0.1", "--no-mdns"
 PATIENCE_MS = 150_000

@@ -11,11 +11,11 @@ import pytest
 
 import p2pfl.dashboard
 from p2pfl.core.wire.messages import Status
-from p2pfl.tables.analytics.findings import Metrics, Scores
+from p2pfl.products.tables.analytics.findings import Metrics, Scores
 from tests.page.node import EVIL, NOW, Node, happened, member, merge, view
 from tests.page.visit import CONTRASTS, REFUSED, texts, visit, wait
-from tests.tables.analytics.published import documents, report_on
-from tests.tables.made_up import patients
+from tests.products.tables.analytics.published import documents, report_on
+from tests.products.tables.made_up import patients
 
 ASSETS = Path(p2pfl.dashboard.__file__).parent / "assets"
 WRONG = re.compile("NaN|undefined|null|Infinity")

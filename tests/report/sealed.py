@@ -10,8 +10,8 @@ from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.lan.storage.export import export
 from p2pfl.ports import Checkpoint
-from p2pfl.tables.spec.fitting import fit_spec
-from tests.tables.made_up import learner
+from p2pfl.products.tables.spec.fitting import fit_spec
+from tests.products.tables.made_up import learner
 
 FACTS = {"version": "0.4.0", "fault_model": "crash", "statistics": "shared"}
 

@@ -19,13 +19,13 @@ from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.lan.storage.checkpoint_file import write
 from p2pfl.lan.storage.export import export
 from p2pfl.lan.storage.identity import STUDY_FOLDER
+from p2pfl.products.study.approval import STUDY_FILE
+from p2pfl.products.tables.task.samples import LABEL, sample_files
 from p2pfl.report.figures import Figures, Gain, Subgroup, Subgroups
 from p2pfl.saved_models import read_model
-from p2pfl.study.approval import STUDY_FILE
-from p2pfl.tables.task.samples import LABEL, sample_files
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
+from tests.products.tables.made_up import patients, site
 from tests.report.sealed import exported, seal_of, statement, stored, trained_together
-from tests.tables.made_up import patients, site
 
 PRIVATE = {"facts": {"epsilon": "3", "delta": "1e-05", "test": "own"}}
 WITHHELD = {"facts": {"statistics": "withheld"}}

@@ -5,16 +5,16 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl.tables.model.network import Network
-from p2pfl.tables.spec.fitting import fit_spec
-from p2pfl.tables.spec.spec_file import spec_text
+from p2pfl.products.tables.model.network import Network
+from p2pfl.products.tables.spec.fitting import fit_spec
+from p2pfl.products.tables.spec.spec_file import spec_text
 from tests.cli.commands import json_output, output
+from tests.products.tables.made_up import patients, site
 from tests.report.sealed import exported, seal_of
 from tests.report.test_command import page_of
 from tests.results.runs import Run, until_ended
 from tests.sim.seal_checks import stored_seal
 from tests.sim.sites import until
-from tests.tables.made_up import patients, site
 
 
 def as_in_open_swarm(receipt):

@@ -7,7 +7,7 @@ import pytest
 
 import p2pfl
 from p2pfl.report.charts import run_chart
-from p2pfl.updates.score_history import Point
+from p2pfl.updates.reporting.score_history import Point
 from tests.cli.commands import json_output, output
 
 

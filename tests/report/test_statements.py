@@ -4,19 +4,19 @@ import numpy as np
 import pytest
 
 from p2pfl.core.results.seal import TRAINED, Unsigned, Why
+from p2pfl.products.tables.model.figures.description import describe_rows
+from p2pfl.products.tables.model.figures.measuring import of_two_classes
+from p2pfl.products.tables.report.content import pool
+from p2pfl.products.tables.spec.fitting import fit_spec
+from p2pfl.products.tables.spec.outline import outlined_summary
 from p2pfl.report.estimates import calibration_slope, chi_square_p
 from p2pfl.report.figures import Confusion, Gain, Subgroup, Subgroups
 from p2pfl.report.sites import read_sites
 from p2pfl.results.run_status import score_text
-from p2pfl.tables.model.figures.description import describe_rows
-from p2pfl.tables.model.figures.measuring import of_two_classes
-from p2pfl.tables.report.content import pool
-from p2pfl.tables.spec.fitting import fit_spec
-from p2pfl.tables.spec.outline import outlined_summary
 from tests.cli.commands import json_output, output
+from tests.products.tables.made_up import patients, site
 from tests.report.sealed import seal_of
 from tests.report.test_command import model_of, page_of, swarm_of, with_figures
-from tests.tables.made_up import patients, site
 
 ROWS = {"north": patients(400, 1), "south": patients(300, 2, ages=(30, 60))}
 

@@ -2,9 +2,9 @@
 
 from p2pfl.core.events import Stopped
 from p2pfl.node.status import describe
+from tests.products.tables.made_up import patients
 from tests.sim.seal_checks import stored_seal
 from tests.sim.sites import Events, Sites, until
-from tests.tables.made_up import patients
 
 NAMES = ("east", "north", "west")
 

@@ -6,10 +6,10 @@ import pytest
 
 from p2pfl.core.results.seal import SINCE
 from p2pfl.results.rules.wording import SPENT
+from tests.products.tables.made_up import patients
 from tests.results.runs import NAMES, Run, run_of, until_ended, until_sealed
 from tests.results.test_protection import spec  # noqa: F401
 from tests.sim.sites import until
-from tests.tables.made_up import patients
 
 pytestmark = pytest.mark.slow
 

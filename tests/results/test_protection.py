@@ -7,12 +7,12 @@ import pytest
 
 from p2pfl.core.wire import wire
 from p2pfl.ports import Update
+from p2pfl.products.tables.model.learner import TableLearner
+from p2pfl.products.tables.spec.fitting import fit_spec
+from p2pfl.products.tables.spec.spec_file import spec_text
 from p2pfl.sim.network import Network
-from p2pfl.tables.model.learner import TableLearner
-from p2pfl.tables.spec.fitting import fit_spec
-from p2pfl.tables.spec.spec_file import spec_text
+from tests.products.tables.made_up import patients, site
 from tests.results.runs import Run, run_of, until_ended, until_sealed
-from tests.tables.made_up import patients, site
 
 PRIVATE = {"privacy": {"epsilon": 3, "members": 2, "steps": 12, "hours": 0, "records": 100}}
 

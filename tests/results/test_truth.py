@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from p2pfl.core.results.seal import SINCE
+from tests.products.tables.made_up import patients
 from tests.results.runs import Run, run_of, until_ended, until_sealed
 from tests.sim.seal_checks import stored_seal
 from tests.sim.sites import until
-from tests.tables.made_up import patients
 
 
 def names(nodes):

@@ -11,11 +11,11 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
-from p2pfl.tables.spec.spec_file import spec_of_model
+from p2pfl.products.tables.spec.spec_file import spec_of_model
+from tests.products.tables.made_up import patients
 from tests.sim.mishaps import Mishaps, check_disk, checked, conditions_of, pick
 from tests.sim.sites import Sites
 from tests.sim.stalls import Stalls
-from tests.tables.made_up import patients
 
 FAULTS_S = 20.0
 SETTLING_S = 45.0

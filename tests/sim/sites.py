@@ -27,14 +27,14 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.learning.private.private import Mechanism
+from p2pfl.products.tables.spec.spec_file import spec_of_model
+from p2pfl.products.tables.task.scaled_task import ScaledTask
+from p2pfl.products.tables.task.task import TableTask
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.program import Program
 from p2pfl.sim.world import World
-from p2pfl.tables.spec.spec_file import spec_of_model
-from p2pfl.tables.task.scaled_task import ScaledTask
-from p2pfl.tables.task.task import TableTask
-from tests.tables.made_up import write
+from tests.products.tables.made_up import write
 
 STEP_S = 0.05
 """A slow device, so that a virtual second costs little."""

@@ -6,8 +6,8 @@ import pytest
 
 from p2pfl.core.events import Fault, Started
 from p2pfl.core.replication.documents import RETIRED
+from tests.products.tables.made_up import patients
 from tests.sim.sites import Sites, until
-from tests.tables.made_up import patients
 
 THREE_CLASSES = ("ill", "severe", "well")
 

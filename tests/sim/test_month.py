@@ -11,8 +11,8 @@ import pytest
 
 from p2pfl.core.events import Fault
 from p2pfl.core.results.listing import MODELS_MAX
-from p2pfl.tables.model.network import Network
-from p2pfl.tables.spec.spec_file import spec_of_model
+from p2pfl.products.tables.model.network import Network
+from p2pfl.products.tables.spec.spec_file import spec_of_model
 from tests.sim.site_fuzz import rows_of
 from tests.sim.sites import Events, Sites, until
 

@@ -7,9 +7,9 @@ import pytest
 
 from p2pfl.core.events import Cycle, Stopped
 from p2pfl.lan.credentials.invitation import Invitation
-from p2pfl.tables.spec.spec_file import spec_of_model
+from p2pfl.products.tables.spec.spec_file import spec_of_model
+from tests.products.tables.made_up import patients
 from tests.sim.sites import Sites, until
-from tests.tables.made_up import patients
 
 pytestmark = pytest.mark.slow
 

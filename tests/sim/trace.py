@@ -20,8 +20,8 @@ from p2pfl.core.wire import wire
 from p2pfl.node.status import describe
 from p2pfl.sim.network import MemoryTransport
 from p2pfl.sim.world import World
+from tests.products.sums.test_service import crashing
 from tests.sim import loop_fuzz, seal_fuzz, site_fuzz, swarm_fuzz
-from tests.sums.test_service import crashing
 
 
 def play_lockstep(seed):

@@ -8,11 +8,11 @@ import pytest
 from p2pfl.core.trust import revocation_bytes
 from p2pfl.core.wire.messages import Revocation
 from p2pfl.sim.host import SimSigner
-from p2pfl.updates.member import Member
-from p2pfl.updates.rules.gossip import Gossip
-from p2pfl.updates.rules.notes import Answer, Note, Score
-from p2pfl.updates.rules.records import pack
-from p2pfl.updates.rules.update import encode, unpack_update
+from p2pfl.updates.members.member import Member
+from p2pfl.updates.rules.model.notes import Answer, Note, Score
+from p2pfl.updates.rules.model.records import pack
+from p2pfl.updates.rules.model.update import encode, unpack_update
+from p2pfl.updates.rules.network.gossip import Gossip
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.meetings import Meeter, mean_of
 from tests.loop.programs import Loops

@@ -5,7 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from p2pfl.updates.rules.replica import Replica
+from p2pfl.updates.rules.model.replica import Replica
 from tests.loop.epochs import Script, play
 from tests.loop.programs import Loops
 

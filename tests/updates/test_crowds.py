@@ -11,8 +11,8 @@ from p2pfl.core.wire.messages import SharedUpdates, ShareUpdates, Status
 from p2pfl.sim.bandwidth import Bandwidth
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.network import Network
-from p2pfl.updates.rules.link import unpack_message
-from p2pfl.updates.rules.update import unpack_update
+from p2pfl.updates.rules.model.update import unpack_update
+from p2pfl.updates.rules.network.link import unpack_message
 from tests.loop.epochs import have_one_result, play
 from tests.loop.programs import Loops, join
 

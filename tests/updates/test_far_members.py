@@ -8,9 +8,9 @@ import pytest
 from p2pfl.core.events import Outcome
 from p2pfl.core.wire.messages import ShareUpdates
 from p2pfl.node.peers.rpc import Rpc, RpcResult
-from p2pfl.updates.rules import deferral
-from p2pfl.updates.rules.common import Move
-from p2pfl.updates.rules.window import Window
+from p2pfl.updates.rules.local import deferral
+from p2pfl.updates.rules.model.common import Move
+from p2pfl.updates.rules.network.window import Window
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import STEP_S, Loops, join
 from tests.updates.test_sharing import Walker

@@ -6,7 +6,7 @@ import math
 import numpy as np
 import pytest
 
-from p2pfl.updates.score_history import CURVES_MAX, POINTS_MAX, ScoreHistory
+from p2pfl.updates.reporting.score_history import CURVES_MAX, POINTS_MAX, ScoreHistory
 
 STORED = '1:{"run":2,"curves":{"loss":[[0.25,3.0,""],[0.5,null,"b"]]},"has_more":false}'
 

@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.errors import RunError
 from p2pfl.sim.threads import sleep
-from p2pfl.updates.rules.gossip import Gossip
+from p2pfl.updates.rules.network.gossip import Gossip
 from tests.loop.digits import SIZE, Digits, loss_of
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import Loops
@@ -131,7 +131,7 @@ def test_a_member_that_has_trained_beside_its_namesake_is_missed():
 
 
 def test_a_quick_restart_behind_a_host_costs_no_whole_model(caplog):
-    caplog.set_level("INFO", "p2pfl.updates.holder")
+    caplog.set_level("INFO", "p2pfl.updates.replication.holder")
     loops, *_ = world_of("ab", 0.35)
     loops.world.loop.call_at(0.1, add_host(loops, SIZE))
     a, b = (Digits(name, 2, count=4, options={"checkpoint_every_s": 5.0}) for name in "ab")
@@ -153,7 +153,7 @@ def test_the_notes_of_a_meeting_in_a_short_split_cost_no_whole_model(caplog):
             for _ in range(25):
                 swarm.mean(1.0)
 
-    caplog.set_level("INFO", "p2pfl.updates.holder")
+    caplog.set_level("INFO", "p2pfl.updates.replication.holder")
     loops, *hosts = world_of("abc", 0.35)
     scripts = [Digits(name, 3, count=4, after_epoch=validate) for name in "abc"]
     links, addresses = loops.world.network.links, [one.address for one in hosts]

@@ -57,7 +57,9 @@ def test_a_model_in_half_precision_does_not_undo_updates_that_it_rounds_away():
 
 def test_a_module_in_16_bits_takes_in_updates_between_its_own(monkeypatch):
     torch = pytest.importorskip("torch")
-    monkeypatch.setattr("p2pfl.updates.sharing.SHARE", -1)  # no time for copies of the model
+    monkeypatch.setattr(
+        "p2pfl.updates.training.sharing.SHARE", -1
+    )  # no time for copies of the model
 
     def program(name):
         model, seen = torch.nn.Linear(2, 1, bias=False, dtype=torch.bfloat16), set()
@@ -75,7 +77,9 @@ def test_a_module_in_16_bits_takes_in_updates_between_its_own(monkeypatch):
 
 
 def test_a_member_gets_all_updates_that_have_piled_up_while_it_validated(monkeypatch):
-    monkeypatch.setattr("p2pfl.updates.inbox._LEAST_BYTES", 0)  # sum them, as for a large model
+    monkeypatch.setattr(
+        "p2pfl.updates.replication.inbox._LEAST_BYTES", 0
+    )  # sum them, as for a large model
     size, steps, seen = 4, 30, []
 
     def validating(weights, number):

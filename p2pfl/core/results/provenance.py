@@ -156,7 +156,7 @@ class Provenance:
         is_of_gossip_loop: a loop that gossips has trained it, so no seal of it will follow.
         progress: in a checkpoint of a run by epochs, its members and updates; see `saved.py`.
         is_former_best: it was the best before its node's program began anew from its own weights.
-        score_history: what a script has pooled in that run; see `updates/score_history.py`.
+        score_history: what a script has pooled in that run; see `updates/reporting`.
     """
 
     at: float

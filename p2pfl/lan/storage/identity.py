@@ -7,7 +7,7 @@
     journal.sqlite            journal.py
     protection.json           protection.py
     run-data.json             p2pfl/build/next_run.py
-    approved-study/           p2pfl/study/approval.py
+    approved-study/           p2pfl/products/study/approval.py
 
 The incarnation is incremented and synced before the node sends anything: peers trust the highest
 one (SWIM, Das et al., DSN 2002), and reusing one would sign two models with the same number. If

@@ -1,7 +1,7 @@
 """Standardises the columns of a task that says `swarm_scaling = True`.
 
 Sites that standardise each by itself give the same number different meanings. Real nodes agree on
-one scaling (`tables/task/scaled_task.py`); a simulation takes that of all the task's data.
+one scaling (`products/tables/task/scaled_task.py`); a simulation takes that of all the task's data.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from p2pfl.loop.run.private_plans import check_opacus
 from p2pfl.loop.run.step_notes import StepNotes
 from p2pfl.loop.schedules.schedules import Schedules
 from p2pfl.ports import pack_json, unpack_json
-from p2pfl.updates.rules.progress import DONE
+from p2pfl.updates.rules.plan.progress import DONE
 
 if TYPE_CHECKING:
     from p2pfl.loop.watching.activity import Activity

@@ -20,7 +20,7 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.run.counter import Counter
 from p2pfl.loop.run.passes import END, Passes
 from p2pfl.loop.run.pending import Pending
-from p2pfl.updates.rules.progress import DONE
+from p2pfl.updates.rules.plan.progress import DONE
 
 log = logging.getLogger(__name__)
 

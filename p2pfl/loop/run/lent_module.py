@@ -26,8 +26,8 @@ from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.run.lent_weights import LentWeights
 from p2pfl.support.units import size_text
-from p2pfl.updates.rules.common import Move
-from p2pfl.updates.rules.pieces import Pieces, Trained
+from p2pfl.updates.rules.local.pieces import Pieces, Trained
+from p2pfl.updates.rules.model.common import Move
 
 log = logging.getLogger(__name__)
 

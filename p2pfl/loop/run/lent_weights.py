@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pfl.core.parameters import Vector
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.updates.rules.pieces import Pieces
+from p2pfl.updates.rules.local.pieces import Pieces
 
 
 class LentWeights:

@@ -12,8 +12,8 @@ from p2pfl.errors import RunError
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
-from p2pfl.updates.rules.progress import DONE
-from p2pfl.updates.rules.shortfall import NOTABLE
+from p2pfl.updates.rules.plan.progress import DONE
+from p2pfl.updates.rules.plan.shortfall import NOTABLE
 from p2pfl.updates.run import PlannedRun
 
 log = logging.getLogger(__name__)

@@ -19,10 +19,10 @@ from p2pfl.loop.run.lent_weights import LentWeights
 from p2pfl.loop.run.met_models import MetModels
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
-from p2pfl.updates.guard import CURE, LASTING, WildStepsError
-from p2pfl.updates.rules.snapshot import History, Snapshot
+from p2pfl.updates.rules.model.snapshot import History, Snapshot
 from p2pfl.updates.run import PlannedRun
-from p2pfl.updates.sharing import Sharing
+from p2pfl.updates.training.guard import CURE, LASTING, WildStepsError
+from p2pfl.updates.training.sharing import Sharing
 
 if TYPE_CHECKING:
     from p2pfl.learning.pytorch.device_copy import DeviceCopy

@@ -9,7 +9,7 @@ from p2pfl.errors import RunError
 from p2pfl.loop.run.news import News
 from p2pfl.loop.run.own_steps import OwnSteps
 from p2pfl.ports import Clock
-from p2pfl.updates.quota import Quota
+from p2pfl.updates.members.quota import Quota
 from p2pfl.updates.run import PlannedRun
 
 

@@ -27,8 +27,8 @@ from p2pfl.loop.run.pacing import Pacing
 from p2pfl.loop.run.place import Place
 from p2pfl.ports import Evaluation
 from p2pfl.results.rules import wording
-from p2pfl.updates.rules.meetings import AFTER_END
-from p2pfl.updates.rules.progress import DONE
+from p2pfl.updates.rules.collectives.meetings import AFTER_END
+from p2pfl.updates.rules.plan.progress import DONE
 from p2pfl.updates.run import PlannedRun
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from p2pfl.errors import ConfigError, RunError
 from p2pfl.learning.data.data import Schema
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
-from p2pfl.updates.rules.seats import MEMBERS_MAX
+from p2pfl.updates.rules.plan.seats import MEMBERS_MAX
 from p2pfl.updates.run import PlannedRun
 
 

@@ -1,6 +1,7 @@
 """What a script learns from its pooled scores: whom they lack, and which is the best.
 
-`updates/rules/best.py` has the policy. This file keeps its record over restarts, and warns.
+`updates/rules/collectives/best.py` has the policy. This file keeps its record over restarts, and
+warns.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from p2pfl.loop.run.counter import Counter
 from p2pfl.ports import Clock
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
-from p2pfl.updates.rules.best import BestScores, Verdict
-from p2pfl.updates.rules.meetings import mean_of
-from p2pfl.updates.rules.notes import Part, Standing
+from p2pfl.updates.rules.collectives.best import BestScores, Verdict
+from p2pfl.updates.rules.collectives.meetings import mean_of
+from p2pfl.updates.rules.model.notes import Part, Standing
 
 log = logging.getLogger(__name__)
 

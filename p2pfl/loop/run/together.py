@@ -5,8 +5,9 @@
     compare  each says which it has added; if they differ, as after a snapshot, all hold again
     mean     each brings its scores, as often as the script asks
 
-Each of these is one call of `updates/rules/meetings.py`. The hold keeps the bits equal while a
-member that is not in the meeting trains on. After the last step, all hold the run's result anyway.
+Each of these is one call of `updates/rules/collectives/meetings.py`. The hold keeps the bits equal
+while a member that is not in the meeting trains on. After the last step, all hold the run's result
+anyway.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.run.counter import Counter
 from p2pfl.loop.run.scoreboard import Scoreboard
 from p2pfl.loop.run.scores import faults_of
-from p2pfl.updates.meetings import holding
-from p2pfl.updates.rules.meetings import Gathering, mean_of
-from p2pfl.updates.rules.notes import Part
-from p2pfl.updates.rules.progress import DONE
-from p2pfl.updates.rules.records import pack
-from p2pfl.updates.rules.snapshot import Snapshot
-from p2pfl.updates.rules.update import Stream
+from p2pfl.updates.members.meetings import holding
+from p2pfl.updates.rules.collectives.meetings import Gathering, mean_of
+from p2pfl.updates.rules.model.notes import Part
+from p2pfl.updates.rules.model.records import pack
+from p2pfl.updates.rules.model.snapshot import Snapshot
+from p2pfl.updates.rules.model.update import Stream
+from p2pfl.updates.rules.plan.progress import DONE
 
 _HOLDS = 3
 """In one meeting at most; a member that still has other bits is warned."""

@@ -27,7 +27,7 @@ from p2pfl.loop.run.planning import classes_of, plan_of_epochs
 from p2pfl.loop.run.together import Together
 from p2pfl.loop.trainer.plan import Timetable, TrainerPlan, largest_timetable
 from p2pfl.loop.trainer.scores import TrainerScores
-from p2pfl.updates.rules.progress import DONE
+from p2pfl.updates.rules.plan.progress import DONE
 
 if TYPE_CHECKING:
     from p2pfl.learning.pytorch.weights import ModuleWeights

@@ -8,8 +8,8 @@ from typing import Any
 
 from p2pfl.loop.run.scores import part_of
 from p2pfl.loop.run.together import Together
-from p2pfl.updates.rules.best import Verdict
-from p2pfl.updates.rules.notes import Part
+from p2pfl.updates.rules.collectives.best import Verdict
+from p2pfl.updates.rules.model.notes import Part
 
 
 class TrainerScores:

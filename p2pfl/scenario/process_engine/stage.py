@@ -30,7 +30,7 @@ import aiohttp
 import numpy as np
 import tomli_w
 
-from p2pfl import products
+from p2pfl import product_loader
 from p2pfl.config import StopConfig
 from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.topology import Rule
@@ -227,7 +227,9 @@ class ProcessStage(Stage):
                 self._network.lines[key] = getattr(scenario.network, key) or np.nan
         self._tables = None
         if scenario.task.has_tables:
-            self._tables = products.node_tables(scenario, folder).with_spec(folder / "spec.toml")
+            self._tables = product_loader.node_tables(scenario, folder).with_spec(
+                folder / "spec.toml"
+            )
             self.notes.append("each node is scored on its own held-out rows")
         self.nodes = [
             self._create_node(index, port, folder, guard, program)

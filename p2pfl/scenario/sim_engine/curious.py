@@ -31,9 +31,9 @@ from p2pfl.learning.private.inversion import Reading, Target
 from p2pfl.ports import HandlerResult, Response, Service, Transport
 from p2pfl.sim.host import Host
 from p2pfl.sim.world import World
-from p2pfl.updates.member import Member
-from p2pfl.updates.rules.pieces import Pieces
-from p2pfl.updates.rules.update import Change
+from p2pfl.updates.members.member import Member
+from p2pfl.updates.rules.local.pieces import Pieces
+from p2pfl.updates.rules.model.update import Change
 from p2pfl.updates.run import PlannedRun
 
 _OLDER = 11

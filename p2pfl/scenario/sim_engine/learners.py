@@ -2,7 +2,7 @@
 
     averaging    nothing is learnt: every node starts with a vector of its own
     quadratic    f_i(x) = |x - b_i|^2 / 2: every node has its own optimum, the swarm's is their mean
-    tables       a table per node, see `tables/scenarios/learners.py`
+    tables       a table per node, see `products/tables/scenarios/learners.py`
     others       a task with data, as `p2pfl node` takes it, split as the scenario says
 
 In data poisoning attacks byzantine nodes get poisoned rows; free riders get an idle learner.
@@ -19,7 +19,7 @@ from typing import cast
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl import products
+from p2pfl import product_loader
 from p2pfl.core.parameters import Vector
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import TaskError
@@ -69,7 +69,7 @@ class Learners:
         self._seed, spec = scenario.seed, scenario.task
         self.optimum: Vector | None = None
         self.initial: NDArray[np.float32] | None = None
-        self._tables: products.TableLearners | None = None
+        self._tables: product_loader.TableLearners | None = None
         self._trainer: BatchedTrainer | None = None
         self._byzantine, self._trains = scenario.byzantine, scenario.adversary.definition.trains
         self._trigger: Learner | None = None
@@ -88,7 +88,7 @@ class Learners:
         elif spec.has_tables:
             if self._trains in poison.KINDS or scenario.adversary.definition.reads:
                 raise TaskError(f"{scenario.adversary.attack} is not simulated on tables")
-            self._tables = products.TableLearners(scenario)
+            self._tables = product_loader.TableLearners(scenario)
         else:
             self._init_with_data(scenario)
 

@@ -8,7 +8,7 @@ from typing import Literal
 
 from pydantic import ConfigDict, Field, model_validator
 
-from p2pfl import products
+from p2pfl import product_loader
 from p2pfl.config import Count, NonNegative, Positive, TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import Labels, Partition, has_classes, parse_partition
@@ -25,7 +25,11 @@ CLINICS = "clinics"
 def names_table(name: str, folder: Path = Path()) -> bool:
     """Whether a task's name, seen from a folder, is a table; that of a built-in task never is."""
     is_path = name not in (*BUILT_IN, *MODELLED, CLINICS)
-    return is_path and products.may_be_table(folder / name) and products.is_table(folder / name)
+    return (
+        is_path
+        and product_loader.may_be_table(folder / name)
+        and product_loader.is_table(folder / name)
+    )
 
 
 class TaskSpec(Table):
@@ -96,7 +100,7 @@ class TaskSpec(Table):
         if self.tables and self.name != TaskSpec.model_fields["name"].default:
             raise ValueError("give either name or tables")
         for file in self.tables:
-            if not products.is_table(file):
+            if not product_loader.is_table(file):
                 raise ValueError(
                     f"tables has '{file}', which is no csv, tsv, xlsx or parquet file, "
                     "and no folder of images"
@@ -107,7 +111,7 @@ class TaskSpec(Table):
             raise ValueError(f"[task.table] is for tables, not for {self.name}")
         has_label = self.table.label or self.table.spec or self.name == CLINICS
         if self.has_tables and not (
-            has_label or all(map(products.is_folder, self.tables or [self.name]))
+            has_label or all(map(product_loader.is_folder, self.tables or [self.name]))
         ):
             raise ValueError("name the column to predict as task.table.label")
         return self

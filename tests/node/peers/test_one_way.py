@@ -15,7 +15,7 @@ from p2pfl.core.wire.messages import Probe
 from p2pfl.dashboard.view import view
 from p2pfl.node.status import describe
 from p2pfl.ports import Checkpoint, PeerAnnouncement
-from p2pfl.tables.spec.published import OFFER, SUMMARY
+from p2pfl.products.tables.spec.published import OFFER, SUMMARY
 from tests.node.peers.test_trust import MemoryRevocations, revoke
 from tests.node.sites import (
     GOAL,

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from p2pfl.core.results.provenance import Score
+from p2pfl.products.tables.model.scores import evaluate
 from p2pfl.results.rules.score_watch import FALL, ScoreWatch
-from p2pfl.tables.model.scores import evaluate
 
 TRUTH = np.arange(200) % 2
 

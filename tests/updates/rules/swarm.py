@@ -2,15 +2,15 @@
 
 import numpy as np
 
-from p2pfl.updates.rules.author import Author
-from p2pfl.updates.rules.gossip import Gossip
-from p2pfl.updates.rules.link import unpack_message
-from p2pfl.updates.rules.pieces import Pieces
-from p2pfl.updates.rules.records import pack
-from p2pfl.updates.rules.replica import Replica
-from p2pfl.updates.rules.seats import Roster, Seat
-from p2pfl.updates.rules.snapshot import History, digest_of
-from p2pfl.updates.rules.update import Change, Entry, pack_update
+from p2pfl.updates.rules.local.author import Author
+from p2pfl.updates.rules.local.pieces import Pieces
+from p2pfl.updates.rules.model.records import pack
+from p2pfl.updates.rules.model.replica import Replica
+from p2pfl.updates.rules.model.snapshot import History, digest_of
+from p2pfl.updates.rules.model.update import Change, Entry, pack_update
+from p2pfl.updates.rules.network.gossip import Gossip
+from p2pfl.updates.rules.network.link import unpack_message
+from p2pfl.updates.rules.plan.seats import Roster, Seat
 
 NO_STATISTICS = np.empty(0, np.float32)
 

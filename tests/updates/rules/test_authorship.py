@@ -6,11 +6,11 @@ import pytest
 
 from p2pfl.errors import WireError
 from p2pfl.lan.credentials.keys import NodeKey
-from p2pfl.updates.rules.authorship import Authorship
-from p2pfl.updates.rules.notes import Answer, Call, Note, Part, Proposal, Score
-from p2pfl.updates.rules.records import pack, unpacker
-from p2pfl.updates.rules.seats import Roster, Seat
-from p2pfl.updates.rules.update import Content, Entry, pack_update, unpack_update
+from p2pfl.updates.rules.model.notes import Answer, Call, Note, Part, Proposal, Score
+from p2pfl.updates.rules.model.records import pack, unpacker
+from p2pfl.updates.rules.model.update import Content, Entry, pack_update, unpack_update
+from p2pfl.updates.rules.network.authorship import Authorship
+from p2pfl.updates.rules.plan.seats import Roster, Seat
 
 RUN, ORIGIN, CALL = 1, b"origin", Call(5)
 

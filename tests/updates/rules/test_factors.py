@@ -10,12 +10,12 @@ import pytest
 from p2pfl.core.parameters import Entry as Array
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import LearnerError, TaskError, WireError
-from p2pfl.updates.rules import coding
-from p2pfl.updates.rules.author import Author
-from p2pfl.updates.rules.common import NO_MOVE, UNIT, CommonModel, Move
-from p2pfl.updates.rules.pieces import Pieces
-from p2pfl.updates.rules.products import STEPS, Matrix, Product, matmul, matrices_of
-from p2pfl.updates.rules.update import Content, Entry, pack_update
+from p2pfl.updates.rules.local.author import Author
+from p2pfl.updates.rules.local.pieces import Pieces
+from p2pfl.updates.rules.model import coding
+from p2pfl.updates.rules.model.common import NO_MOVE, UNIT, CommonModel, Move
+from p2pfl.updates.rules.model.products import STEPS, Matrix, Product, matmul, matrices_of
+from p2pfl.updates.rules.model.update import Content, Entry, pack_update
 from tests.fuzz.updates import UPDATES
 from tests.updates.rules.swarm import Member
 

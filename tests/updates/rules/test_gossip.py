@@ -6,11 +6,12 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import WireError
-from p2pfl.updates.rules import lag, log
-from p2pfl.updates.rules.link import unpack_message
-from p2pfl.updates.rules.products import Matrix
-from p2pfl.updates.rules.records import pack
-from p2pfl.updates.rules.snapshot import PIECE_VALUES
+from p2pfl.updates.rules.model import log
+from p2pfl.updates.rules.model.products import Matrix
+from p2pfl.updates.rules.model.records import pack
+from p2pfl.updates.rules.model.snapshot import PIECE_VALUES
+from p2pfl.updates.rules.network import lag
+from p2pfl.updates.rules.network.link import unpack_message
 from tests.updates.rules.swarm import Member, state_of, talk
 
 
@@ -114,7 +115,7 @@ def test_the_start_sends_only_the_pieces_that_differ():
 
 def test_a_download_may_take_longer_than_the_log_reaches_back(monkeypatch):
     monkeypatch.setattr(log, "_KEPT_BYTES", 2000)
-    monkeypatch.setattr("p2pfl.updates.rules.replica._LOG_SHARE", 0)
+    monkeypatch.setattr("p2pfl.updates.rules.model.replica._LOG_SHARE", 0)
     giver, late = (Member(n, first_weights(n, 30 * PIECE_VALUES)) for n in (1, 2))
     for tick in range(40):
         giver.step(tick, scale=1e-3, count=200)

@@ -6,8 +6,8 @@ from itertools import permutations
 import numpy as np
 import pytest
 
-from p2pfl.updates.rules.meetings import NEVER, Board
-from p2pfl.updates.rules.notes import Call, Part
+from p2pfl.updates.rules.collectives.meetings import NEVER, Board
+from p2pfl.updates.rules.model.notes import Call, Part
 
 CALLS = 6
 

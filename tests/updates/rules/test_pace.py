@@ -2,11 +2,11 @@
 
 import pytest
 
-from p2pfl.updates.rules.budget import Ranks
-from p2pfl.updates.rules.coding import FACTOR_VALUES_MAX
-from p2pfl.updates.rules.pace import UpdatePace
-from p2pfl.updates.rules.products import Matrix
-from p2pfl.updates.rules.unsent import too_little
+from p2pfl.updates.rules.local.budget import Ranks
+from p2pfl.updates.rules.local.unsent import too_little
+from p2pfl.updates.rules.model.coding import FACTOR_VALUES_MAX
+from p2pfl.updates.rules.model.products import Matrix
+from p2pfl.updates.rules.network.pace import UpdatePace
 
 
 def blocks(count):

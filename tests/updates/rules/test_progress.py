@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.updates.rules.progress import (
+from p2pfl.updates.rules.model.update import Entry
+from p2pfl.updates.rules.plan.progress import (
     DONE,
     STARTS_PER_INCARNATION,
     SwarmProgress,
@@ -12,9 +13,8 @@ from p2pfl.updates.rules.progress import (
     Work,
     work_of,
 )
-from p2pfl.updates.rules.seats import MEMBERS_MAX, Roster, Seat
-from p2pfl.updates.rules.shortfall import in_sight, shortfall, taken_up
-from p2pfl.updates.rules.update import Entry
+from p2pfl.updates.rules.plan.seats import MEMBERS_MAX, Roster, Seat
+from p2pfl.updates.rules.plan.shortfall import in_sight, shortfall, taken_up
 
 
 def seat(number, plan, **given):

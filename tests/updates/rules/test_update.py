@@ -7,11 +7,18 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import LearnerError, TaskError, WireError
-from p2pfl.updates.rules.author import Author
-from p2pfl.updates.rules.common import UNIT, Move
-from p2pfl.updates.rules.gain import AdamGain, weight_of
-from p2pfl.updates.rules.pieces import Pieces
-from p2pfl.updates.rules.update import Entry, Update, decode, encode, pack_update, unpack_update
+from p2pfl.updates.rules.local.author import Author
+from p2pfl.updates.rules.local.gain import AdamGain, weight_of
+from p2pfl.updates.rules.local.pieces import Pieces
+from p2pfl.updates.rules.model.common import UNIT, Move
+from p2pfl.updates.rules.model.update import (
+    Entry,
+    Update,
+    decode,
+    encode,
+    pack_update,
+    unpack_update,
+)
 from tests.updates.rules.swarm import Member
 
 ENTRY = Entry("000000aa", 1, 1)

@@ -1,0 +1,260 @@
+"""Takes part in the agreement on a spec (`agreement.py`) from beside a running node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from p2pfl.core.replication.documents import Document
+from p2pfl.errors import ConfigError
+from p2pfl.node.model_change import NodeView
+from p2pfl.ports import Checkpoint, Learner, StoredModel
+from p2pfl.products.tables.spec.agreement import UNKNOWN_SITE, Offer, conflict, decide, misfit
+from p2pfl.products.tables.spec.fitting import fit_spec
+from p2pfl.products.tables.spec.outline import keeps_to, outlined_spec
+from p2pfl.products.tables.spec.published import OFFER, SUMMARY, reader_of
+from p2pfl.products.tables.spec.spec import VERSION, Spec
+from p2pfl.products.tables.spec.summary import Summary
+from p2pfl.products.tables.task.earlier_ids import EarlierIds
+from p2pfl.products.tables.task.older_nodes import OlderNodes
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.25
+_QUIET_S = 1.5
+_WAIT_MAX_S = 10.0
+"""A decision waits until no summary has come for a while, so that sites that start together need
+only one new spec."""
+_YOUNG_AGE = 2000
+"""Local steps of about ten seconds; a younger model may be given up for a peer's spec."""
+
+
+class Participant(Protocol):
+    """Data and a model that depend on a spec."""
+
+    @property
+    def summary(self) -> Summary:
+        """Of the data as they are now."""
+        ...
+
+    def learner(self, spec: Spec) -> Learner:
+        """Build the learner for a spec; may block.
+
+        Raises:
+            ConfigError: the data do not fit it.
+        """
+        ...
+
+    def convert(self, found: StoredModel, learner: Learner) -> Checkpoint | None:
+        """See `node.model_change.Follower`."""
+        ...
+
+    def on_summaries(self, summaries: Sequence[Summary]) -> None:
+        """Take note of the sites that train with this one, itself included."""
+        ...
+
+
+class SpecFollower:
+    """Publishes a site's summary and spec, and names the learner for each new spec.
+
+    Args:
+        participant: the site's data and model.
+        spec: with which its first node starts.
+        is_pinned: it never takes another.
+        is_resumed: it comes from a checkpoint, so other sites may have had a part in it.
+        shares: whether the summary's figures are published.
+        outline: of a study; specs and summaries with another label or other columns are ignored.
+    """
+
+    def __init__(
+        self,
+        participant: Participant,
+        spec: Spec,
+        *,
+        is_pinned: bool = False,
+        is_resumed: bool = False,
+        shares: bool = True,
+        outline: Spec | None = None,
+    ) -> None:
+        self._outline = outline
+        self.spec = spec if outline is None else outlined_spec(outline, spec)
+        self._participant = participant
+        self._is_pinned = is_pinned
+        self._is_resumed = is_resumed
+        self._shares = shares
+        self._summaries = reader_of(SUMMARY)
+        self._offers = reader_of(OFFER)
+        self._published: Summary | None = None
+        self._older = OlderNodes()
+        self._earlier_ids: EarlierIds | None = None
+        self._warned: set[str] = set()
+
+    async def next_learner(self, node: NodeView) -> Learner:
+        """Watch the node's documents until they call for another spec."""
+        node.expect_other_layouts(not self._is_pinned)
+        self._earlier_ids = self._earlier_ids or EarlierIds(node)
+        offers = self._offers.read(node.documents)
+        self._older.recall(offers.get(node.id), offers, node.clock())
+        self._publish_offer(node, self._first_offer(node))
+        self._published = None
+        decided: list[bytes] = []
+        while True:
+            documents = await self._settled(node, decided)
+            decided = _contents(documents)
+            learner = None
+            try:
+                offer = await node.executor(self._decide, node.id, documents, node.age)
+                if offer.spec != self.spec:
+                    learner = await node.executor(self._participant.learner, offer.spec)
+                self._publish_offer(node, offer)
+            except ConfigError as error:
+                self._warn(f"this site keeps its spec, and cannot take the swarm's: {error}")
+                continue
+            if learner is not None:
+                self.spec = offer.spec
+                self._is_resumed = True
+                return learner
+
+    def convert(self, found: StoredModel, learner: Learner) -> Checkpoint | None:
+        """See `node.model_change.Follower`."""
+        return self._participant.convert(found, learner)
+
+    def _first_offer(self, node: NodeView) -> Offer:
+        if self._is_pinned:
+            return Offer(spec=self.spec, is_pinned=True)
+        before = self._offers.read(node.documents).get(node.id)
+        if before is not None and before.sites and self._is_resumed:
+            return before.model_copy(update={"spec": self.spec})
+        sites = (node.id, UNKNOWN_SITE) if self._is_resumed else (node.id,)
+        return Offer(spec=self.spec, sites=sites, names_all=True)
+
+    async def _settled(self, node: NodeView, decided: list[bytes]) -> list[Document]:
+        """Wait until the documents differ from those last decided on, and summaries have rested."""
+        store = node.documents
+        while True:
+            self._publish_summary(node)
+            if self._older.watch(node) or _contents(node.documents_of_run()) != decided:
+                break
+            await asyncio.sleep(_POLL_S)
+        began = changed_at = node.clock()
+        summaries = store.named(SUMMARY)
+        while node.clock() < min(changed_at + _QUIET_S, began + _WAIT_MAX_S):
+            await asyncio.sleep(_POLL_S)
+            self._publish_summary(node)
+            if store.named(SUMMARY) != summaries:
+                summaries = store.named(SUMMARY)
+                changed_at = node.clock()
+        self._older.watch(node)
+        return node.documents_of_run()
+
+    def _publish_offer(self, node: NodeView, offer: Offer) -> None:
+        if node.is_copied:  # the other device's summary is hidden behind this one
+            offer = offer.with_sites({UNKNOWN_SITE})
+        own = offer.model_copy(update={"reads": VERSION, "older": self._older.names()})
+        node.documents.publish(OFFER, own.pack(), node.clock())
+
+    def _publish_summary(self, node: NodeView) -> None:
+        summary = self._participant.summary
+        if self._earlier_ids is not None:
+            self._earlier_ids.retire(node, summary)
+        if summary is self._published:
+            return
+        self._published = summary
+        store = node.documents
+        if self._is_pinned and not self._shares:
+            store.publish(SUMMARY, b"", node.clock())
+            return
+        try:
+            store.publish(SUMMARY, self._shared(summary).pack(), node.clock())
+        except ConfigError as error:
+            self._warn(f"{error}; only its names are, so --ignore some columns")
+            self._shares = False
+            store.publish(SUMMARY, summary.withheld().pack(), node.clock())
+
+    def _shared(self, summary: Summary) -> Summary:
+        return summary if self._shares else summary.withheld()
+
+    def _decide(self, me: str, documents: Sequence[Document], age: int) -> Offer:
+        own = self._shared(self._participant.summary)
+        summaries = self._summaries.read(documents) | {me: own}
+        offers = self._offers.read(documents)
+        if (outline := self._outline) is not None:
+            for node in [at for at, one in summaries.items() if not keeps_to(outline, one)]:
+                name = summaries.pop(node).site[:64]
+                self._warn(f"site '{name}' ({node[:8]}) has not the study's columns and classes")
+            offers = {at: one for at, one in offers.items() if keeps_to(outline, one.spec)}
+        fellows = []
+        for node, site in summaries.items():
+            if why := conflict(own, site, summaries.values()):
+                self._warn(f"site '{site.site[:64]}' ({node[:8]}) trains apart: {why}")
+            else:
+                fellows.append(site)
+        self._participant.on_summaries(fellows)
+        own = summaries[me] = self._shared(self._participant.summary)  # it may have a column more
+        others = {at: one for at, one in offers.items() if at != me and not misfit(own, one.spec)}
+        version = self._older.version(others)
+        self._warn_of_older_nodes(fellows)
+        if self._is_pinned:
+            return Offer(spec=self.spec, is_pinned=True)
+        self._warn_of_pins(own, offers)
+        is_unscaled = all(site.is_withheld for site in fellows) and len(fellows) > 1
+        if is_unscaled and not any(one.is_pinned for one in offers.values()):
+            self._warn(
+                "no site so far shares statistics, so the columns are not scaled and the model "
+                "may be worse than a site's own; one site needs --share-stats, or all need ranges "
+                "from a study or --spec"
+            )
+        if age > _YOUNG_AGE:
+            offers = self._with_same_layers(
+                {at: one for at, one in offers.items() if not misfit(own, one.spec)}
+            )
+        offer = decide(me, summaries, offers.values(), version)
+        if outline is None:
+            return offer
+        return offer.model_copy(update={"spec": outlined_spec(outline, offer.spec)})
+
+    def _with_same_layers(self, offers: Mapping[str, Offer]) -> dict[str, Offer]:
+        """The offers to which a trained model can be carried over."""
+        kept = {node: one for node, one in offers.items() if one.spec.hidden == self.spec.hidden}
+        for node in offers.keys() - kept.keys():
+            self._warn(
+                f"node {node[:8]} trains apart: its model has other layers, as with --epsilon, so "
+                "this one would start anew; to join it, give --spec from `p2pfl spec --private`"
+            )
+        return kept
+
+    def _warn_of_pins(self, own: Summary, offers: Mapping[str, Offer]) -> None:
+        for node, offer in offers.items():
+            if offer.is_pinned and (why := misfit(own, offer.spec)):
+                self._warn(f"the spec that node {node[:8]} has pinned does not fit here: {why}")
+
+    def _warn_of_older_nodes(self, fellows: Sequence[Summary]) -> None:
+        older = self._older.names()
+        if not older or (self.spec if self._is_pinned else fit_spec(fellows)).version == 1:
+            return
+        if any(column.backbone for site in fellows for column in site.columns):
+            self._warn(
+                f"node {older[0][:8]} runs p2pfl 0.3, and cannot share a model that learns from "
+                "images or texts; upgrade it"
+            )
+        elif self._is_pinned:
+            self._warn(
+                f"node {older[0][:8]} runs p2pfl 0.3 and cannot read the pinned spec; upgrade it, "
+                "or write the spec with `p2pfl spec --spec-version 1`"
+            )
+        else:
+            self._warn(
+                f"node {older[0][:8]} runs p2pfl 0.3, so the model does without rare levels, "
+                "single days and bounds of the label until that node is upgraded"
+            )
+
+    def _warn(self, sentence: str) -> None:
+        if sentence not in self._warned and len(self._warned) < 256:
+            self._warned.add(sentence)
+            log.warning("%s", sentence)
+
+
+def _contents(documents: Sequence[Document]) -> list[bytes]:
+    return [one.data for one in documents if one.name in (SUMMARY.name, OFFER.name)]

@@ -1,0 +1,1 @@
+"""This member and the others: who takes part, how much each trains, and who waits for whom."""

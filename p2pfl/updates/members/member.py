@@ -1,0 +1,296 @@
+"""A member's side of a run by epochs, in the node's thread.
+
+Like every `Holder`, it adds all updates to the common model. It also numbers and publishes the
+member's own updates, and passes the others' on to the thread that trains.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+from p2pfl.core.parameters import Vector, squared
+from p2pfl.core.parameters.initial import UNRELATED
+from p2pfl.core.wire.messages import AGE_MAX
+from p2pfl.node.components import Components
+from p2pfl.node.work import Spawn
+from p2pfl.updates.replication.holder import Holder
+from p2pfl.updates.replication.inbox import Inbox, Lock
+from p2pfl.updates.replication.links import RETRY_S
+from p2pfl.updates.rules.model.common import Move
+from p2pfl.updates.rules.model.notes import Counting, Note
+from p2pfl.updates.rules.model.products import matrices_of
+from p2pfl.updates.rules.model.replica import Replica
+from p2pfl.updates.rules.model.snapshot import History
+from p2pfl.updates.rules.model.update import Change, Content, Entry, Update, pack_update
+from p2pfl.updates.rules.network import lag
+from p2pfl.updates.rules.network.lag import Delivery
+from p2pfl.updates.rules.network.link import Message
+from p2pfl.updates.rules.network.pace import UpdatePace
+from p2pfl.updates.rules.network.window import FAR_PERIOD
+from p2pfl.updates.rules.plan.progress import SwarmProgress, Work, work_of
+from p2pfl.updates.rules.plan.seats import Roster, Seat
+from p2pfl.updates.rules.plan.shortfall import missed_after
+
+_REQUEST_SHARE = 0.6
+"""Of the requests that a peer allows; the rest is for other messages."""
+_WATCH_S = 0.05
+_HELD_BACK_MAX_S = 2.0
+"""A neighbour whose data plan is used up must not keep all others from sharing."""
+
+
+class Draft(NamedTuple):
+    """What the thread that trains hands over.
+
+    Attributes:
+        generation: of the `Inbox`, when it was made.
+        counted: `Trained.batches` at that time.
+        work: the member's, with `batches` those that this draft adds.
+        change: its entry is yet to be filled in.
+        weights: all of them, in place of an update, from a member alone.
+    """
+
+    generation: int
+    counted: int
+    work: Work
+    is_last: bool
+    content: Content = Content()
+    change: tuple[Move, Vector] | None = None
+    weights: Vector | None = None
+
+
+class Member(Holder):
+    """The thread that trains may read the attributes, and has the node's thread call `submit`.
+
+    Attributes:
+        inbox: passes the others' updates on to the weights that train.
+        is_under_way: set with each draft, and cleared when the next may be made.
+        is_alone: the run has no other member.
+        is_far: it does not wait for most of its neighbours, since they are far away.
+        present: the keys of the members that are here; the run sets them.
+        has_stopped: its last update is published.
+        received: how many updates of others it has added.
+        unconfirmed: see `lag.unconfirmed`; as of when the next update became possible.
+        staleness: by key, that of each other member's latest update; see `lag.staleness`.
+        cpu_s: for how long the node's thread has computed.
+        countings: by key, how each member's updates have counted.
+        next_note: goes with its next update.
+        on_note: are called with the author and the note, for each that another member sends.
+        on_turn: is called whenever it has looked at everything.
+    """
+
+    def __init__(
+        self,
+        node: Components,
+        seat: Seat,
+        replica: Replica,
+        roster: Roster,
+        lock: Lock,
+        spawn: Spawn,
+    ) -> None:
+        super().__init__(node, replica, roster, spawn)
+        least_s = 1 / (_REQUEST_SHARE * node.config.limits.requests_per_peer_per_s)
+        self.seat = seat
+        self.inbox = Inbox(node.layout.size, lock)
+        self.pace = UpdatePace(node.layout.trained_size, least_s, matrices_of(node.layout))
+        self.progress = SwarmProgress(seat.key, self._work())
+        self.is_under_way = self.is_far = self.has_stopped = self._has_submitted = False
+        self.present = frozenset([seat.key])
+        self.is_alone = len(roster.members) == 1
+        self.received = self.unconfirmed = 0
+        self.cpu_s = node.cpu_clock()
+        self.staleness: dict[str, int] = {}
+        self.countings: dict[str, Counting] = {}
+        self.next_note: Note | None = None
+        self.on_note: list[Callable[[str, Note], None]] = []
+        self.on_turn: Callable[[], None] = lambda: None
+        self._draft: Draft | None = None
+        self._own: Change | None = None
+        self._entry = Entry(*self.gossip.stream, 0)
+        self._published = 0
+        self._sent_at = math.inf
+        self._followed: object = None
+
+    def _work(self) -> dict[str, Work]:
+        seats = self.gossip.roster.seats | {self.seat.key: self.seat}
+        return work_of(seats, self.gossip.replica.entries.values())
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the common model has all drafts so far, and is not about to be replaced."""
+        return self._draft is None and not self.gossip.is_catching_up
+
+    @property
+    def _lag(self) -> int:
+        """See `Content.lag`; those who hear this member through a relay cannot measure it."""
+        return self.unconfirmed if self.is_far else 0
+
+    def begin_anew(self, replica: Replica) -> None:
+        """Go on with the same weights in another run."""
+        self.gossip.replica, self.gossip.roster = replica, Roster([self.seat])
+        self._open_next_stream()
+
+    async def roll_back(self, weights: Vector, meeting: History) -> None:
+        """See `Replica`; the thread that trains waits meanwhile, and then reloads."""
+        while self._readers:  # noqa: ASYNC110 (a copy yields between its chunks)
+            await asyncio.sleep(0)
+        if self.gossip.replica.rollbacks == meeting.rollbacks:  # else it has fetched another's
+            self.gossip.replica.roll_back(weights, meeting)
+            self._open_next_stream()
+            self.gossip.choose_source(self._node.clock())
+
+    def _open_next_stream(self) -> None:
+        self.gossip.download = self.gossip.offered = None
+        self.gossip.start += 1
+        self.inbox.generation += 1
+        self._draft = self._own = None
+        self._follow()
+
+    # --- own updates -----------------------------------------------------------------------------
+
+    def count_steps(self, steps: int) -> None:
+        """Add steps of the optimizer to the node's counts."""
+        state = self._node.state
+        state.count_steps(steps, state.cycle_s)
+        state.adopt_age(min(state.age + steps, AGE_MAX))
+
+    def submit(self, draft: Draft) -> None:
+        """Take the next own update; one from a model that has been replaced since is dropped."""
+        if draft.generation == self.inbox.generation:
+            self._draft = draft
+            if draft.change is not None:
+                self._own = Change(self._next_entry(draft), *draft.change, b"")
+                self._publish(self._own, draft.content._replace(note=self.next_note, lag=self._lag))
+                self.next_note = None
+                self._sent_at = self._node.clock()
+                self.links.announce()
+        self._has_submitted = True
+        self.wake()
+
+    def publish_note(self, note: Note) -> None:
+        """Send a note now, in an empty update; it is lost while the model is being replaced."""
+        if self._entry.stream == self.gossip.stream and not self.gossip.is_catching_up:
+            self._entry = self._entry._replace(number=self._entry.number + 1)
+            content = Content(note=note)
+            self._publish(self.gossip.replica.decode(Update(self._entry, content)), content)
+            self.wake()
+
+    def _next_entry(self, draft: Draft) -> Entry:
+        gossip, seat, work = self.gossip, self.seat, draft.work
+        last = self._entry if self._entry.stream == gossip.stream else Entry(*gossip.stream, 0)
+        self.has_stopped |= draft.is_last
+        self._entry = Entry(
+            *gossip.stream,
+            last.number + 1,
+            seat.epochs,
+            seat.epoch_batches,
+            last.batches + work.batches,
+            work.reached,
+            work.idle_from,
+            work.idle_until,
+            self.has_stopped,
+            missed_after(last, work, self.progress.own.batches),
+        )
+        return self._entry
+
+    def _publish(self, change: Change, content: Content) -> None:
+        self.gossip.publish(change, pack_update(change.entry, content), self._node.clock())
+
+    def _greet(self) -> None:
+        """Open a stream with an empty update, by which all see that this member has their model."""
+        work = self._work()[self.seat.key]._replace(batches=0)
+        entry = self._next_entry(Draft(self.inbox.generation, 0, work, is_last=False))
+        self._publish(self.gossip.replica.decode(Update(entry, Content())), Content())
+
+    # --- the holder's hooks ----------------------------------------------------------------------
+
+    @property
+    def _can_write(self) -> bool:
+        is_copy_due = self._draft is not None and self._draft.weights is not None
+        return super()._can_write or (is_copy_due and not self._readers)
+
+    def _write(self) -> bool:
+        if not (self._can_write and self.inbox.lock.acquire(blocking=False)):
+            return False
+        try:
+            if (draft := self._draft) is not None and draft.weights is not None:
+                self._draft = None
+                if len(self.gossip.roster.members) == 1:  # else it is movement for the next update
+                    self.gossip.replica.overwrite(draft.weights, self._next_entry(draft))
+                    self._published = draft.counted
+            super()._write()
+        finally:
+            self.inbox.lock.release()
+        self._follow_work()
+        return True
+
+    def _on_added(self, change: Change) -> None:
+        if change is self._own and self._draft is not None:
+            self._published, self._draft, self._own = self._draft.counted, None, None
+        elif change.move.size or change.statistics.size or change.moments:
+            self.inbox.put(change)
+            author, both_lags = change.entry.author, change.lag + self._lag
+            self.staleness[author] = lag.staleness(self.gossip, author, if_relayed=both_lags)
+            self.received += 1
+
+    def _on_note(self, author: str, note: Note) -> None:
+        if author != self.seat.key and author in self.gossip.roster.seats:
+            if note.counting is not None:
+                self.countings[author] = note.counting
+            for listener in self.on_note:
+                listener(author, note)
+
+    def _on_replaced(self, distance: float) -> None:
+        self.inbox.on_replaced()
+        self._draft = self._own = None
+        if distance > UNRELATED * math.sqrt(squared(self.gossip.replica.weights)):
+            self._node.state.lineage += 1  # a program is told if it had loaded those weights
+
+    def _after_message(self, message: Message) -> None:
+        replica = self.gossip.replica
+        if message.rank is not None and message.origin == replica.origin:
+            replica.age = max(replica.age, message.rank.age)
+        self.wake()
+
+    def _follow(self) -> float:
+        gossip, node = self.gossip, self._node
+        self.is_alone = len(members := gossip.roster.members) == 1
+        self.pace.on_members(len(members), sum(one.node < node.id for one in members))
+        is_open = gossip.stream in gossip.replica.log.counts
+        if not (is_open or self.is_alone or gossip.is_catching_up):
+            self._greet()
+            self.wake()
+        if self._followed is not gossip.roster.seats:
+            self._follow_work()
+        node.state.adopt_age(max(node.state.age, gossip.replica.age))
+        gossip.replica.age = node.state.age
+        self._follow_delivery(node.clock())
+        self.on_turn()
+        self.cpu_s = node.cpu_clock()
+        return _WATCH_S if self.is_under_way else RETRY_S
+
+    def _follow_work(self) -> None:
+        self._followed = self.gossip.roster.seats
+        self.progress.follow(self._work(), self._published)
+
+    def _follow_delivery(self, now: float) -> None:
+        gossip = self.gossip
+        if not self._has_submitted or self._draft is not None:
+            return
+        if (seconds := now - self._sent_at) >= 0:
+            delivery = lag.delivery(gossip, now)
+            is_held_back = gossip.is_throttled or lag.is_held_back(gossip, now)
+            if delivery is Delivery.UNDER_WAY or (is_held_back and seconds < _HELD_BACK_MAX_S):
+                return
+            round_trip_s = self.links.awaited_round_trip_s
+            self.is_far = delivery is Delivery.TO_FEW
+            if self.is_far:
+                round_trip_s = self.links.round_trip_s
+                if seconds < FAR_PERIOD * round_trip_s:
+                    return
+            self.pace.on_delivered(seconds, round_trip_s, may_grow=delivery is not Delivery.TO_SOME)
+        self._sent_at, self._has_submitted, self.is_under_way = math.inf, False, False
+        self.unconfirmed = lag.unconfirmed(gossip)
+        self.on_change()

@@ -1,0 +1,1 @@
+"""What a run tells its users: progress, scores and warnings."""

@@ -1,0 +1,1 @@
+"""What the members' scripts work out together: all-gathers, the best score, and comparisons."""

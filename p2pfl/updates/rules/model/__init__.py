@@ -1,0 +1,1 @@
+"""The common model, the updates that add up to it, and the form of both as bytes."""

@@ -1,0 +1,1 @@
+"""How updates reach all members: messages, relaying, signatures and congestion control."""

@@ -1,0 +1,78 @@
+"""Gives each of a member's updates its weight (`rules/local/gain.py`), whatever its optimizer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from p2pfl.core.parameters import Vector
+from p2pfl.core.update.optimizer_watch import OptimizerWatch
+from p2pfl.updates.members.member import Member
+from p2pfl.updates.rules.local.gain import AdamGain, looks_adaptive, weight_of
+from p2pfl.updates.rules.model.common import Move
+from p2pfl.updates.rules.model.notes import Counting
+from p2pfl.updates.rules.plan.progress import Work
+
+
+class Weighing:
+    """Runs in the thread that trains.
+
+    Args:
+        warn: tells the user once.
+    """
+
+    def __init__(
+        self, member: Member, watch: OptimizerWatch | None, warn: Callable[[str], None]
+    ) -> None:
+        self._member = member
+        self._watch = watch
+        self._looks_adaptive: bool | None = None
+        self._warn = warn
+        self._gain = AdamGain()
+        self._batches = 0
+
+    @property
+    def _is_adaptive(self) -> bool:
+        """A member that cannot tell, as after a restart with arrays, goes by the others."""
+        if self._watch is not None and self._watch.is_adaptive is not None:
+            return self._watch.is_adaptive
+        others = self._member.countings.copy().values()
+        return self._looks_adaptive or any(one.is_adaptive for one in others)
+
+    def inspect(self, sample: Callable[[], Vector]) -> None:
+        """Tell an unknown optimizer's kind from a sample of its first movement."""
+        is_stated = self._watch is not None and self._watch.is_adaptive is not None
+        if not is_stated and self._looks_adaptive is None and (moved := sample()).size:
+            self._looks_adaptive = looks_adaptive(moved)
+
+    def record(self, author: str, move: Move) -> None:
+        """Take any member's update."""
+        if self._is_adaptive:
+            self._gain.record(author, move)
+
+    def next_weight(self, work: Mapping[str, Work], shares: Mapping[str, float]) -> float:
+        """Return that of the member's next update."""
+        me, batches = self._member.seat.key, {key: one.batches for key, one in work.items()}
+        gain = self._gain.next_gain(shares) if self._is_adaptive else 1.0
+        weight = weight_of(me, shares, batches, gain)
+        if (watch := self._watch) is not None:
+            # All members decay the same weights alike, so their mean needs no gain.
+            watch.decay_factor = min(weight_of(me, shares, batches, 1.0) / weight, 1.0)
+            if watch.unshared:
+                self._warn(
+                    f"the optimizer {watch.unshared} scales each member's steps by that member's "
+                    "own gradients. If the members' data differ much, as with separate classes, "
+                    "the run ends far below pooled training; then use AdamW or SGD"
+                )
+        self._count(weight, self._member.unconfirmed)
+        return weight
+
+    def _count(self, weight: float, staleness: float) -> None:
+        member, batches = self._member, self._member.progress.unsent
+        self._batches += batches
+        part = batches / self._batches if self._batches else 1.0
+        old = member.countings.get(member.seat.key, Counting())
+        member.countings[member.seat.key] = Counting(
+            old.weight + part * (weight - old.weight),
+            old.staleness + part * (staleness - old.staleness),
+            self._is_adaptive,
+        )
