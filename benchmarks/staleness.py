@@ -2,6 +2,7 @@
 
     python benchmarks/staleness.py rules
     python benchmarks/staleness.py conditions
+    python benchmarks/staleness.py --cases newcomers --plot staleness.png
 
 Six simulated nodes with skewed classes train on Debian's dataset-fashion-mnist for 5 s. Absent
 ones return at 3.8 s. The figure is the accuracy of the models that the nodes hand out, as a mean
@@ -31,6 +32,7 @@ import p2pfl
 from p2pfl.core.exchange.staleness import Staleness, Steps
 from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.scenario import Scenario
+from p2pfl.scenario.checks import mean_accuracy
 
 TASK = Path(__file__).with_name("staleness_task.py")
 CODE = digest([Path(__file__), TASK, *Path(p2pfl.__file__).parent.rglob("*.py")])
@@ -88,8 +90,8 @@ CONDITIONS: dict[str, tuple[str, Any]] = {
 """For each, the case that it was made for, and the patch that switches it off."""
 
 
-def accuracy(case: str, rate: str, variant: str, seed: int) -> float:
-    """Run a case under a rule, or under ours without a condition; in percent."""
+def measure(case: str, rate: str, variant: str, seed: int) -> dict[str, Any]:
+    """Run a case under a rule, or under ours without a condition; accuracies are in percent."""
     rule, patched = variant, nullcontext()
     if variant in CONDITIONS:
         rule, patched = OURS, CONDITIONS[variant][1]
@@ -106,17 +108,26 @@ def accuracy(case: str, rate: str, variant: str, seed: int) -> float:
     with patched, patch.dict(os.environ, DECAY_STEPS=DECAY_STEPS[rate]):
         result = Scenario(**common | (CASES | SPECIAL_CASES)[case]).run()
     assert result.passed, result
-    return 100 * result.figures["mean_accuracy"]
+    return {
+        "accuracy": 100 * result.figures["mean_accuracy"],
+        "seconds": result.trace.times.tolist(),
+        "curve": (100 * mean_accuracy(result.trace)).tolist(),
+    }
+
+
+def results(case: str, rate: str, variant: str, seeds: Sequence[int], kept: Results) -> list[dict]:
+    """Return the result of each seed, and measure those that are not kept yet."""
+    runs = [{"of": [case, rate, variant, seed], "code": CODE} for seed in seeds]
+    for run in runs:
+        if kept.find(run) is None:
+            progress(", ".join(map(str, run["of"])))
+            kept.add(run, measure(*run["of"]))
+    return [kept.find(run) for run in runs]
 
 
 def rows(part: str, cases: Sequence[str], seeds: Sequence[int], kept: Results) -> Iterator[dict]:
     def scores(case: str, rate: str, variant: str) -> list[float]:
-        runs = [{"of": [case, rate, variant, seed], "code": CODE} for seed in seeds]
-        for run in runs:
-            if kept.find(run) is None:
-                progress(", ".join(map(str, run["of"])))
-                kept.add(run, {"accuracy": accuracy(*run["of"])})
-        return [kept.find(run)["accuracy"] for run in runs]
+        return [run["accuracy"] for run in results(case, rate, variant, seeds, kept)]
 
     def gain(case: str, rate: str, over: str) -> str:
         mean, error = difference(scores(case, rate, OURS), scores(case, rate, over))
@@ -134,6 +145,29 @@ def rows(part: str, cases: Sequence[str], seeds: Sequence[int], kept: Results) -
             yield {"case": case, "rate": rate, OURS: fmean(scores(case, rate, OURS)), **gains}
 
 
+def draw(seeds: Sequence[int], kept: Results, path: Path) -> None:
+    """Plot each rule's accuracy while newcomers join, at the constant rate, as the seeds' mean."""
+    from matplotlib.figure import Figure
+
+    figure = Figure((6.4, 3.2), layout="constrained")
+    axes = figure.subplots()
+    for rule, label, style in (
+        (OURS, "p2pfl's default", {"c": "C0", "marker": "o", "zorder": 3}),
+        ("polynomial", "FedAsync's polynomial", {"c": "C1", "lw": 1}),
+        ("hinge", "FedAsync's hinge", {"c": "C2", "lw": 1}),
+        ("plain", "plain averaging", {"c": "grey", "marker": "o", "ls": "--"}),
+    ):
+        runs = results("newcomers", "constant", rule, seeds, kept)
+        times = [time for time in runs[0]["seconds"] if time >= SECONDS / 3]  # after the first rise
+        curves = [np.interp(times, run["seconds"], run["curve"]) for run in runs]
+        axes.plot(times, np.mean(curves, axis=0), label=label, **style)
+    axes.axvline(RETURN_S, c="black", ls=":", lw=1, label="two untrained nodes join four")
+    axes.set(xlabel="simulated seconds", ylabel="mean test accuracy (%)")
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(frameon=False)
+    figure.savefig(path, dpi=130)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -143,13 +177,19 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[1201, 1202, 1203, 1204, 1205])
     parser.add_argument("--results", type=Path, default=Path("runs/staleness.jsonl"))
     parser.add_argument("--json", action="store_true")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the case `newcomers`")
     options = parser.parse_args()
+    if options.plot and not options.plot.parent.is_dir():
+        parser.error(f"--plot names the folder {options.plot.parent}, which does not exist")
     logging.getLogger("p2pfl").setLevel(logging.ERROR)
     cases = options.cases or list(CASES if options.part == "rules" else CASES | SPECIAL_CASES)
     with resumable(), TemporaryDirectory() as data, patch.dict(os.environ, STALENESS_DATA=data):
         for split, count in ("train", 10_000), ("t10k", 2_000):  # or each run would unpack them
             np.savez(f"{data}/{split}", *(part[:count] for part in images(DEBIAN_DATA, split)))
-        found = list(rows(options.part, cases, options.seeds, Results(options.results)))
+        kept = Results(options.results)
+        found = list(rows(options.part, cases, options.seeds, kept))
+        if options.plot:
+            draw(options.seeds, kept, options.plot)
     print(table(found) if found else "no condition was made for these cases")
     finish({options.part: found}, as_json=options.json, packages=["numpy"])
 

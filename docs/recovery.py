@@ -1,4 +1,4 @@
-"""Simulates recovery.toml, and draws each node's accuracy into recovery.png for the README."""
+"""Simulates recovery.toml, and draws each node's accuracy into recovery.png for scenarios.md."""
 
 from pathlib import Path
 
