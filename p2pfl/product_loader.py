@@ -1,28 +1,25 @@
 """Loads what serves people who write no code, when a node first meets a table or a roster.
 
-Those products are `tables`, `media`, `sums`, `roster`, `study` and `join_page`. They import the
-node freely. Apart from the command line, nothing else may import them: it tells from an option,
-or a mark or test below, that one is needed, and only then asks for an entry: `products.TableRole`.
+The node never imports `p2pfl.products`, not even for types. It tells from an option, or from a
+mark or test below, that a product is needed, and only then reads its entry from this module.
+
+`build`, `report` and `scenario` each state the types of their entries in a protocol `_Products`.
+The other entries are typed here. `products/conformance.py` has mypy check all of them.
 """
 
 import os
+from collections.abc import Callable, Collection
+from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from p2pfl.products.roster.questions_folder import newest_model as newest_model
-    from p2pfl.products.roster.site import RosterSite as RosterSite
-    from p2pfl.products.sums.service import Sums as Sums  # only a type, behind `RunningNode.sum`
-    from p2pfl.products.tables.analytics.report import reporter as reporter
-    from p2pfl.products.tables.reading.reading import is_table as is_table
-    from p2pfl.products.tables.report import summed as summed
-    from p2pfl.products.tables.report.content import TableModel as TableModel
-    from p2pfl.products.tables.report.participants import participants as participants
-    from p2pfl.products.tables.roles.relay import RelaySpecs as RelaySpecs
-    from p2pfl.products.tables.roles.training import ScaledRole as ScaledRole
-    from p2pfl.products.tables.roles.training import TableRole as TableRole
-    from p2pfl.products.tables.scenarios.files import node_tables as node_tables
-    from p2pfl.products.tables.scenarios.learners import TableLearners as TableLearners
+    from p2pfl.core.replication.documents import Document
+    from p2pfl.lan.storage.model_file import SavedModel
+
+    is_table: Callable[[str | os.PathLike[str]], bool]
+    newest_model: Callable[[Path, str | None], SavedModel]
+    reporter: Callable[[str], Callable[[Collection[Document], Collection[str]], bytes]]
 
 SPEC_FACT = "table-spec"
 """The name of a table's spec among the facts of a layout, and in a model file's metadata."""

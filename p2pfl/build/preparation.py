@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, cast
 
 from p2pfl import product_loader
 from p2pfl.build.options import TASK_OPTIONS, state_path
-from p2pfl.build.role import MakeLearner, Role
+from p2pfl.build.role import MakeLearner, Role, products
 from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.core.wire import wire
 from p2pfl.errors import ConfigError
@@ -123,7 +123,7 @@ def prepare(
     elif make_learner is not None:
         raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
     else:
-        role = (make_site or product_loader.RosterSite)(config, ours, _likely_state_path(config))
+        role = (make_site or products.RosterSite)(config, ours, _likely_state_path(config))
     config = role.config
     check_config(config)  # after the task file, which may register rules and codecs
     for warning in overruled(config):
@@ -216,7 +216,7 @@ def _role(
             raise ConfigError("a training loop has data; start a member without data by itself")
         return _without_data(config, invitation)
     if make_learner is None and product_loader.may_be_table(config.task):
-        return product_loader.TableRole(config, seed, _likely_state_path(config))
+        return products.TableRole(config, seed, _likely_state_path(config))
     if config.table != TableConfig():
         option = min(config.table.model_fields_set).replace("_", "-")
         raise ConfigError(f"--{option} is for a table (csv, tsv, xlsx, parquet), not {config.task}")
@@ -243,7 +243,7 @@ def _from_task(config: DeviceConfig, seed: int, in_memory: object, *, allow_code
     recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
     label = task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
     if task.swarm_scaling:
-        role = product_loader.ScaledRole(config, task, shard, seed, _likely_state_path(config))
+        role = products.ScaledRole(config, task, shard, seed, _likely_state_path(config))
         role.recipe, role.label = recipe, label
         return role
     make_learner = partial(

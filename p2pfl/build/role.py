@@ -9,21 +9,27 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, cast
 
+from p2pfl import product_loader
 from p2pfl.config import DeviceConfig
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.lan.credentials.invitation import Access
 from p2pfl.lan.storage.protection import Protected, protect
 from p2pfl.node import Node
-from p2pfl.node.model_change import Follower
-from p2pfl.ports import Learner
+from p2pfl.node.model_change import Follower, NodeView
+from p2pfl.ports import Checkpoint, Learner, StoredModel
 
 if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import ArrayLike, NDArray
+
     from p2pfl.build.next_run import DataMark
+    from p2pfl.core.parameters import Layout
     from p2pfl.lan.storage.budget_file import BudgetFile
+    from p2pfl.learning.partition import Shard
     from p2pfl.learning.private.private import Mechanism
-    from p2pfl.product_loader import Sums
+    from p2pfl.learning.task import Task
 
 Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 MakeLearner: TypeAlias = Callable[["Mechanism | None"], Learner]
@@ -117,3 +123,50 @@ class Role:
     def news(self) -> list[str]:
         """Return what the role has found out since the last call, for the terminal."""
         return []
+
+
+# --- what the roles need of the products; see `product_loader` -----------------------------------
+
+
+class Sums(Protocol):
+    """A site's part in the secure sums of its roster."""
+
+    async def sum(self, name: str, array: ArrayLike) -> NDArray[np.float64]:
+        """See `RunningNode.sum`."""
+
+    async def hand_over(self) -> None:
+        """Give the other sites time to fetch the last answers, before the node stops."""
+
+
+class SpecFollower(Protocol):
+    """Follows the table spec on which the sites agree, for a member without data."""
+
+    @property
+    def layout(self) -> Layout:
+        """The model's layout under the present spec."""
+
+    @property
+    def is_agreeing(self) -> bool:
+        """Whether sites may still call with the model of another spec."""
+
+    def begin(self, node: NodeView) -> None:
+        """Publish the present spec at a node that has just started."""
+
+    async def takes_new_spec(self, node: NodeView) -> bool:
+        """Read the sites' specs, and return whether one has replaced the present spec."""
+
+    def rescaled(self, node: NodeView) -> tuple[str, int] | None:
+        """Return the model's new digest and size, if the sites now scale its inputs otherwise."""
+
+    def carry_over(self, found: StoredModel) -> Checkpoint | None:
+        """Convert the model of an earlier spec to the present one, if that is possible."""
+
+
+class _Products(Protocol):
+    TableRole: Callable[[DeviceConfig, int, Path], Role]
+    ScaledRole: Callable[[DeviceConfig, Task, Shard | None, int, Path], Role]
+    RosterSite: Callable[[DeviceConfig, Access, Path], Role]
+    RelaySpecs: Callable[[DeviceConfig, StoredModel | None], SpecFollower]
+
+
+products = cast(_Products, product_loader)

@@ -27,8 +27,8 @@ from p2pfl.support.spool import spool_unconfigured_logging
 
 if TYPE_CHECKING:
     from p2pfl.build.event_feed import EventFeed
+    from p2pfl.build.role import Sums
     from p2pfl.events import Event, Peer
-    from p2pfl.product_loader import Sums
 
 _BY_PROGRAM = "stopped by the program"
 _LEAVING_POLL_S = 0.05

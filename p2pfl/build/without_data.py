@@ -17,6 +17,7 @@ import asyncio
 import logging
 
 from p2pfl import product_loader
+from p2pfl.build.role import SpecFollower, products
 from p2pfl.config import NO_TASK, DeviceConfig, PrivacyConfig, TableConfig
 from p2pfl.core.wire.introduction import NO_MODEL, VALUES_MAX
 from p2pfl.errors import ConfigError, StateError
@@ -70,7 +71,7 @@ class ModelFollower:
         self, config: DeviceConfig, found: StoredModel | None, invitation: Invitation | None
     ) -> None:
         self._config = config
-        self._specs: product_loader.RelaySpecs | None = None
+        self._specs: SpecFollower | None = None
         self._has_warned = False
         if found is not None and (found.saved.own_steps or found.saved.learner):
             raise StateError(
@@ -80,7 +81,7 @@ class ModelFollower:
         digest, values = _first_model(found, invitation)
         layout = opaque_layout(digest, values)
         if found and found.about["layout"] == digest and product_loader.SPEC_FACT in found.about:
-            self._specs = product_loader.RelaySpecs(config, found)
+            self._specs = products.RelaySpecs(config, found)
             layout = self._specs.layout
         self._first = NoData(layout)
 
@@ -103,7 +104,7 @@ class ModelFollower:
             if specs is None and node.documents.named(product_loader.OFFER):
                 # this imports the code for tables, during which the node must go on answering
                 specs = self._specs = await node.executor(
-                    lambda: product_loader.RelaySpecs(self._config)
+                    lambda: products.RelaySpecs(self._config, None)
                 )
             if specs and await specs.takes_new_spec(node):
                 return NoData(specs.layout)

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
 
 import click
 
@@ -352,7 +352,7 @@ async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: boo
 
     echo(banner(started, ready, verbose=verbose))
     if ready.role.sums is not None:
-        await _print_questions(started, ready.role.sums, state_path(ready.config))
+        await _print_questions(started, cast("Sums", ready.role.sums), state_path(ready.config))
     is_log = not (sys.stdout and sys.stdout.isatty())
     news = NodeNews(ready.role.news, verbose=verbose, is_log=is_log)
     began = time.monotonic()

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from p2pfl.build import banner, state_path
 from p2pfl.cli.new_files import write_new
@@ -35,7 +35,7 @@ from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
-    from p2pfl.products.sums.service import Overview
+    from p2pfl.products.sums.service import Overview, Sums
 
 _POLL_S = 0.2
 _OTHERS_S = 120.0
@@ -89,8 +89,7 @@ class StudySums:
 
     async def attend(self, started: RunningNode, ready: Prepared) -> str:
         """Return the reason why the node may stop."""
-        sums, state_dir = ready.role.sums, state_path(ready.config)
-        assert sums is not None
+        sums, state_dir = cast("Sums", ready.role.sums), state_path(ready.config)
         self._folder = QuestionsFolder(state_dir)
         news = RosterNews(sums, state_dir, is_brief=True)
         if not self._quiet:

@@ -1,8 +1,7 @@
 """Loads what stands on a node, when the node first asks for it by name.
 
-No other file of the node may import `results`, `updates`, `lockstep` or `sums`, so plain gossip
-runs without them. Secure sums need no entry: they use only the node's documents, and `build` starts
-them.
+No other file of the node may import `results`, `updates` or `lockstep`, so plain gossip runs
+without them.
 """
 
 from __future__ import annotations

@@ -3,5 +3,5 @@
     saved model -> verification, sites -> pooling -> content (also the JSON) -> wording -> page
 
 It is a pure function of the model's file. All that it says of a site stands in that site's receipt.
-What it says only of a table's model, or of one from secure sums, is in `tables/report`.
+`products/tables/report` has what it says only of a table's model, or of one from secure sums.
 """

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, Protocol, cast
 
 from p2pfl import __version__, product_loader
-from p2pfl.core.parameters.parameters import OPAQUE
+from p2pfl.core.parameters.parameters import OPAQUE, Layout
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import SIGNED_AT, STEPS, Seal
 from p2pfl.errors import ConfigError, StateError, WireError
@@ -121,6 +121,28 @@ class Report:
         return {"format": FORMAT, **values}
 
 
+class _TableModel(Protocol):
+    layout: Layout
+
+    @property
+    def pool(self) -> Callable[[Sequence[Site]], Overall]: ...
+    def subject(self) -> Subject: ...
+
+
+class _SummedReport(Protocol):
+    def make_report(self, saved: SavedModel, path: Path, now: float) -> Report: ...
+
+
+class _Products(Protocol):
+    """What reads a table's model, and one from secure sums; see `product_loader`."""
+
+    TableModel: Callable[[SavedModel, Path], _TableModel]
+    summed: _SummedReport
+
+
+products = cast(_Products, product_loader)
+
+
 def make_report(saved: SavedModel, path: Path, now: float) -> Report:
     """The report on a model that was read from `path`, at `now` in Unix seconds.
 
@@ -129,11 +151,9 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         StateError: its seal or its spec cannot be read.
     """
     if product_loader.SUMS_FACT in saved.about:
-        return product_loader.summed.make_report(saved, path, now)
+        return products.summed.make_report(saved, path, now)
     seal = _seal_of(saved, path)
-    table = (
-        product_loader.TableModel(saved, path) if product_loader.SPEC_FACT in saved.about else None
-    )
+    table = products.TableModel(saved, path) if product_loader.SPEC_FACT in saved.about else None
     verification = verify(saved, seal, table.layout if table else None)
     sites, missing = read_sites(seal)
     is_sound = verification.status != "failed"
@@ -154,7 +174,7 @@ def make_report(saved: SavedModel, path: Path, now: float) -> Report:
         missing=tuple(missing),
         overall=overall,
         weighting=weighting_of(sites, missing) if is_sound else None,
-        descent=descent_of(seal, table.spec.classes if table and is_sound else ()),
+        descent=descent_of(seal, table.subject().classes if table and is_sound else ()),
         score_history=curves_of(history, seal.candidate.run) if history else None,
     )
 

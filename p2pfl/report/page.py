@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib.resources import files
+from typing import Protocol, cast
 from xml.etree.ElementTree import Element, tostring  # nosec B405 # written, never parsed
 
 from p2pfl import product_loader
@@ -22,6 +23,25 @@ from p2pfl.support.pinned import page_files
 _POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 _NOT_SHOWN = "What this report does not show"
 _SIGNATURES = {"valid": "valid", "invalid": "NOT VALID", "none": "none"}
+
+
+class _SummedSections(Protocol):
+    def alerts(self, report: Report) -> Iterator[wording.Alert]: ...
+    def summary(self, report: Report) -> Mapping[str, str]: ...
+    def sections(self, report: Report) -> Iterator[Content]: ...
+    def limits(self, report: Report) -> Iterator[str]: ...
+    def protection(self, report: Report) -> Content: ...
+    def checks(self, report: Report) -> Content: ...
+
+
+class _Products(Protocol):
+    """The sections on a table's records, and on a model from secure sums; see `product_loader`."""
+
+    participants: Callable[[Report], Content]
+    summed: _SummedSections
+
+
+products = cast(_Products, product_loader)
 
 
 def render(report: Report) -> str:
@@ -50,7 +70,7 @@ def alerts(report: Report) -> Iterator[wording.Alert]:
     if report.training is None:
         yield from wording.alerts(report)
     else:
-        yield from product_loader.summed.alerts(report)
+        yield from products.summed.alerts(report)
         yield from wording.calibration_alerts(report)
 
 
@@ -72,14 +92,14 @@ def _parts(report: Report) -> Iterator[Content]:
         kind = "alert failed" if has_failed else "alert"
         yield tag("p", tag("strong", f"{alert.title}. "), alert.text, class_=kind)
     if is_summed and not has_failed:
-        yield from _first_screen(report, product_loader.summed.summary(report))
-        yield from product_loader.summed.sections(report)
-        yield section(_NOT_SHOWN, bullets(product_loader.summed.limits(report)))
-        yield product_loader.summed.protection(report)
+        yield from _first_screen(report, products.summed.summary(report))
+        yield from products.summed.sections(report)
+        yield section(_NOT_SHOWN, bullets(products.summed.limits(report)))
+        yield products.summed.protection(report)
     elif not has_failed:
         yield from _first_screen(report, wording.summary(report))
         yield from results.sections(report)
-        yield None if report.subject.kind == "task" else product_loader.participants(report)
+        yield None if report.subject.kind == "task" else products.participants(report)
         yield score_history(report)
         yield work(report)
         yield method.shares(report)
@@ -87,7 +107,7 @@ def _parts(report: Report) -> Iterator[Content]:
         yield _warnings(report)
         yield section(_NOT_SHOWN, bullets(wording.limits(report)))
         yield _protection(report)
-    yield product_loader.summed.checks(report) if is_summed else _checks(report)
+    yield products.summed.checks(report) if is_summed else _checks(report)
     yield tag(
         "footer",
         f"Report on model {report.model_id}, made by {report.made_by}, {day(report.made_at)}.",

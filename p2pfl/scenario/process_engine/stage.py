@@ -30,7 +30,6 @@ import aiohttp
 import numpy as np
 import tomli_w
 
-from p2pfl import product_loader
 from p2pfl.config import StopConfig
 from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.topology import Rule
@@ -45,6 +44,7 @@ from p2pfl.scenario.engine.node_warnings import NodeWarnings
 from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, from_journals
 from p2pfl.scenario.engine.run import Run, Show, first_exception
 from p2pfl.scenario.engine.stage import Stage, Undo
+from p2pfl.scenario.engine.tables import products
 from p2pfl.scenario.load import topology_rules
 from p2pfl.scenario.process_engine import rewiring, with_code
 from p2pfl.scenario.process_engine.config import (
@@ -227,9 +227,7 @@ class ProcessStage(Stage):
                 self._network.lines[key] = getattr(scenario.network, key) or np.nan
         self._tables = None
         if scenario.task.has_tables:
-            self._tables = product_loader.node_tables(scenario, folder).with_spec(
-                folder / "spec.toml"
-            )
+            self._tables = products.node_tables(scenario, folder).with_spec(folder / "spec.toml")
             self.notes.append("each node is scored on its own held-out rows")
         self.nodes = [
             self._create_node(index, port, folder, guard, program)

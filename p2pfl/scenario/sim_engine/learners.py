@@ -19,7 +19,6 @@ from typing import cast
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl import product_loader
 from p2pfl.core.parameters import Vector
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import TaskError
@@ -37,6 +36,7 @@ from p2pfl.node.config_checks import unused_by
 from p2pfl.ports import Checkpoint, Evaluation, Learner, State
 from p2pfl.scenario.engine.epochs import ends_by_epochs
 from p2pfl.scenario.engine.observe import named_arrays
+from p2pfl.scenario.engine.tables import SimulatedTables, products
 from p2pfl.scenario.sim_engine.curious import Curious
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
 from p2pfl.scenario.spec.scenario import SWARM
@@ -69,7 +69,7 @@ class Learners:
         self._seed, spec = scenario.seed, scenario.task
         self.optimum: Vector | None = None
         self.initial: NDArray[np.float32] | None = None
-        self._tables: product_loader.TableLearners | None = None
+        self._tables: SimulatedTables | None = None
         self._trainer: BatchedTrainer | None = None
         self._byzantine, self._trains = scenario.byzantine, scenario.adversary.definition.trains
         self._trigger: Learner | None = None
@@ -88,7 +88,7 @@ class Learners:
         elif spec.has_tables:
             if self._trains in poison.KINDS or scenario.adversary.definition.reads:
                 raise TaskError(f"{scenario.adversary.attack} is not simulated on tables")
-            self._tables = product_loader.TableLearners(scenario)
+            self._tables = products.TableLearners(scenario)
         else:
             self._init_with_data(scenario)
 
