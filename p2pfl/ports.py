@@ -199,7 +199,7 @@ class Learner(Protocol):
         data_digest: of a task's training data, if they are in memory; it is never sent.
         budget: what its steps are charged to, if they are differentially private.
         has_own_noise: its script makes the steps differentially private, with Opacus.
-        has_plain_steps: before a restart, it has trained in this run without that noise.
+        has_plain_steps: something in this run has bypassed that noise, so it claims no guarantee.
         has_data: False for a member that only mixes; its `initial` weights are never used.
         is_loop: `step` waits for a training loop of the user's, which the node cannot pause.
         is_lean: saves memory, as the built-in learners do with large models: `step` takes its

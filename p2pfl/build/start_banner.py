@@ -89,6 +89,8 @@ def _exposure(ready: Prepared, readers: str, *, verbose: bool) -> str:
     """What others can learn of this node's data."""
     if ready.budget is not None:
         return "\n".join(ready.budget.describe())
+    if ready.learner.has_plain_steps:
+        return "the noise of Opacus does not cover all that is sent, so there is no guarantee"
     if ready.config.is_private:
         return (
             "Opacus adds the noise and does the accounting; no loss is sent\n"

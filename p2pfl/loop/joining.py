@@ -214,7 +214,7 @@ def join(
         ready = prepare(config, key, join=join, make_learner=partial(make_learner, given))
         if noisy:
             learner = cast(LoopLearner, ready.learner)
-            learner.opacus = opacus.OpacusWatch(noisy, given, learner.layout)
+            learner.opacus = opacus.OpacusWatch(noisy, given, learner, config)
             learner.has_own_noise = True
         is_own_start = resume is False or (share is not None and not resume)
         return replace(ready, replaces_model=is_own_start)

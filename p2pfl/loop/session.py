@@ -121,7 +121,7 @@ class Session:
         from p2pfl.loop.run.counter import Counter
         from p2pfl.loop.run.planned import PlannedLoop
         from p2pfl.loop.run.planning import begin_run
-        from p2pfl.loop.run.private_plans import check_opacus, members_for, warn_of_earlier_steps
+        from p2pfl.loop.run.private_plans import follow_opacus, members_for
         from p2pfl.loop.run.step_notes import StepNotes
         from p2pfl.loop.run.together import Together
         from p2pfl.loop.schedules.schedulers import Scheduler
@@ -140,7 +140,6 @@ class Session:
             raise ConfigError(f"{call} has one result, the sealed model; leave out result=")
         by_step = [Scheduler(one, "each_step", call) for one in as_list(each_step)]
         by_epoch = [Scheduler(one, "each_epoch", call) for one in as_list(each_epoch)]
-        check_opacus(learner, plan)
         wait_for = members_for(thread.node.config, wait_for)
         gossip.settle()
         run = begin_run(thread, learner, plan, loader, 1 if self.runtime.is_alone else wait_for)
@@ -152,7 +151,7 @@ class Session:
         loop.begin()
         self.together = Together(self.counter, thread)
         self._origin.on_run(run.number, is_resumed=run.is_resumed)
-        warn_of_earlier_steps(learner, loop, thread.state.own_steps)
+        follow_opacus(learner, loop, thread.state.own_steps)
         return self.counter
 
     @contextmanager

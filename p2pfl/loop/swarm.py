@@ -209,8 +209,11 @@ class Swarm:
             session.harmless_errors = standing_errors()
             self._refuse_in_meeting("step")
             if (opacus := session.learner.opacus) is not None:
-                if not (opacus.has_stepped or session.share):  # only a piece of a batch
-                    return
+                if not opacus.has_stepped:  # only a piece of a batch
+                    is_trainer = session.counter and not session.counter.plan.most
+                    if not (session.share or is_trainer):  # whose plans count the pieces
+                        return
+                    opacus.check_whole_batch()
                 opacus.has_stepped, loss = False, None
             elif (contract := session.learner.contract) is not None and contract.has_opacus():
                 contract.warn_of_opacus()

@@ -116,7 +116,7 @@ class PlannedRun(SealedRun):
         run, seal = sealing.ledger.own.run, sealing.ledger.own.result
         earlier = earlier if earlier.run == run else Saved()
         ended = seal if seal and seal.is_partial and seal.candidate.run == run else None
-        if charged := quota_for(node, run, is_next_wanted=bool(stop.next_run)):
+        if charged := quota_for(node, run):
             seat = seat._replace(most=charged.most)
         _stop_mixing(node)
         replica, roster = (

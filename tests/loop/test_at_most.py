@@ -1,6 +1,7 @@
 """A member with `at_most` spreads its batches over the run, and takes no more after a restart."""
 
 import asyncio
+import re
 from functools import partial
 
 import numpy as np
@@ -101,7 +102,10 @@ def test_it_holds_across_a_crash_even_if_the_restart_forgets_it(members, batches
         b = partial(by_epochs, "b", [], at_most=1)
         return await asyncio.gather(twice(), *(loops.run("b", b) for _ in range(members - 1)))
 
-    status = loops.play(both)[0][1]
+    status, *others = (status for _, status in loops.play(both))
+    for one in (status, *others) if others else ():
+        kept, lost = re.search(r"a (\d+) of 40, and (\d+) lost", one["progress"]["work"]).groups()
+        assert int(kept) + int(lost) == 40
     assert len(seen) == 40
     assert not status["progress"]["is_partial"]
     assert "steps were lost" in " ".join(status["warnings"])

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.wire.wire import encode
-from p2pfl.errors import ConfigError, RunError, TaskError
+from p2pfl.errors import ConfigError
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.sim.network import Network
@@ -120,9 +120,16 @@ def test_a_fast_member_takes_its_plan_and_no_more_despite_a_crash(kind, tmp_path
 
 
 @pytest.mark.parametrize(
-    ("kind", "test"), [("own", "own"), ("hooks", "own"), ("ghost pieces", "own"), ("own", "public")]
+    ("kind", "test", "peer"),
+    [
+        ("own", "own", "plain"),
+        ("hooks", "own", "plain"),
+        ("hooks", "own", "hooks"),
+        ("ghost pieces", "own", "plain"),
+        ("own", "public", "plain"),
+    ],
 )
-def test_a_record_changes_no_byte_if_no_gradient_passes(kind, test, tmp_path, monkeypatch):
+def test_a_record_changes_no_byte_if_no_gradient_passes(kind, test, peer, tmp_path, monkeypatch):
     """Scores that are declared public do change bytes, which shows that the test would notice."""
     monkeypatch.setattr("p2pfl.learning.private.private.MARGIN", 0.0)
     receive = Network._receive
@@ -137,7 +144,7 @@ def test_a_record_changes_no_byte_if_no_gradient_passes(kind, test, tmp_path, mo
         monkeypatch.setattr(Network, "_receive", tap)
         seeded = partial(Mechanism, random_bytes=np.random.default_rng(0).bytes)
         monkeypatch.setattr("p2pfl.learning.private.private.Mechanism", seeded)
-        a, b = Member("a", kind, folder, x, 0.0, test), Member("b", "plain", folder)
+        a, b = Member("a", kind, folder, x, 0.0, test), Member("b", peer, folder)
         unequal().together(a=partial(a, meets=True), b=partial(b, meets=True))
         assert a.seal.is_complete
         return sent
@@ -257,28 +264,6 @@ def test_all_are_told_that_the_best_model_ignores_a_withheld_score(tmp_path, cap
     assert caplog.text.count("the best model was chosen without a,") == 2
 
 
-def one_piece_each(member):
-    swarm = member.join()
-    for _, piece in zip(swarm.steps(STEPS), member.loader, strict=False):
-        member.train(swarm, piece)
-
-
-def two_steps_each(member):
-    swarm = member.join()
-    for _ in swarm.steps(STEPS - 1):
-        member.train(swarm, (X, Y)), member.train(swarm, (X, Y))
-
-
-def hidden_optimizer(member):
-    member.join().close()
-    join(member.model).steps(STEPS)
-
-
-def without_noise(member):
-    with member.join():
-        member.optimizer.original_optimizer.step()
-
-
 @pytest.mark.parametrize(
     ("kind", "script", "error", "message"),
     [
@@ -287,13 +272,7 @@ def without_noise(member):
         ("own", lambda one: one.join().steps(12, at_most=2), ConfigError, "give at most 1"),
         ("own", lambda one: one(meets=True), ConfigError, "no noise covers this member's score"),
         ("own", lambda one: (one(), one()), ConfigError, "spent their privacy budget"),
-        ("hooks", lambda one: (one(), one()), ConfigError, "would spend it again"),
         ("hooks", lambda one: one.join().steps(12, at_most=2), ConfigError, "give at most 1"),
-        ("hooks", two_steps_each, RunError, "all 11 steps"),
-        ("hooks pieces", one_piece_each, ConfigError, "only a piece"),
-        ("ghost pieces", one_piece_each, ConfigError, "only a piece"),
-        ("hooks", hidden_optimizer, ConfigError, "that make_private has returned"),
-        ("hooks", without_noise, TaskError, "lacks the noise"),
     ],
 )
 def test_what_would_send_or_spend_more_is_refused(kind, script, error, message, tmp_path):

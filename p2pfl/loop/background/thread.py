@@ -177,8 +177,7 @@ def _tell(news: str, print_line: Callable[[str], object] = tell) -> None:
 def _is_met(until: StopConfig, node: Node) -> bool:
     """The node itself gets no stop conditions, since it would end without the loop's last steps."""
     progress, seconds = node.progress, node.clock() - node.started_at
+    accuracy = progress.own_evaluation.accuracy if progress.own_evaluation else None
     return bool(
-        stop_reason(
-            until, cycles=progress.cycles_of_run, seconds=seconds, accuracy=progress.accuracy
-        )
+        stop_reason(until, cycles=progress.cycles_of_run, seconds=seconds, accuracy=accuracy)
     )

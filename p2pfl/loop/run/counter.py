@@ -17,7 +17,7 @@ from p2pfl.loop.background.start import OF_EPOCHS
 from p2pfl.loop.failures import consumer, is_break
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.run.planned import PlannedLoop
-from p2pfl.loop.run.private_plans import check_opacus
+from p2pfl.loop.run.private_plans import warn_if_unlimited
 from p2pfl.loop.run.step_notes import StepNotes
 from p2pfl.loop.schedules.schedules import Schedules
 from p2pfl.ports import pack_json, unpack_json
@@ -85,6 +85,8 @@ class Counter:
         with loop.checked(is_step=True):
             rate = loop.own.on_steps(steps, loss) if not loop.has_ended else 0.0
         self.count(batches.take_trained() if batches else 0)
+        if not self.steps:  # a script may have turned to Opacus only now
+            warn_if_unlimited(self._learner, loop)
         self.steps += steps
         if loop.has_ended:
             loop.has_late_steps = True
@@ -191,8 +193,6 @@ class Counter:
         """See `StepListener`."""
         activity = self.activity
         assert activity is not None
-        if not self.steps:  # a script may turn to Opacus only now
-            check_opacus(self._learner, self.plan)
         self._notes.before_step()
         self.loop.own.follow_load()
         if self._batches and not self.schedules.is_counted and not self.loop.has_ended:

@@ -93,7 +93,7 @@ class Epochs:
         self._plan = counter.plan
         self._loader = loader
         self._passes = Passes(batches, counter.plan.epoch_batches)
-        self._is_split = learner.opacus is not None and batches is not loader
+        self._is_split = learner.budget is None and batches is not loader
         if learner.contract is not None:
             learner.contract.steps.listeners.append(self)
         self._skipped = 0

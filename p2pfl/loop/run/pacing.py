@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from p2pfl.errors import RunError
 from p2pfl.loop.run.news import News
 from p2pfl.loop.run.own_steps import OwnSteps
 from p2pfl.ports import Clock
@@ -24,7 +23,6 @@ class Pacing:
         self._own = own
         self._news = news
         self._clock = clock
-        self._noised = 0
 
     def take_batch(self) -> bool:
         """Wait until the next batch is due, and charge it; False if none is left."""
@@ -39,17 +37,6 @@ class Pacing:
     def wait_for_end(self) -> None:
         """Wait until the others are done too."""
         self._wait(lambda: False)
-
-    def on_noise(self) -> None:
-        """Charge a step of Opacus that has no batch of its own, or raise a `RunError`."""
-        if self._noised >= self.quota.given:
-            if not self.quota.left:
-                raise RunError(
-                    f"this member has taken all {self.quota.most:,} steps of its plan, and a "
-                    "further one would spend more epsilon; call optimizer.step() once a batch"
-                )
-            self.quota.charge(self._run.number)
-        self._noised += 1
 
     def _wait(self, is_due: Callable[[], bool]) -> None:
         """The others may be waiting for this member's latest steps, so it goes on sharing."""

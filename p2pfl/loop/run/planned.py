@@ -69,8 +69,6 @@ class PlannedLoop:
         self.pacing: Pacing | None = None
         if run.quota is not None:
             self.pacing = Pacing(run.quota, run, self.own, self.news, thread.node.clock)
-            if learner.opacus is not None:
-                learner.opacus.on_noise = self.pacing.on_noise
         self.held = gossip.held
         self.has_last_batch = self.was_left = self.has_ended = self.has_late_steps = False
         self._gossip = gossip

@@ -21,7 +21,11 @@ def epochs_of(
         if loader is None:
             raise ConfigError("swarm.epochs needs a loader, unless join was given privacy=")
         if learner.opacus is not None:
-            loader = learner.opacus.batches_of(loader)
+            learner.opacus.reseed_loader(loader)
+        if _has_opacus(learner):
+            from p2pfl.loop.watching.opacus import whole_batches  # it needs torch
+
+            loader = whole_batches(loader)
         return _capped(learner, plan_of_epochs(count, loader, at_least), at_most), loader
     steps = learner.budget.config.steps
     if plan_of_epochs(count, range(1), at_least).epochs > steps:
@@ -49,7 +53,7 @@ def steps_of(learner: LoopLearner, plan: Plan, at_most: Any) -> Plan:
 
 
 def _capped(learner: LoopLearner, plan: Plan, at_most: Any) -> Plan:
-    if learner.budget is None and learner.opacus is None:
+    if learner.budget is None and not _has_opacus(learner):
         return plan if at_most is None else limited(plan, at_most)
     capped = limited(replace(plan, at_least=0), 1 if at_most is None else at_most)
     if capped.most > (plan.most or plan.batches):
@@ -72,34 +76,45 @@ def members_for(config: NodeConfig, wait_for: int | None) -> int | None:
     return wait_for
 
 
-def check_opacus(learner: LoopLearner, plan: Plan) -> None:
-    """Raise a `ConfigError` if Opacus trains the model, and the run could overspend its epsilon."""
-    if learner.contract is None or (learner.opacus is not None and plan.most):
-        return
-    if learner.contract.has_opacus():
-        raise ConfigError(
-            "Opacus trains this model, and a fast member would overspend its epsilon; give "
-            "p2pfl.join the optimizer that make_private has returned, and write the loop yourself"
+def _has_opacus(learner: LoopLearner) -> bool:
+    """Whether Opacus trains the model, even if `join` was not given its optimizer."""
+    return bool(learner.opacus or (learner.contract and learner.contract.has_opacus()))
+
+
+def warn_if_unlimited(learner: LoopLearner, loop: PlannedLoop) -> None:
+    """Warn a trainer with Opacus, or a script that has turned to it after the run began."""
+    if loop.run.quota is None and _has_opacus(learner):
+        loop.news.alert(
+            "Opacus trains this model, but nothing limits this member's steps, so if it is faster "
+            "than the others, it spends more epsilon than planned; give a trainer members= in "
+            "place of wait_for=, and in your own loop call make_private before p2pfl.join"
         )
 
 
-def warn_of_earlier_steps(learner: LoopLearner, loop: PlannedLoop, own_steps: int) -> None:
-    """Tell a restarted script with Opacus what its new accountant does not know."""
-    if learner.opacus is None or (quota := loop.run.quota) is None:
+def follow_opacus(learner: LoopLearner, loop: PlannedLoop, own_steps: int) -> None:
+    """Have the quota remember steps without noise, and say what a new accountant does not know."""
+    if learner.opacus is None:
         return
-    learner.has_plain_steps = quota.has_plain_steps
-    if quota.has_plain_steps:
+    if (own_steps and not loop.run.is_resumed) or loop.run.number > 1:
         loop.news.alert(
-            "this member has trained in this run without Opacus, or has lost its record of that; "
+            "this member has trained before this run; that adds to the epsilon which Opacus "
+            "reports, unless your script restores its accountant, and voids it if those steps had "
+            "no noise"
+        )
+    quota = loop.run.quota
+    if quota.has_plain_steps if quota else loop.run.is_resumed:
+        learner.has_plain_steps = True
+        loop.news.alert(
+            "this member has trained in this run without Opacus, or has no record of its noise; "
             "steps without noise void the epsilon which Opacus reports"
         )
+    if quota is None:
+        return
+    learner.opacus.on_bypass = quota.record_plain_steps
+    if learner.has_plain_steps:
+        quota.record_plain_steps()
     if quota.taken:
         loop.news.alert(
             f"this member has used {quota.taken:,} of its {quota.most:,} steps before this start, "
             "and takes only the rest; Opacus's accountant lacks them unless your script restores it"
-        )
-    if (own_steps and not quota.taken) or loop.run.number > 1:
-        loop.news.alert(
-            "this member has trained before this run; that adds to the epsilon which Opacus "
-            "reports, and voids it if those steps had no noise"
         )

@@ -40,6 +40,10 @@ _WITHHELD = (
     "swarm.mean: no noise covers this member's score, so it is not sent; if it is of records that "
     'need no protection, add "test": "public" to the privacy= of join'
 )
+_OWN_SCORE = (
+    "swarm.mean: nobody here shares a score, so it returns this member's own; the members may then "
+    "decide differently, and a stop or a change of the rate reveals something of that score"
+)
 
 
 class Together:
@@ -175,6 +179,7 @@ class Together:
 
     def mean(self, own: Part) -> dict[str | None, float]:
         """Pool this member's scores with the others', and return the means by name."""
+        local = own._replace(member=self._me)
         if is_withheld := own.rows and self._thread.node.config.hides_test_results:
             own = Part(self._me)
         standing = self.scoreboard.standing() if self.has_same_model else None
@@ -183,10 +188,16 @@ class Together:
         own, point = own._replace(member=self._me, standing=standing), self._place.call.point
         parts = self._call(self._members, own).parts
         names = {key: one.seat.name for key, one in self._run.progress.work.items()}
+        published = mean_of(parts)
         if is_withheld:
-            if not any(part.rows for part in parts) and len(parts) == len(names):
-                raise ConfigError(_WITHHELD)
             self._loop.news.warn_once(_WITHHELD)
+        if is_withheld and not any(part.rows for part in parts):
+            if not self._thread.node.config.privacy.is_on:  # a script with Opacus
+                self._loop.news.warn_once(_OWN_SCORE)
+                others = (part for part in parts if part.member != self._me)
+                parts = (*others, local._replace(standing=standing))
+            elif len(parts) == len(names):  # deciding by its own score would void our guarantee
+                raise ConfigError(_WITHHELD)
         is_idle = self._run.plan.meets_every and not own.rows  # a trainer that does not validate
         for fault in faults_of(parts, names) if len(names) > 1 and not is_idle else ():
             self._loop.news.warn_once(f"swarm.mean: {fault}")
@@ -194,7 +205,9 @@ class Together:
         if self._place.was_left_out:
             parts = (*(part for part in parts if part.member != self._me), Part(self._me))
         self.scoreboard.on_mean(parts, names, share)
-        self._thread.post(partial(self._run.scores.record, share, means, self.scoreboard.lacking))
+        self._thread.post(
+            partial(self._run.scores.record, share, published, self.scoreboard.lacking)
+        )
         return means
 
     def _call(self, members: Collection[str] | None, own: Part) -> Gathering:

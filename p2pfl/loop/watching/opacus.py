@@ -1,8 +1,11 @@
-"""Follows a script that Opacus makes private, so that the node sends nothing without its noise.
+"""Follows a script that Opacus makes private, so that the node adds no leak of its own.
 
 Opacus does the accounting, and is never imported here. The node withholds losses and scores, holds
 the script to its plan, and counts only steps with noise: the number of pieces into which a
 `BatchMemoryManager` cuts a batch would tell how many records were drawn.
+
+No script is refused. If it bypasses the noise itself, as a GAN's generator does on purpose, the
+node warns and claims no guarantee.
 """
 
 from __future__ import annotations
@@ -17,9 +20,9 @@ from typing import Any
 import torch
 
 from p2pfl.config import DeviceConfig, PrivacyConfig
-from p2pfl.core.parameters import Layout
-from p2pfl.errors import ConfigError, TaskError
+from p2pfl.errors import ConfigError
 from p2pfl.learning.pytorch.optimizer import unwrapped
+from p2pfl.ports import Learner
 
 log = logging.getLogger(__name__)
 
@@ -47,37 +50,47 @@ class OpacusConfig(DeviceConfig):
                 '"test": "public"; leave out the rest, or Opacus'
             )
         values = dict(config) | {"privacy": PrivacyConfig().model_copy(update=privacy)}
-        made = cls.model_construct(config.model_fields_set, **values)
-        if made.hides_test_results and made.stop.target_accuracy:
-            raise ConfigError('join: target_accuracy reveals it; give privacy={"test": "public"}')
-        return made
+        return cls.model_construct(config.model_fields_set, **values)
 
 
 class OpacusWatch:
-    """A `StepListener` that lets only steps with noise change the shared weights.
+    """A `StepListener` that tells the learner when something bypasses the noise.
 
     Attributes:
-        has_stepped: set by each such step; the caller clears it.
-        on_noise: is called before each, and may refuse it.
-
-    Raises:
-        TaskError: records would change the model without noise.
+        has_stepped: set by each step that changes the weights; the caller clears it.
+        on_bypass: is called before anything is sent that the noise does not cover.
     """
 
-    def __init__(self, optimizer: Any, module: torch.nn.Module, layout: Layout) -> None:
-        has_max_norm = any(getattr(one, "max_norm", None) for one in module.modules())
-        if has_max_norm or layout.size > layout.trained_size:
-            raise TaskError(
-                "the noise of Opacus covers neither running statistics nor max_norm; "
-                "use GroupNorm or LayerNorm, and no max_norm"
-            )
+    def __init__(
+        self, optimizer: Any, module: torch.nn.Module, learner: Learner, config: DeviceConfig
+    ) -> None:
         self.has_stepped = self._has_noise = False
-        self.on_noise: Callable[[], None] = lambda: None
+        self.on_bypass: Callable[[], None] = lambda: None
+        self._learner = learner
+        self._bypasses: set[str] = set()
         self._optimizer = optimizer
         self._starts = 0
         self._seed: int | None = None
         self._has_warned = False
         self._add_noise = optimizer.add_noise
+        has_max_norm = any(getattr(one, "max_norm", None) for one in module.modules())
+        if has_max_norm or learner.layout.size > learner.layout.trained_size:
+            self._withdraw_guarantee(
+                "the noise of Opacus covers neither running statistics nor max_norm",
+                "use GroupNorm or LayerNorm, and no max_norm",
+            )
+        if config.hides_test_results and config.stop.target_accuracy:
+            self._withdraw_guarantee(
+                "stopping at target_accuracy reveals a score without noise",
+                'leave it out, or score public records and give privacy={"test": "public"}',
+            )
+
+    def _withdraw_guarantee(self, why: str, fix: str) -> None:
+        if why not in self._bypasses:
+            self._learner.has_plain_steps = True
+            self.on_bypass()
+            self._bypasses.add(why)
+            log.warning("%s, so this member claims no privacy guarantee; %s", why, fix)
 
     def begin(self, starts: int) -> None:
         """Start watching, in a node that has been started so many times."""
@@ -99,19 +112,16 @@ class OpacusWatch:
         self._reseed(torch, optimizer.generator)
         self._seed = source.initial_seed()
 
-    def batches_of(self, loader: Any) -> Any:
-        """Return what gives one item of a script's loader for each step with noise."""
-        inner = getattr(loader, "iterable", loader)  # inside a progress bar of tqdm
-        self._reseed(getattr(inner, "generator", None))
-        is_split = hasattr(getattr(inner, "batch_sampler", None), "optimizer")
-        return WholeBatches(inner) if is_split else loader
+    def reseed_loader(self, loader: Any) -> None:
+        """Keep a restart from drawing the same batches again."""
+        self._reseed(getattr(_without_progress_bar(loader), "generator", None))
 
     def check_whole_batch(self) -> None:
-        """Raise a `ConfigError` if a turn of `Swarm.steps` has ended amid a batch's pieces."""
+        """Call when the node counts a step, which may have been only a piece of a batch."""
         if getattr(self._optimizer, "_is_last_step_skipped", False):
-            raise ConfigError(
-                "swarm.steps: this step took only a piece of a batch, and counting pieces would "
-                "reveal the batch's size; give the BatchMemoryManager's loader to swarm.epochs"
+            self._withdraw_guarantee(
+                "a step took only a piece of a batch, and their count reveals the batch's size",
+                "give the BatchMemoryManager's loader to swarm.epochs",
             )
 
     def _reseed(self, *generators: Any) -> None:
@@ -125,7 +135,6 @@ class OpacusWatch:
         self._optimizer.add_noise = self._add_noise
 
     def _noise(self) -> None:
-        self.on_noise()
         self._follow_seed()
         self._add_noise()
         self._has_noise = self._optimizer.noise_multiplier > 0
@@ -134,14 +143,25 @@ class OpacusWatch:
         """See `StepListener`."""
         has_noise, self._has_noise = self._has_noise, False
         if not (has_noise and optimizer is unwrapped(self._optimizer.original_optimizer)):
-            raise TaskError(
-                f"this step of {type(optimizer).__name__} lacks the noise of Opacus; train the "
-                "model only with the optimizer that make_private has returned"
+            self._withdraw_guarantee(
+                f"a step of {type(optimizer).__name__} lacks the noise of Opacus",
+                "train the model only with the optimizer that make_private has returned",
             )
 
     def after_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
         self.has_stepped = True
+
+
+def _without_progress_bar(loader: Any) -> Any:
+    return getattr(loader, "iterable", loader)  # as tqdm names it
+
+
+def whole_batches(loader: Any) -> Any:
+    """Return what gives one item of a script's loader for each step with noise."""
+    inner = _without_progress_bar(loader)
+    is_split = hasattr(getattr(inner, "batch_sampler", None), "optimizer")
+    return WholeBatches(inner) if is_split else loader
 
 
 class WholeBatches:

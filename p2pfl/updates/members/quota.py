@@ -68,7 +68,7 @@ def _load(node: Components) -> Charged | None:
     return found if found and found.layout == node.layout.digest else None
 
 
-def quota_for(node: Components, run: int, *, is_next_wanted: bool) -> Charged | None:
+def quota_for(node: Components, run: int) -> Charged | None:
     """Return the quota with which a member begins or resumes a run; None if it has no limit.
 
     Raises:
@@ -78,11 +78,6 @@ def quota_for(node: Components, run: int, *, is_next_wanted: bool) -> Charged | 
     plan, budget, quota = node.learner.plan, node.learner.budget, _load(node)
     assert plan is not None
     if quota is None or quota.run < run:
-        if quota and node.learner.has_own_noise and not is_next_wanted:
-            raise ConfigError(
-                f"run {quota.run} has spent the epsilon that this script asks Opacus for, and a "
-                "further run would spend it again; if you want that, give join(next_run=True)"
-            )
         quota = Charged(layout=node.layout.digest, run=run, most=plan.most)
     elif not plan.most:
         log.warning("run %d began with at_most, so its limit of %d batches holds", run, quota.most)
@@ -143,6 +138,10 @@ class Quota:
     def has_plain_steps(self) -> bool:
         """Whether this member has taken steps in the run that Opacus is not known to cover."""
         return self._stored.has_plain_steps or (self.taken > 0 and not self._stored.taken)
+
+    def record_plain_steps(self) -> None:
+        """Make `has_plain_steps` true, also after a restart; raises as `charge`."""
+        self._save(self._stored.model_copy(update={"has_plain_steps": True}))
 
     def allows(self, progress: int) -> bool:
         """Whether a further batch is due at this progress."""

@@ -123,10 +123,21 @@ class RunStatus:
         if len(members) == 1:
             return ""
         last = max(one.reached for one in members)
-        done = [_steps_text(one, last) for one in members[:_NAMED_MAX]]
+        done = [_steps_text(one, last, self._kept(one)) for one in members[:_NAMED_MAX]]
         done += [f"{len(members) - _NAMED_MAX} more"] * (len(members) > _NAMED_MAX)
         cost = limit_text(self._limit, self._node.transport.traffic.bytes_out)
         return f"Steps: {'; '.join(done)}. This member {cost}"
+
+    def _kept(self, work: Work) -> int:
+        """A member's steps that are in the model; under a quota, the progress counts lost ones."""
+        if work.seat.key == self._member.seat.key:
+            return work.batches - self._lost
+        final = self._sealer.final
+        for receipt in final.receipts if final and work.seat.most else ():
+            stated = receipt.fact(STEPS).partition(" ")[0]
+            if receipt.name == work.seat.name and stated.isdecimal():
+                return int(stated)
+        return work.batches
 
     def describe(self, found: dict[str, Any], value: int, waiting: str) -> dict[str, Any]:
         """Complete the entry `progress` of the status."""
@@ -189,9 +200,11 @@ class RunStatus:
         return outlook
 
 
-def _steps_text(work: Work, progress: int) -> str:
-    text = f"{work.seat.name} {work.batches:,} of {work.plan:,}"
-    if work.batches >= work.seat.most > 0:
+def _steps_text(work: Work, progress: int, kept: int) -> str:
+    text = f"{work.seat.name} {kept:,} of {work.plan:,}"
+    if kept < work.batches:
+        text += f", and {work.batches - kept:,} lost"
+    elif work.batches >= work.seat.most > 0:
         text += ", its limit"
     if progress - work.reached > NOTABLE * DONE:
         text += f", the last at {work.reached / DONE:.0%} of the run"
