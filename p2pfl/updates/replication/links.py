@@ -37,16 +37,14 @@ from p2pfl.updates.replication.call_slots import CallSlots
 from p2pfl.updates.rules.model.records import pack
 from p2pfl.updates.rules.model.update import unpack_update
 from p2pfl.updates.rules.network.gossip import Gossip
-from p2pfl.updates.rules.network.link import FADING, IDLE_S, NO_ROW, Link, Message, unpack_message
+from p2pfl.updates.rules.network.link import FADING, IDLE_S, Link, Message, unpack_message
 from p2pfl.updates.rules.network.pace import crowding
-from p2pfl.updates.rules.network.window import Window
+from p2pfl.updates.rules.network.window import OVERLAP, Window
 
 RETRY_S = 0.25
 _POLL_MIN_S = 0.02
 _RATE_SHARE = 0.8
 """Of the requests that a peer allows."""
-_OVERLAP = 4
-"""Calls in one round trip; they leave half of a peer's connections to other messages."""
 _FIRST_BYTES = 1 << 14
 """The size with which the messages of a small run begin; each carries at least one update."""
 _CALL_S, _CALL_ROUND_TRIPS = 0.25, 3
@@ -64,6 +62,7 @@ class _Calls:
         backoff_s: takes its place after a timeout, until a call is answered. Were it kept for
             longer, it would grow without end on a line that loses messages.
         under_way: the number of overlapping ones.
+        latest: is set when the latest of those has ended.
     """
 
     most_bytes: int
@@ -73,6 +72,7 @@ class _Calls:
     backoff_s: float = 0.0
     window: Window = field(default_factory=Window)
     under_way: int = 0
+    latest: asyncio.Event | None = None
 
     def resize(self, nbytes: int, seconds: float) -> None:
         """Set `most_bytes` by the rate of an answered call; they at most double what it carried."""
@@ -172,7 +172,7 @@ class Links:
                 elif can_overlap:
                     calls.under_way += 1
                     self._spawn(self._overlap(peer, calls), name=f"updates {peer[:8]}")
-                    await asyncio.sleep(calls.window.round_trip_s / _OVERLAP)
+                    await asyncio.sleep(calls.window.round_trip_s / OVERLAP)
                 elif await self._call_in_turn(peer, calls):
                     await self._pause(peer, calls)
                 else:
@@ -183,14 +183,17 @@ class Links:
     def _can_overlap(self, peer: str, calls: _Calls) -> bool:
         """Only updates are known to be under way; snapshots and replies would come twice."""
         gossip, link = self._gossip, self._gossip.links.get(peer)
-        if link is None or not (link.own_window and link.said.calls) or calls.under_way >= _OVERLAP:
+        if link is None or not (link.own_window and link.said.calls) or calls.under_way >= OVERLAP:
             return False
         return link.said.wanted is None and not gossip.is_catching_up and bool(gossip.unsent(peer))
 
     async def _overlap(self, peer: str, calls: _Calls) -> None:
+        ended = asyncio.Event()
+        previous, calls.latest = calls.latest, ended
         try:
-            await self._call(peer, calls)
+            await self._call(peer, calls, previous)
         finally:
+            ended.set()
             calls.under_way -= 1
             calls.due.notify()
 
@@ -219,7 +222,7 @@ class Links:
                 link.owed_since = min(link.owed_since + now - queued_at, now)
             return self._may_call(peer) and await self._call(peer, calls)
 
-    async def _call(self, peer: str, calls: _Calls) -> bool:
+    async def _call(self, peer: str, calls: _Calls, previous: asyncio.Event | None = None) -> bool:
         """Make one request; False if the next one should wait."""
         node, gossip = self._node, self._gossip
         # The first call is empty. With a backlog in it, a thin line would be taken for a long one.
@@ -255,8 +258,9 @@ class Links:
         calls.patience_s = max(_TIMEOUT_CALLS * result.seconds, FADING * calls.patience_s, IDLE_S)
         calls.resize(max(request.payload.size, reply.payload.size), result.seconds)
         fault = self._take(peer, reply.payload)
-        is_kept = all(link.rows.get(one, NO_ROW).held >= count for one, count in carried.items())
-        if not is_kept or calls.under_way <= 1:  # it refuses a call that overtakes another
+        if previous is not None and not link.holds(carried):
+            await previous.wait()  # this call has overtaken it; see `Link.early`
+        if not link.holds(carried) or calls.under_way <= 1:
             link.sent = {}
         # a peer that does not keep what it is given is not called again at once
         return not fault and not (message.updates and link.rows == rows)

@@ -176,3 +176,19 @@ def test_a_spoilt_piece_of_a_snapshot_is_refused():
     with pytest.raises(WireError, match="piece 0 of a snapshot does not have its digest"):
         b.hear(a, pack(message._replace(pieces=message.pieces[::-1])), 0)
     assert np.array_equal(b.replica.weights, before)
+
+
+@pytest.mark.parametrize(("calls", "held"), [(2, 2), (4, 4), (5, 4)])
+def test_up_to_three_calls_that_overtake_another_are_kept_for_it(calls, held):
+    a, b = (Member(n, first_weights()) for n in range(2))
+    talk(a, b, 0)
+    link, sent = a.gossip.links[b.id], []
+    link.own_window = 8
+    for number in range(1, calls + 1):
+        a.step(0)
+        sent.append(a.say(b, 0))
+        link.sent[a.gossip.stream] = number
+    for data in reversed(sent):
+        b.hear(a, data, 0)
+    assert b.replica.log.counts[a.gossip.stream] == held
+    assert np.array_equal(a.replica.weights, b.replica.weights) == (held == calls)

@@ -42,6 +42,7 @@ from p2pfl.updates.rules.network.link import (
 )
 from p2pfl.updates.rules.network.parting import have_parted
 from p2pfl.updates.rules.network.source import best_source, can_finish, gives_way, is_still_wanted
+from p2pfl.updates.rules.network.window import OVERLAP
 from p2pfl.updates.rules.plan.progress import STARTS_PER_INCARNATION
 from p2pfl.updates.rules.plan.seats import Roster, Seats, heir_of
 
@@ -328,14 +329,33 @@ class Gossip:
                 self._take_seats(message.seats)
                 self._take_snapshot(peer, message, now)
                 link.is_parted = self._has_parted_from(link.rows)
-                # an overtaken message may be from a history that its sender has given up since
-                is_parted = link.is_parted if rows is link.rows else self._has_parted_from(rows)
-                if message.origin == self._origin and not is_parted:
-                    return self._take_updates(message.updates, now)
+                return self._take_in_order(link, message, now)
             return set()
         finally:
             link.owed_since = now if self._owed(link) else None
             self._reconsider(peer, now)
+
+    def _take_in_order(self, link: Link, message: Message, now: float) -> set[str]:
+        """Take the updates of a message, and of those that have overtaken it."""
+        authors: set[str] = set()
+        if not message.updates:
+            return authors
+        messages, link.early = sorted([*link.early, message], key=lambda one: one.number), []
+        for one in messages:
+            # an overtaken message may be from a history that its sender has given up since
+            is_latest = one[:2] == link.said[:2]
+            is_parted = (
+                link.is_parted if is_latest else self._has_parted_from(unpack_rows(one.rows))
+            )
+            if (one.run, one.origin) == (self.run, self._origin) and not is_parted:
+                authors |= self._take_updates(one.updates, now)
+                if one.window and any(map(self._is_early, one.updates)):
+                    link.early = [*link.early, one][: OVERLAP - 1]
+        return authors
+
+    def _is_early(self, data: bytes) -> bool:
+        entry = unpack_update(data).entry
+        return entry.number > self.log.counts.get(entry.stream, 0) + 1
 
     def _has_parted_from(self, rows: Rows) -> bool:
         authors = {*self._asks, *(author for author, _ in rows)}

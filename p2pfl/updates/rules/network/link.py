@@ -155,6 +155,8 @@ class Link:
         is_overdue: it has long got none of them, for whatever reason; see `arrivals.py`.
         own_window: as this node's calls have measured it; None unless they get through.
         sent: by stream, the newest update in the calls that are under way.
+        early: its messages whose updates cannot be added yet. A small call overtakes a large one,
+            and would have to be sent again if it were dropped.
         is_served: see `Gossip.needs_company`.
     """
 
@@ -182,6 +184,11 @@ class Link:
     is_overdue: bool = False
     own_window: int | None = None
     sent: dict[Stream, int] = field(default_factory=dict)
+    early: list[Message] = field(default_factory=list)
+
+    def holds(self, counts: Mapping[Stream, int]) -> bool:
+        """Whether it has confirmed so many updates of each stream."""
+        return all(self.rows.get(one, NO_ROW).held >= count for one, count in counts.items())
 
     @property
     def window(self) -> int:

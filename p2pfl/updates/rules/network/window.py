@@ -12,6 +12,8 @@ FAR_PERIOD = 1 / 3
 """In round trips, between the updates of a member that is far from most others. Until its next
 update a member counts its own in full; without this pause all correct the same error many times."""
 WINDOW_BITS = 8
+OVERLAP = 4
+"""Calls in one round trip; they leave half of a peer's connections to other messages."""
 _LEAST = 4
 """In updates; a smaller window may be an error of measurement."""
 _FAR_S = 0.03
