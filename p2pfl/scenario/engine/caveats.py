@@ -137,8 +137,8 @@ def _of_topology(scenario: Scenario) -> Iterator[str]:
             yield f"{rule.text} and gossip.exchanges_per_cycle = {exchanges}: the lower holds"
     elif rule.name == "full" and scenario.nodes - 1 > exchanges:
         yield (
-            f"topology full: a node mixes with {exchanges} of its neighbours a cycle, as in "
-            f"random-{exchanges}; gossip.exchanges_per_cycle sets how many"
+            f"topology full: in gossip, a node mixes with {exchanges} of its neighbours a cycle, "
+            f"as in random-{exchanges}; gossip.exchanges_per_cycle sets how many"
         )
 
 
