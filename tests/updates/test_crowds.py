@@ -81,7 +81,9 @@ class Line:
         monkeypatch.setattr(Membership, "_transition", changing)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=extended) for n in range(2, 12))])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(n, marks=() if n in (0, 6) else extended) for n in range(12)]
+)
 def test_the_bytes_under_way_fit_the_line_none_go_twice_and_nobody_seems_gone(seed, monkeypatch):
     rng, line = np.random.default_rng(seed), Line(monkeypatch)
     members, size = int(rng.integers(3, 13 if seed < 2 else 17)), int(10 ** rng.uniform(3, 6))
@@ -92,6 +94,7 @@ def test_the_bytes_under_way_fit_the_line_none_go_twice_and_nobody_seems_gone(se
     assert line.peak < 2 * bytes_per_s
     assert set(line.copies.values()) == {1}
     assert not line.suspicions
+    assert not any(one.end["caveat"] for one in scripts)
 
 
 def test_no_call_is_repeated_when_the_line_becomes_a_hundred_times_slower(monkeypatch):

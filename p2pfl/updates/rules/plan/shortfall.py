@@ -35,7 +35,9 @@ def missed_after(last: Entry, work: Work, all_batches: int) -> int:
         return max(work.reached - earned, 0)
     # a slow member leaves a small gap before each update, and takes part all the same
     gap = work.reached - last.reached - earned
-    return min(last.missed + gap, work.reached) if _is_much(gap, work, DONE) else last.missed
+    # the others' work is heard of up to an update late, so a gap of that size is no absence
+    is_absence = _is_much(gap - earned, work, DONE)
+    return min(last.missed + gap, work.reached) if is_absence else last.missed
 
 
 def missed_share(work: Work, progress: int) -> float:
