@@ -258,3 +258,23 @@ def test_if_updates_are_offered_and_never_come_the_larger_side_goes_on(is_sender
     assert have_one_result(a, b, is_partial=True)
     assert a.epochs == list(range(8))
     assert loss_of(a.result) < 0.3
+
+
+def test_a_member_that_returns_after_the_end_hears_of_it_from_a_host_and_can_complete_it(caplog):
+    loops, _, device = world_of("ab")
+    loops.world.loop.call_at(0.1, add_host(loops))
+    loops.world.loop.call_at(6, loops.world.kill, device)
+    a, b = (Script(name, 5, wait_for=2) for name in "ab")
+
+    async def come_back():
+        await asyncio.gather(loops.run("a", a), loops.run("b", b))
+        assert have_one_result(a, is_partial=True)
+        await asyncio.gather(loops.run("b", b), follow_the_advice())
+
+    async def follow_the_advice():
+        await asyncio.sleep(12)
+        assert "the others have ended this run with a partial result" in caplog.text
+        await loops.run("a", a)
+
+    play(loops, meanwhile=come_back)
+    assert have_one_result(a, b)

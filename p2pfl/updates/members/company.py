@@ -324,12 +324,23 @@ class Company:
         if self._may_have_missed_end and self.waiting and now - self._began_at >= VOUCHING_S:
             self._may_have_missed_end = False
             has_limit = self.has_begun or self._node.learner.is_loop
-            log.warning(
-                "no other member has joined. This one cannot tell whether they are yet to come or "
-                "have finished, so it waits %s. If they have ended the run already, start them "
-                "again; or press Ctrl-C, and take their model with `p2pfl export` on their device",
-                f"for {self._sealing.terms.wait_s / 60:g} min" if has_limit else "without a limit",
+            cause = (
+                "the others have ended this run with a partial result, and left. This member waits "
+                "%s, so that you can start them again to complete it"
+                if self._has_ended_partial()
+                else "no other member has joined. This one cannot tell whether they are yet to "
+                "come or have finished, so it waits %s. If they have ended the run already, start "
+                "them again"
             )
+            text = f"{cause}; or press Ctrl-C, and run `p2pfl export` on their device for the model"
+            minutes = self._sealing.terms.wait_s / 60
+            log.warning(text, f"for {minutes:g} min" if has_limit else "without a limit")
+
+    def _has_ended_partial(self) -> bool:
+        """Whether a host that has stayed holds such a seal, which no later attempt has outdated."""
+        ledger, attempt = self._sealing.ledger, self._member.gossip.replica.attempt
+        ends = (seal.candidate for seal in ledger.seals() if seal.is_partial)
+        return any(ledger.is_current(end) and end.number >= attempt for end in ends)
 
     def _tell_of_old_hosts(self) -> None:
         peers = self._node.peers
