@@ -13,11 +13,10 @@ from typing import NamedTuple
 from p2pfl.errors import RunError
 from p2pfl.loop.protocol import IDLE_STEPS_MAX
 from p2pfl.loop.run.counter import Counter
+from p2pfl.updates.rules.plan.shortfall import NOTABLE
 
 _ACCUMULATIONS_MAX = 8
 """Fewer may be batches that the script has skipped."""
-_AHEAD = 0.05
-"""Of the run."""
 
 
 class Marks(NamedTuple):
@@ -110,7 +109,7 @@ class Steps:
         counter.schedules.on_batches(1)
         if is_mark:
             counter.note_trainable()
-        if self._marks.every < 3 and step > counter.position + 1 + _AHEAD * self._marks.steps:
+        if self._marks.every < 3 and step > counter.position + 1 + NOTABLE * self._marks.steps:
             counter.loop.news.warn_once(
                 "this member is ahead of the swarm, and will end the run before the others have "
                 "done their part; give swarm.steps an every= of 3 or more"

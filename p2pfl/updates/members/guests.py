@@ -18,7 +18,7 @@ from p2pfl.updates.members.member import Member
 log = logging.getLogger(__name__)
 
 _UNPLANNED_S = 30.0
-"""A loop is a member from `join` on, and states its plan a moment later."""
+"""A loop without a plan by then is a guest even without a step, or `sync` would get no model."""
 
 
 class Guests:

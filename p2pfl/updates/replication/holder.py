@@ -14,7 +14,7 @@ from collections.abc import Callable
 import numpy as np
 
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
-from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.core.parameters import CHUNK, Vector, chunks, squared
 from p2pfl.core.wire.messages import ShareUpdates
 from p2pfl.errors import WireError
 from p2pfl.node.components import Components
@@ -36,7 +36,6 @@ from p2pfl.updates.rules.plan.seats import Roster
 log = logging.getLogger(__name__)
 
 BUSY_S = 0.005
-_VALUES_PER_TURN = 1 << 18
 
 
 class Holder:
@@ -138,7 +137,7 @@ class Holder:
         gossip, values = self.gossip, 0
         if gossip.download is not None and gossip.download.is_whole:
             self._take_download(gossip.download)
-        while gossip.replica.can_add and values < _VALUES_PER_TURN:
+        while gossip.replica.can_add and values < CHUNK:
             change = gossip.replica.add_next()
             values += change.move.size
             self._on_added(change)

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.parameters import Layout, Vector, chunks
+from p2pfl.core.parameters import CHUNK, Layout, Vector, chunks
 
 UNIT = 2.0**-22
 REACH_MAX = 2.0
@@ -27,8 +27,6 @@ RANK_MAX = 128
 MATRICES_MAX = 1 << 13
 STEPS = np.array([((8 + n % 8) << n // 8 >> 3) * UNIT for n in range(192)], np.float32)
 """The steps that there are. They have four significant bits, so that a GPU's TF32 loses none."""
-_BAND_VALUES = 1 << 16
-"""So many stay in the cache while they are worked on."""
 _ONE_THREAD = 1 << 18
 """For more multiplications OpenBLAS wakes its threads, which then spin beside those that train."""
 
@@ -55,7 +53,7 @@ class Matrix(NamedTuple):
 
     def bands(self) -> Iterator[tuple[slice, slice]]:
         """Yield a few rows at a time, and their places within the matrix."""
-        for rows in chunks(self.rows, max(_BAND_VALUES // self.columns // 16, 1) * 16):
+        for rows in chunks(self.rows, max(CHUNK // self.columns // 16, 1) * 16):
             yield rows, slice(rows.start * self.columns, rows.stop * self.columns)
 
 

@@ -15,7 +15,7 @@ from typing import Annotated, NamedTuple
 import numpy as np
 from blake3 import blake3
 
-from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.parameters import CHUNK, Vector, chunks
 from p2pfl.core.wire.fields import ADDED, many, packed, parsed, raw
 from p2pfl.core.wire.messages import Age, Count
 from p2pfl.errors import WireError
@@ -26,7 +26,6 @@ from p2pfl.updates.rules.model.update import BYTES_MAX, Entry, Stream
 
 PIECE_VALUES = 1 << 14
 DIGEST_BYTES = 16
-_PIECES_AT_ONCE = 16
 
 
 def digest_of(data: bytes | memoryview) -> bytes:
@@ -93,7 +92,7 @@ class Snapshot:
     def hashing(self) -> Iterator[None]:
         """Return the work that must precede `offer`."""
         while len(self._digests) < len(self.pieces):
-            some = self.pieces[len(self._digests) :][:_PIECES_AT_ONCE]
+            some = self.pieces[len(self._digests) :][: CHUNK // PIECE_VALUES]
             self._digests += [digest_of(piece.data.cast("B")) for piece in some]
             page_out(self.weights)
             yield
@@ -165,7 +164,7 @@ class Download:
         """Return the work of taking the pieces that these weights, (d,) float32, have already."""
         for index, at in enumerate(chunks(own.size, PIECE_VALUES)):
             self._put(index, own[at].tobytes())
-            if index % _PIECES_AT_ONCE == 0:
+            if at.start % CHUNK == 0:
                 page_out(self.snapshot.weights)
                 yield
         self._has_compared = True
