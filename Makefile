@@ -5,8 +5,8 @@ BIN := $(VENV)/bin
 LOWEST := .venv-lowest
 NEWEST := .venv-newest
 NEWEST_PYTHON := 3.15
-WITHOUT_TORCH := $(addprefix tests/,build cli core dashboard lan lockstep node results scenario sim support updates \
-	$(addprefix products/,join_page roster study sums tables))
+# one line, since .github/workflows/ci.yml reads it with sed
+WITHOUT_TORCH := $(addprefix tests/,build cli core dashboard lan lockstep node results scenario sim support updates products/join_page products/roster products/study products/sums products/tables)
 STAMP := $(VENV)/.installed
 # what the demo needs, which is little, and a part of the whole
 DEMO_STAMP := $(VENV)/.installed-demo

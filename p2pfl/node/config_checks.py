@@ -16,7 +16,7 @@ from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.plan import obstacle
 from p2pfl.core.topology import parse_rule
 from p2pfl.errors import ConfigError
-from p2pfl.ports import DeviceMonitor, Learner
+from p2pfl.ports import DeviceMonitor, Learner, QuotaStore
 
 log = logging.getLogger(__name__)
 
@@ -47,15 +47,30 @@ def check_config(config: NodeConfig) -> None:
         )
 
 
-def drop_unusable_plan(config: NodeConfig, learner: Learner, *, keeps_models: bool) -> None:
+def drop_unusable_plan(
+    config: NodeConfig, learner: Learner, store: object, *, keeps_models: bool
+) -> None:
     """Take a task's plan away, with a warning, if the node's settings rule it out.
 
     It is no error, since task files of earlier releases may use the name `epochs` for themselves.
     """
-    plan = learner.plan
-    if plan is not None and (why := obstacle(config, keeps_models=keeps_models)):
+    plan, budget = learner.plan, learner.budget
+    if plan is None:
+        return
+    why = obstacle(config, keeps_models=keeps_models)
+    if budget is not None and not budget.steps_left and not _has_quota(store):
+        why = why or "its privacy budget was spent before it, so this node only gossips"
+    if why:
         log.warning("the task's epochs = %d do not end this run: %s", plan.epochs, why)
         learner.plan = None
+
+
+def _has_quota(store: object) -> bool:
+    """Whether the node has taken private steps in a run by epochs, which it may have to finish."""
+    try:
+        return isinstance(store, QuotaStore) and store.load_quota() is not None
+    except OSError:
+        return True  # the run says what is wrong with the file
 
 
 def with_draws(config: NodeConfig) -> NodeConfig:

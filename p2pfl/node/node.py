@@ -198,7 +198,7 @@ class Node:
         check_throttle(config, learner.layout, monitor)
         self.keeps_models = models is not None and models.is_enabled
         self.has_sealer = asyncio.Event()
-        drop_unusable_plan(config, learner, keeps_models=self.keeps_models)
+        drop_unusable_plan(config, learner, store, keeps_models=self.keeps_models)
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
         self.transport, self.learner, self.cpu_clock = transport, learner, cpu_clock

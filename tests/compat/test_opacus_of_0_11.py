@@ -104,7 +104,7 @@ def one_piece_a_step(script):
             script.step(next(pieces))
 
 
-def with_lightning(script, in_pieces=False):
+def with_lightning(script, in_pieces=False, mode="wait_for"):
     lightning = pytest.importorskip("lightning")
     from p2pfl.integrations.lightning import SwarmCallback
 
@@ -121,7 +121,7 @@ def with_lightning(script, in_pieces=False):
     warnings.filterwarnings("ignore", module="lightning")  # advice on workers, and its deprecations
     module, held_out = Module(), script.loader
     module.model = script.make_private(in_pieces).model
-    callback = SwarmCallback("loop", name=script.name, wait_for=2, quiet=True)
+    callback = SwarmCallback("loop", name=script.name, quiet=True, **{mode: 2})
     lightning.Trainer(
         callbacks=[callback, lightning.pytorch.callbacks.EarlyStopping("val")],
         max_epochs=EPOCHS,
@@ -158,6 +158,7 @@ def claims(script):
         (running_statistics, STEPS, NO_GUARANTEE, "neither running statistics"),
         (one_piece_a_step, None, NO_GUARANTEE, "only a piece"),
         (with_lightning, None, "Opacus", "more epsilon than planned"),
+        (partial(with_lightning, mode="members"), STEPS, "Opacus", None),
         (partial(with_lightning, in_pieces=True), None, NO_GUARANTEE, "only a piece"),
     ],
 )

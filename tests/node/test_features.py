@@ -11,7 +11,7 @@ from p2pfl.node import features
 GOSSIP = """
 import asyncio, sys
 
-for hidden in ("results", "lockstep", "sums"):
+for hidden in ("results", "lockstep", "products"):
     sys.modules[f"p2pfl.{hidden}"] = None  # importing it now fails
 
 from tests.node.sites import start_host
