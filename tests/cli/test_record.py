@@ -90,6 +90,7 @@ def test_frozen_values_seeded_by_the_swarm_name_match_the_recorded_model(tmp_pat
     assert "another model" not in record(state, "--out", tmp_path, "--task", task)
 
 
+@pytest.mark.slow
 def test_missing_information_is_asked_for(tmp_path: Path) -> None:
     assert "no STATE_DIR given" in refused()
     assert "has no journal in it" in refused(tmp_path)

@@ -56,6 +56,7 @@ def test_invalid_quiet_hours_are_refused_at_startup() -> None:
         load_config(None, (), {"task": "digits-numpy", "quiet_hours": ("22-7",)})
 
 
+@pytest.mark.slow
 @needs_posix
 def test_negative_niceness_without_root_names_the_allowed_range() -> None:
     script = (

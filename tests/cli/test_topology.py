@@ -76,6 +76,7 @@ def test_json_is_one_object_and_nothing_else() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 3, 200])
 @pytest.mark.parametrize("name", RULES)
 def test_every_rule_is_measured_at_any_size(name: str, n: int) -> None:
@@ -149,6 +150,7 @@ def test_too_many_nodes_for_a_dense_matrix_are_refused(command: list[str]) -> No
 # --- pictures ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_picture_is_named_after_the_rule_and_the_size(folder: Path) -> None:
     text = topology("show", "torus-4", "--nodes", 12)
     assert text.splitlines()[-1].rstrip() == "picture       topology-torus-4-12.png"

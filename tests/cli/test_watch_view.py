@@ -78,6 +78,7 @@ def test_a_line_counts_rumoured_members_and_needs_no_estimates() -> None:
 VALUES = st.none() | st.integers() | st.floats() | st.text() | st.lists(st.integers())
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(st.sampled_from(sorted(node_row(0))), VALUES),
     st.dictionaries(st.sampled_from(sorted(view(0))), VALUES),
@@ -99,6 +100,7 @@ def test_control_characters_are_replaced_and_other_formats_rejected() -> None:
         parsed_view(format=2)
 
 
+@pytest.mark.slow
 def test_curves_accumulate_across_views_are_bounded_and_keep_their_ends() -> None:
     found = None
     for at in range(3 * POINTS_MAX):

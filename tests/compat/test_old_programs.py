@@ -154,6 +154,7 @@ async def test_status_view_and_metrics_have_the_fields_of_every_release(tmp_path
 # --- Python --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_scenario_script_of_0_1_runs_even_where_warnings_are_errors():
     script = """if True:
         from p2pfl.scenario.spec import Duration, Scenario

@@ -65,6 +65,7 @@ def test_a_seal_is_verified_and_tells_what_its_sites_signed(release, model):
         assert_kept(before[part], now[part])
 
 
+@pytest.mark.slow
 @since_0_4
 @pytest.mark.parametrize("model", ["sealed.safetensors", "sealed-north"])
 def test_a_sealed_model_predicts_as_it_did(release, model):
@@ -73,6 +74,7 @@ def test_a_sealed_model_predicts_as_it_did(release, model):
     assert probabilities("now.csv", "ill") == pytest.approx(before, abs=1e-4)
 
 
+@pytest.mark.slow
 @since_0_4
 def test_every_kept_model_is_exported_by_its_id_and_by_its_names(release):
     for model in printed("models")["models"]:
@@ -81,6 +83,7 @@ def test_every_kept_model_is_exported_by_its_id_and_by_its_names(release):
             assert exported["age"] == model["age"], name
 
 
+@pytest.mark.slow
 @since_0_4
 async def test_a_site_whose_run_has_ended_starts_with_its_result(release, monkeypatch):
     monkeypatch.setattr(Peering, "search", lambda _: None)  # south's port may be another's by now
@@ -118,6 +121,7 @@ def test_an_answer_by_secure_sums_keeps_every_figure(release):
     assert_kept(printed("answer"), json_output("regress", "sums-north", "--question", 1))
 
 
+@pytest.mark.slow
 @since_0_4
 async def test_a_site_of_a_roster_starts_and_keeps_its_answer(release):
     files = {"spec": "spec.toml", "roster": "roster.toml", "key_file": "swarm.key"}

@@ -224,6 +224,7 @@ def test_new_keys_and_defaults_change_a_run_id_only_where_they_are_set():
         assert scenario_digest(later(**values | change)) != today
 
 
+@pytest.mark.slow
 @only_0_2
 def test_a_sweep_without_expectations_shows_the_usual_figures(release):
     text = Path("tiny.toml").read_text().partition("[expect]")[0]

@@ -22,7 +22,8 @@ TRANSLATED = ("option node --page", *(f"call p2pfl.learning.{name}" for name in 
 @pytest.mark.parametrize(
     ("release", "of_integrations"),
     [  # the integrations came with 0.4, and their libraries take many seconds to import
-        *((release, False) for release in RELEASES),
+        (RELEASES[-1], False),
+        *(pytest.param(one, False, marks=pytest.mark.slow) for one in RELEASES[:-1]),
         *(pytest.param(one, True, marks=pytest.mark.slow) for one in RELEASES[2:]),
     ],
 )

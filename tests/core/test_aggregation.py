@@ -300,6 +300,7 @@ def test_rules_commute_with_translation_and_scaling(name, nnm, seed, f):
     assert_same(name, moved - shift[0], result, base)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", [name for name in NAMES if RULES[name].by_distance])
 @given(seed=seeds, f=fs)
@@ -421,6 +422,7 @@ def test_check_rejects_an_unknown_rule_and_too_small_a_window():
 # --- memory --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", NAMES)
 def test_a_rule_allocates_its_result_and_a_few_megabytes(name, nnm):
@@ -463,6 +465,7 @@ def cases() -> Iterator[tuple[np.ndarray, int]]:
         yield stack, f
 
 
+@pytest.mark.slow
 def test_byzfl_computes_the_same_numbers(byzfl):
     tight = {"rtol": 1e-5, "atol": 1e-5}
     for stack, f in cases():

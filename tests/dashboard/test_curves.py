@@ -5,6 +5,7 @@ import math
 from itertools import pairwise
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -45,6 +46,7 @@ def test_only_newer_points_are_sent_again() -> None:
     assert decoded(curves)["nodes"]["a"] == [[1.0, 0.5, None]], "what is no number is a gap"
 
 
+@pytest.mark.slow
 def test_a_thousand_curves_take_no_more_than_their_budget_and_one_no_more_than_its_own() -> None:
     curves, one = Curves(), Curves()
     for at in range(45):

@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from p2pfl.dashboard.state import DataReport
 from p2pfl.lan.discovery import host_names
 from p2pfl.products.tables.analytics.findings import Findings
@@ -11,6 +13,7 @@ from tests.products.tables.made_up import patients
 from tests.sim.sites import Sites, until
 
 
+@pytest.mark.slow
 def test_sites_behind_nats_see_each_other_live(tmp_path, monkeypatch):
     async def at_once(function, *arguments):  # a simulated world has no threads
         return outside()(function)(*arguments)

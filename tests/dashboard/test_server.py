@@ -135,6 +135,7 @@ async def test_no_page_still_serves_json_and_metrics() -> None:
 # --- streams -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_the_stream_shows_a_peers_exchanges_and_its_departure() -> None:
     async with (
         live_node("anna") as anna,
@@ -233,6 +234,7 @@ async def stalled_client(anna: LiveNode) -> asyncio.StreamWriter:
     return writer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "raw_request", [LIVE, 100 * LIVE.replace(b"live", b"view")], ids=["live", "view"]
 )

@@ -177,6 +177,7 @@ def test_a_state_directory_that_is_a_file_is_one_sentence(refused: Refused, stat
     )
 
 
+@pytest.mark.slow
 def test_a_state_directory_of_another_model_or_swarm_is_left_alone(
     folder: Path, refused: Refused
 ) -> None:
@@ -205,6 +206,7 @@ async def test_a_state_directory_of_a_running_node_is_left_alone(nodes: Nodes) -
     await anna.until(lambda now: now["cycles"] > cycles)
 
 
+@pytest.mark.slow
 def test_torch_is_named_where_it_is_missing(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", f"{WITHOUT_TORCH}; main(['node', 'digits', '--no-mdns'])"],

@@ -79,6 +79,7 @@ def test_several_steps_are_single_steps_one_after_the_other(kind):
     assert update.loss == pytest.approx(np.mean(losses))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ALL)
 def test_step_and_evaluate_leave_weights_and_earlier_deltas_alone(kind):
     made = learner(kind)
@@ -120,6 +121,7 @@ def test_training_that_is_not_finite_raises_and_the_next_step_is_that_of_a_new_l
     assert np.isnan(made.evaluate(np.full_like(good, np.nan)).loss)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PLAIN)
 def test_a_separable_task_is_learnt_and_batched_evaluation_agrees(kind):
     x, _ = data(400)

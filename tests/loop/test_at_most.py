@@ -34,9 +34,10 @@ def unequal():
     return loops
 
 
+@slow
 @pytest.mark.parametrize(
     ("at_most", "theirs", "meets"),
-    [(1, 1, False), (0.5, None, True), pytest.param(1.5, None, False, marks=slow)],
+    [(1, 1, False), (0.5, None, True), (1.5, None, False)],
 )
 def test_a_fast_member_spreads_its_share_over_the_whole_run(at_most, theirs, meets):
     seen, most = [], int(40 * at_most)
@@ -52,7 +53,8 @@ def test_a_fast_member_spreads_its_share_over_the_whole_run(at_most, theirs, mee
     assert status["progress"]["steps"][0]["at_most"] == most
 
 
-@pytest.mark.parametrize("at_most", [1, pytest.param(0.3, marks=slow)])
+@slow
+@pytest.mark.parametrize("at_most", [1, 0.3])
 def test_by_steps_it_gets_every_mark(at_most):
     def program(name, at_most):
         weights, seen = np.ones(2, np.float32), []
@@ -87,9 +89,8 @@ async def killed_after(loops, batches, seen, program):
     await running
 
 
-@pytest.mark.parametrize(
-    ("members", "batches"), [(1, 15), (2, 15), pytest.param(2, 40, marks=slow)]
-)
+@slow
+@pytest.mark.parametrize(("members", "batches"), [(1, 15), (2, 15), (2, 40)])
 def test_it_holds_across_a_crash_even_if_the_restart_forgets_it(members, batches):
     loops, seen = unequal(), []
     program = partial(by_epochs, "a", seen, members)
@@ -169,6 +170,7 @@ def test_a_restart_that_discards_most_steps_ends_partial_until_a_next_run():
     assert following.is_complete
 
 
+@slow
 @pytest.mark.parametrize("faulty", "ab")
 def test_scattered_failures_end_no_member_but_many_make_the_end_partial_for_all(faulty):
     nans = [step for step in range(36) if step % 9 > 2]

@@ -30,8 +30,10 @@ def until_it_fails(script):
 @pytest.mark.parametrize(
     ("fails_at", "wait_minutes", "saved", "warning"),
     [
-        (0, 30, [0, 1, 3, 6], "the best model was chosen without b"),
-        (2, 30, [0, 1], "the last scores lacked b"),
+        pytest.param(
+            0, 30, [0, 1, 3, 6], "the best model was chosen without b", marks=pytest.mark.slow
+        ),
+        pytest.param(2, 30, [0, 1], "the last scores lacked b", marks=pytest.mark.slow),
         (2, 0.05, [0, 1, 4, 6], "the best model was chosen without b"),
     ],
 )
@@ -47,6 +49,7 @@ def test_only_scores_of_the_same_members_are_compared(
     assert "has gone on without" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_newcomer_voids_the_earlier_scores(loops):
     a, b, c = members(loops, "abc")
     play(loops, a, b, c, starts={"c": 3})
@@ -55,6 +58,7 @@ def test_a_newcomer_voids_the_earlier_scores(loops):
     assert (a.saved[0], a.saved[-1]) == (0, 6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["a", "ab"])
 @pytest.mark.parametrize("by_steps", [False, True])
 def test_the_best_score_survives_a_quick_restart(loops, caplog, names, by_steps):
@@ -96,6 +100,7 @@ def test_each_call_of_a_meeting_has_its_own_best_and_a_next_run_begins_anew(loop
     assert loops.together(a=lambda: [program(), program()]) == [[expected] * 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "batch", "breaks", "is_refused"),
     [(2, 2, False, True), (2, 0, False, False), (2, 2, True, False), (1, 2, False, False)],
@@ -117,6 +122,7 @@ def test_a_meeting_by_a_members_own_batches_is_refused(loops, count, batch, brea
     loops.together(**dict.fromkeys("ab"[:count], program))
 
 
+@pytest.mark.slow
 def test_a_members_own_score_is_warned_of(loops, caplog):
     a, b = members(loops, "ab", count=1, loss=None)
     a.inside = lambda swarm, at: swarm.is_best(swarm.mean(0.25))

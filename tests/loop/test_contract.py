@@ -11,6 +11,7 @@ from torch import nn
 
 from tests.loop.programs import join, meet, virtually
 from tests.loop.test_results import PLAIN
+from tests.tiers import seeds
 
 X = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
 
@@ -107,7 +108,7 @@ def program(seed, target, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"result": "mean"}, {"members": 2, "steps": 24}])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(slow=2, extended=2))
 def test_all_that_is_not_shared_is_always_as_in_a_plain_loop(loops, seed, options):
     a, b = partial(program, seed, 1), partial(program, seed + 100, -1)
     joined = loops.together(a=partial(a, **options), b=partial(b, **options))

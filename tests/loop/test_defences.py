@@ -71,6 +71,7 @@ def test_a_receipt_without_its_sites_signature_is_in_no_seal(loops, mode):
     assert "c" not in decode_seal(sealed.record).signers.values()
 
 
+@pytest.mark.slow
 def test_in_lockstep_a_note_that_was_changed_on_its_way_is_refused(loops):
     async def forge():
         await until_round(loops.host("c"), 2)

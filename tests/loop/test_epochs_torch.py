@@ -79,6 +79,7 @@ def test_alone_it_is_the_plain_script_bit_for_bit(loops, schedule, when, habits)
     assert loops.together(a=script) == [script(is_joined=False)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 2])
 def test_unequal_members_go_through_the_whole_schedule_and_end_alike(loops, every):
     loops.host("a", 0.2), loops.host("b", 0.6)
@@ -92,6 +93,7 @@ def test_unequal_members_go_through_the_whole_schedule_and_end_alike(loops, ever
         assert rates[-1] < 0.2 * rates[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["each_step", "each_epoch"])
 def test_a_restart_goes_on_in_the_schedule(loops, when):
     def program():
@@ -111,6 +113,7 @@ def steps(swarm, model, optimizer, epoch):
         swarm.step()
 
 
+@pytest.mark.slow
 def test_the_seal_has_the_rows_of_each_loader_and_the_last_scores(loops):
     def program(rows):
         model, optimizer, loader = parts(80)

@@ -28,6 +28,7 @@ def begin(name, model, folders=None, wait_for=2, **options):
         return str(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", "abc")
 def test_loaded_weights_win_over_new_ones(loops, caplog, holder):
     models = {name: network() for name in "abc"}
@@ -46,6 +47,7 @@ def test_a_choice_by_chance_is_told(loops, caplog):
     assert caplog.text.count(f"has taken those from {winner}; if it had loaded its own") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{}, {"classes": ["ill", "well"]}, {"shared": lambda name: name.startswith("0.")}]
 )
@@ -65,6 +67,7 @@ def test_a_random_buffer_that_differs_is_named_during_the_wait(loops, caplog):
     assert all("other values in 'projection'" in text for text in (errors[0], caplog.text))
 
 
+@pytest.mark.slow
 def test_a_member_that_finds_nobody_is_told_that_the_run_may_be_over(loops, caplog):
     loops.together(a=partial(begin, "a", network(), wait_minutes=2))
     assert caplog.text.count("If they have ended the run already") == 1

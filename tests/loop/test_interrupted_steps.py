@@ -58,6 +58,7 @@ def test_a_break_at_one_member_ends_the_steps_of_all(loops):
     assert a.result == b.result
 
 
+@pytest.mark.slow
 def test_a_member_takes_no_steps_while_most_of_the_others_are_away(loops):
     a, b, c = steppers(loops, "abc", count=20, options={"wait_minutes": 0.5})
     for name in "bc":
@@ -67,6 +68,7 @@ def test_a_member_takes_no_steps_while_most_of_the_others_are_away(loops):
     assert len(a.numbers) < 150  # the wait alone has room for 300
 
 
+@pytest.mark.slow
 def test_a_member_that_was_left_behind_skips_to_the_next_meeting_of_the_others(loops):
     a, b = steppers(loops, "ab", count=8, batches=3, options={"wait_minutes": 0.02})
     a.meets = b.meets = lambda at: True

@@ -61,6 +61,7 @@ def test_very_unequal_steps_get_a_warning(loops, caplog):
     assert caplog.text.count("b has 2 steps and a 30, yet both pull equally") == 2
 
 
+@pytest.mark.slow
 def test_a_loop_too_many_is_named_by_all_and_learns_why_it_has_no_run(loops, caplog):
     def third():
         sleep(2)
@@ -251,6 +252,7 @@ def test_a_late_member_is_waited_for_and_the_other_says_so(loops, caplog):
     assert caplog.text.count("waiting for 1 more member, 30 min at most; here: a") == 2
 
 
+@pytest.mark.slow
 def test_a_slow_member_is_named_once_a_minute_and_not_in_every_round(loops, caplog):
     loops.together(a=loop(EAST), b=loop(NORTH, after_step=lambda *_: sleep(2)))
     assert caplog.messages == ["waiting for b in round 1 of 4, 30 min at most"]

@@ -23,6 +23,7 @@ def stopping_after(steps, **options):
     }
 
 
+@pytest.mark.slow
 def test_a_run_in_which_nobody_is_missing_ends_with_its_last_model(loops, caplog):
     outcomes = loops.together(**stopping_after(50))
     assert outcomes[0].model.w.tolist() == pytest.approx([50 * RATE] * 2)

@@ -80,6 +80,7 @@ def test_a_killed_member_that_starts_over_takes_its_seat_and_pulls_no_harder(loo
     assert loops.world.loop.now_s < 60
 
 
+@pytest.mark.slow
 def test_a_member_that_stalls_beyond_the_limit_is_left_out_and_comes_back(loops, caplog):
     def stall(step, *_):
         sleep(13 if step == 12 else 0)
@@ -213,6 +214,7 @@ def test_a_model_that_is_not_finite_is_not_taken(loops, caplog):
     assert "what b sent is left out: model has another size, or is not finite" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_further_node_changes_nothing_though_it_claims_to_be_in_the_run(loops):
     async def script():
         a, b = (run(loops, n, to, after_step=lambda *_: sleep(0.2)) for n, to in members.items())
@@ -233,6 +235,7 @@ def test_a_further_node_changes_nothing_though_it_claims_to_be_in_the_run(loops)
     assert outcomes[0].signers == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_a_node_that_gossips_gets_the_model_but_cannot_change_it(loops):
     def gossiping():
         sleep(2)

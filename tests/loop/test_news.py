@@ -26,6 +26,7 @@ def test_a_loop_says_who_comes_and_goes_unless_it_is_quiet(capsys, quiet):
     assert told == ([] if quiet else ["p2pfl: b joined; now with b", "p2pfl: b left; alone now"])
 
 
+@pytest.mark.slow
 def test_a_loop_that_has_stopped_stepping_is_idle_until_it_steps_again():
     def pausing():
         with join(name="b") as swarm:

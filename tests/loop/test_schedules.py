@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 from p2pfl.errors import ConfigError
 from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join
+from tests.tiers import seeds
 
 # the SequentialLR of torch 2.6 warns of its own call, in the plain script too
 pytestmark = pytest.mark.filterwarnings("ignore:The epoch parameter in:UserWarning")
@@ -202,8 +203,7 @@ def follows(script, plain, slack):
     return True
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20, 26))
+@pytest.mark.parametrize("seed", seeds(first=20, slow=2, extended=4))
 def test_unequal_members_have_the_plain_rates_of_the_progress(loops, seed):
     loops.host("a", 0.1), loops.host("b", 0.3)
     fast = replace(Script.drawn(seed), when="each_step", batches=12, wait_for=2)

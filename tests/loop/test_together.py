@@ -21,6 +21,7 @@ def three(loops, **terms):
     return [Meeter(name, **terms) for name in "abc"]
 
 
+@pytest.mark.slow
 @both_ways
 @pytest.mark.parametrize("has_host", [False, True])
 def test_unequal_members_get_one_model_and_one_number(loops, caplog, by_steps, has_host):
@@ -46,6 +47,7 @@ def test_meetings_lose_no_training_of_arrays(loops):
     assert sum(a.result) >= 0.48 * sum(steps)
 
 
+@pytest.mark.slow
 def test_a_member_that_is_slow_to_go_on_skips_no_meeting(loops):
     def program(pause_s):
         weights, met = np.zeros(2), []
@@ -61,6 +63,7 @@ def test_a_member_that_is_slow_to_go_on_skips_no_meeting(loops):
     assert loops.together(a=lambda: program(0), b=lambda: program(2)) == [[1] * 4] * 2
 
 
+@pytest.mark.slow
 @both_ways
 def test_a_script_that_never_meets_is_named_once_and_not_awaited(loops, caplog, by_steps):
     a, b, c = three(loops, by_steps=by_steps)
@@ -72,6 +75,7 @@ def test_a_script_that_never_meets_is_named_once_and_not_awaited(loops, caplog, 
     assert caplog.text.count("the score lacks c") == 2
 
 
+@pytest.mark.slow
 @both_ways
 def test_the_others_go_on_after_a_crash_and_the_member_joins_again(loops, caplog, capsys, by_steps):
     a, b, c = three(loops, by_steps=by_steps, count=12, options={"checkpoint_every_s": 1.0})
@@ -112,6 +116,7 @@ def test_a_stalled_script_is_awaited_for_wait_minutes_and_then_gets_the_others_n
     assert "has missed a meeting" in caplog.text
 
 
+@pytest.mark.slow
 @both_ways
 def test_all_break_at_one_meeting_and_the_end_is_complete(loops, by_steps):
     scripts = three(loops, by_steps=by_steps, inside=lambda swarm, at: at == 2)
@@ -120,6 +125,7 @@ def test_all_break_at_one_meeting_and_the_end_is_complete(loops, by_steps):
     assert have_one_result(*scripts)
 
 
+@pytest.mark.slow
 def test_a_run_that_reaches_its_minutes_has_a_last_meeting_of_all(loops):
     a, b, c = three(loops, count=50)
     c.options = {"minutes": 0.06}
@@ -177,6 +183,7 @@ def test_what_is_no_score_gets_one_sentence(loops, value, rows, sentence):
     assert sentence in pooled(loops, (value, rows))[0]
 
 
+@pytest.mark.slow
 def test_calls_in_the_wrong_place_get_one_sentence(loops):
     def program():
         weights = np.zeros(2)
@@ -212,6 +219,7 @@ def test_a_script_can_tell_which_scores_lack_a_member(loops, capsys):
     assert "the score lacked a member" in capsys.readouterr().err  # it has saved nothing since
 
 
+@pytest.mark.slow
 def test_those_who_met_before_a_latecomer_are_told_at_the_end(loops, capsys):
     a, b, c = three(loops, wait_for=2, count=8)
     play(loops, a, b, c, starts={"c": 2})
@@ -219,6 +227,7 @@ def test_those_who_met_before_a_latecomer_are_told_at_the_end(loops, capsys):
     assert capsys.readouterr().err.count("warning: the first scores lacked c") == 2
 
 
+@pytest.mark.slow
 def test_mixed_inside_a_meeting_gives_the_meetings_model(loops):
     seen = {}
 

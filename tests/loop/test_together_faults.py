@@ -12,15 +12,10 @@ from tests.loop.epochs import play
 from tests.loop.meetings import Meeter, mean_of
 from tests.loop.programs import Loops
 from tests.sim.mishaps import Mishaps, conditions_of, pick
-
-SEEDS = [
-    *range(2),
-    *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8)),
-    *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(8, 60)),
-]
+from tests.tiers import seeds
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds(slow=2, extended=58))
 def test_all_meetings_end_and_connected_members_agree(seed):
     rng = np.random.default_rng([seed, 0x3EE7])
     loops = Loops(seed, conditions := conditions_of(rng))
@@ -107,6 +102,7 @@ def has_scored(name, mean):
     return name in next(names for names in sets if mean == pytest.approx(mean_of(names)))
 
 
+@pytest.mark.slow
 def test_members_hold_again_if_a_model_has_moved_on_during_their_meeting(monkeypatch, caplog):
     hold, holds = Meetings.hold, []
 

@@ -14,6 +14,7 @@ from torch.optim import lr_scheduler
 
 from p2pfl.sim.threads import sleep
 from tests.loop.programs import join
+from tests.tiers import slow_cases
 
 
 class Site:
@@ -42,7 +43,9 @@ def pair(loops, program):
     return loops.together(a=partial(program, 0), b=partial(program, 1))
 
 
-@pytest.mark.parametrize("loads", ["inside", "after the break", "after the last epoch"])
+@pytest.mark.parametrize(
+    "loads", ["inside", *slow_cases("after the break", "after the last epoch")]
+)
 def test_all_keep_the_same_best_file_and_loading_it_is_no_training(loops, caplog, capsys, loads):
     def program(rank):
         site, files = Site(rank), []
@@ -91,6 +94,7 @@ def test_alone_a_script_by_steps_is_the_plain_one(loops):
     assert loops.together(a=partial(program, True)) == [program(False)]
 
 
+@pytest.mark.slow
 def test_a_scheduler_follows_the_swarms_step(loops, caplog):
     def program(rank):
         site, errors = Site(rank), []
@@ -106,6 +110,7 @@ def test_a_scheduler_follows_the_swarms_step(loops, caplog):
     assert not caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "is_told"),
     [
@@ -132,6 +137,7 @@ def test_only_rates_that_stay_apart_are_warned_of(loops, caplog, rate, is_told):
     assert caplog.text.count("the learning rates stay apart") == 2 * is_told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_same", [False, True])
 def test_the_same_batches_are_warned_of_even_in_a_warm_up(loops, caplog, is_same):
     def program(rank):
@@ -146,6 +152,7 @@ def test_the_same_batches_are_warned_of_even_in_a_warm_up(loops, caplog, is_same
     assert caplog.text.count("train the same batches") == 2 * is_same
 
 
+@pytest.mark.slow
 def test_a_list_of_the_last_epochs_batches_is_trained_before_the_end(loops, caplog):
     def program(rank):
         site = Site(rank)
@@ -171,6 +178,7 @@ def test_the_example_by_steps_saves_one_good_file(loops, tmp_path, monkeypatch):
     assert bests[0] == bests[1] > 0.8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("meets_first", [False, True])
 @pytest.mark.parametrize("pause_s", [0, 2])
 def test_a_best_file_that_all_load_in_mid_run_is_taken_once(loops, caplog, meets_first, pause_s):
@@ -199,6 +207,7 @@ def test_a_best_file_that_all_load_in_mid_run_is_taken_once(loops, caplog, meets
     assert "missed a meeting" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", ["together", "mixed"])
 def test_a_best_file_that_is_loaded_some_steps_later_stays_for_the_test(loops, block):
     def program(rank):
@@ -239,6 +248,7 @@ def test_after_the_end_late_steps_are_undone_and_unequal_loads_are_told(loops, c
     assert caplog.text.count("the members hold different weights") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", ["together", "mixed"])
 def test_what_a_block_writes_to_frozen_weights_and_buffers_stays(loops, block):
     def program(rank):
@@ -261,6 +271,7 @@ def test_what_a_block_writes_to_frozen_weights_and_buffers_stays(loops, block):
     assert pair(loops, program) == [[3, 3, 3]] * 2
 
 
+@pytest.mark.slow
 def test_the_first_member_to_load_its_best_file_leaves_nobody_in_the_meeting(loops, caplog):
     def program(rank):
         site, lengths = Site(rank), []
@@ -280,6 +291,7 @@ def test_the_first_member_to_load_its_best_file_leaves_nobody_in_the_meeting(loo
     assert not caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_steps", [True, False], ids=["steps", "gossip"])
 def test_mixed_keeps_writes_to_weights_that_were_frozen_after_joining(loops, by_steps):
     def program(rank):

@@ -73,6 +73,7 @@ def test_all_evaluate_one_model_when_the_largest_would_and_pool_by_rows(loops):
     assert a.all_of("weights")[-1] == a.model[0].tolist() == b.model[0].tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wait_minutes", "counts_again"), [(30, False), (0.1, True)])
 def test_a_score_that_lacks_a_member_counts_only_after_the_wait(loops, wait_minutes, counts_again):
     loops.host("a", 0.5), loops.host("b", 0.5)
@@ -82,6 +83,7 @@ def test_a_score_that_lacks_a_member_counts_only_after_the_wait(loops, wait_minu
     assert a.all_of("counts") == [True, False, False, counts_again]
 
 
+@pytest.mark.slow
 def test_what_a_hook_writes_during_an_evaluation_stays(loops):
     @torch.no_grad()
     def write(trainer):
@@ -119,6 +121,7 @@ def test_an_interval_may_be_a_fraction_of_steps():
     assert list(filter(Timetable(10, 0, 2.5).ends_interval, range(1, 11))) == [3, 5, 8, 10]
 
 
+@pytest.mark.slow
 def test_a_slow_member_averages_the_common_model_once_for_each_step_of_the_swarm(loops):
     averaged, own = [], []
     callback = SimpleNamespace(

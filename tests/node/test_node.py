@@ -338,6 +338,7 @@ async def test_names_come_from_packets_and_not_from_discovery(swarm: Swarm) -> N
     assert swarm.nodes["a1"].recorder.counters.faults["name"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("draws", "least"), [(1, 0.0), (2, 1.3)])
 @virtual
 async def test_random_s_exchanges_with_s_neighbours_per_cycle(

@@ -73,6 +73,7 @@ async def test_a_call_that_leaves_a_distance_does_not_replace_an_exchange(swarm)
     assert await sent_by_exchange(node, peer) > 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_is_own", [False, True])
 @virtual(latency_s=0.002)
 async def test_an_exchange_leaves_out_the_part_that_an_unfinished_one_has_mixed(
@@ -102,6 +103,7 @@ async def test_after_a_sample_only_the_part_follows_that_a_busy_peer_has_refused
     assert np.array_equal(node.state.x, peer.state.x)
 
 
+@pytest.mark.slow
 @virtual(latency_s=0.002)
 async def test_a_sample_shows_in_which_part_of_a_mixed_model_the_peer_has_news(swarm):
     node, peer = await quiet_nodes(swarm, 2, PART_VALUES + LARGE_VALUES, gossip=FLOAT32)

@@ -79,6 +79,7 @@ class Scheduled(Quadratic):
         return super().step(weights, steps, drift)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "warnings"), [("SGD", 2), ("Adam", 0)])
 @virtual
 async def test_tasks_with_one_optimizer_warn_of_unequal_rates(swarm, caplog, optimizer, warnings):

@@ -261,6 +261,7 @@ async def test_the_status_has_the_summary_and_staleness_histogram_as_plain_json(
 # --- disabled ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @virtual
 async def test_disabled_status_is_neither_sent_nor_stored(swarm: Swarm) -> None:
     off = {**CHEAP, "status": {"enabled": False}}

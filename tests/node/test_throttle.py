@@ -188,6 +188,7 @@ async def test_a_node_that_is_started_in_quiet_hours_does_not_train(swarm: Swarm
 # --- the device ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @virtual
 async def test_on_battery_training_pauses_and_others_are_answered(swarm: Swarm) -> None:
     device = FakeDevice()

@@ -315,6 +315,7 @@ async def test_a_data_plan_is_kept_though_peers_have_none(swarm):
     assert "the peer chooses: data plan" in format_status(describe(peers[0]))
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_false_pull_and_one_beyond_the_data_plan_are_refused(swarm):
     node = swarm.start_averaging("a1", normal(3_000_000), throttle={"data_plan": "10MB/day"})

@@ -322,6 +322,7 @@ async def test_the_mean_is_shown_and_exported_and_survives_a_restart(swarm, tmp_
     assert (start(swarm, tmp_path, "a1", learner(range(5)), 2).state.swarm_model() == mean).all()
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_node_that_is_left_alone_shows_the_accuracy_of_what_it_exports(swarm, tmp_path):
     node = start(swarm, tmp_path, "a1", learner(range(5)))

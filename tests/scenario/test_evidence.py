@@ -37,6 +37,7 @@ def member(*partners, **changes):
     return Member(layout="a", parameters=1, steps=9, partners=frozenset(partners), **changes)
 
 
+@pytest.mark.slow
 def test_nodes_with_different_models_fail_and_warn_once(caplog, capsys):
     nodes = ended(partial(scripted, size=lambda rank: 2 + rank), nodes=3)
     with pytest.raises(AssertionError, match=r"n1 and n2 cannot mix.*\(2 and 3 values\)"):
@@ -48,6 +49,7 @@ def test_nodes_with_different_models_fail_and_warn_once(caplog, capsys):
     assert "FAILED  nothing was expected, but n1 and n2 cannot mix" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_members_that_cannot_mix_are_not_left_to_wait_for_each_other():
     def waits(rank, world_size):
         with p2pfl.join("own", np.zeros(2 + rank), quiet=True) as swarm:
@@ -63,6 +65,7 @@ def test_a_program_that_never_steps_fails():
         _ = ended(partial(scripted, steps=0)).accuracy
 
 
+@pytest.mark.slow
 def test_nodes_that_miss_each_other_fail_unless_the_scenario_parts_them():
     def late(rank, world_size):
         time.sleep(5 * rank)  # noqa: TID251
@@ -119,6 +122,7 @@ def test_two_groups_that_never_meet_are_no_swarm():
     assert not failures(replace(trace, members=pairs | {"n2": member("n3")}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
 def test_a_score_that_is_not_finite_keeps_no_bound(value):
     reports = [[{"r2": 0.9, "loss": 0.1}], [{"r2": value, "loss": np.float64(value)}]]
@@ -129,6 +133,7 @@ def test_a_score_that_is_not_finite_keeps_no_bound(value):
     assert "the r2 that n2 reported last is NaN or infinite" in doubts(nodes.trace)
 
 
+@pytest.mark.slow
 def test_each_figure_holds_until_it_is_reported_again_and_a_gap_is_named():
     reports = [[{"accuracy": 0.2}, {"seconds": 3}], [{"accuracy": 0.8}], [{"seconds": 1}], []]
     nodes = ended(partial(scripted, reports=reports), nodes=4)
@@ -172,6 +177,7 @@ def test_a_fault_that_hits_nobody_is_named_and_has_no_recovery():
     assert figures(trace)["recovery_s"] is None
 
 
+@pytest.mark.slow
 def test_a_stop_ends_a_sleep_and_a_start_waits_for_the_stop():
     def slow(rank, world_size):
         try:

@@ -89,6 +89,7 @@ def test_graphs_are_taken_as_networkx_and_people_write_them(caplog):
     assert "such as 'lone'" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("origin", "state"), [(0, "checkpoint"), (1_700_000_000, "kept")])
 def test_the_trace_alone_says_who_is_up(origin, state):
     lines = [f"{n},{origin + at},{up}" for n, at, up in [(1, 0, 1), (2, 0.4, 1), (3, 0.6, 0)]]
@@ -107,6 +108,7 @@ def test_the_fixture_returns_the_models_that_it_scored():
     assert nodes.peers["n1"] == nodes.peers["n01"]
 
 
+@pytest.mark.slow
 def test_the_fixture_learns_a_regression_from_a_table_and_checks_what_is_expected():
     Path("t.csv").write_text("a,b\n" + "".join(f"{v},{2 * v}\n" for v in np.sin(np.arange(300))))
     nodes = Swarm("t.csv", 2, label="b", duration={"seconds": 1})
@@ -118,6 +120,7 @@ def test_the_fixture_learns_a_regression_from_a_table_and_checks_what_is_expecte
         _ = nodes.accuracy
 
 
+@pytest.mark.slow
 def test_a_replay_runs_the_script_that_registered_its_rule_if_it_may():
     trace = play(load("apart.py"))
     write_manifest(trace.scenario, "virtual", Path(), trace)

@@ -76,6 +76,7 @@ def test_each_program_has_its_own_modules_directory_environment_and_log(tmp_path
     assert not trace.warnings
 
 
+@pytest.mark.slow
 def test_each_start_gets_copies_of_the_arguments_that_can_be_copied():
     def train(rank, world_size, weights, alias, lock):
         weights += 1
@@ -87,6 +88,7 @@ def test_each_start_gets_copies_of_the_arguments_that_can_be_copied():
     assert (nodes.results, weights.item()) == ({"n1": 1, "n2": 1}, 0)
 
 
+@pytest.mark.slow
 def test_an_empty_argument_collects_from_all_nodes_and_starts():
     def train(rank, world_size, seen):
         seen.append(rank)
@@ -100,6 +102,7 @@ def test_an_empty_argument_collects_from_all_nodes_and_starts():
     assert any("all nodes share `the argument seen`" in one for one in warnings)
 
 
+@pytest.mark.slow
 def test_a_shared_variable_is_named_if_the_program_changes_it(monkeypatch):
     def scale(world_size):
         SETTINGS.rate *= world_size
@@ -115,6 +118,7 @@ def test_a_shared_variable_is_named_if_the_program_changes_it(monkeypatch):
     assert warning.startswith("all nodes share `SETTINGS`, which the program changes")
 
 
+@pytest.mark.slow
 def test_a_default_is_watched_also_in_a_function_that_wraps_a_builtin():
     @wraps(max)
     def noted_max(a, b, log=[]):  # noqa: B006 (the fault to be found)
@@ -164,6 +168,7 @@ def test_one_model_in_a_pair_is_refused_and_one_for_each_node_is_not():
         ended(partial(train, stride=0))
 
 
+@pytest.mark.slow
 def test_a_file_is_named_if_one_node_reads_what_another_has_written(tmp_path):
     def train(rank, world_size, name):
         file = tmp_path / name.format(rank)
@@ -206,6 +211,7 @@ def test_a_signal_to_the_simulators_process_is_refused():
         ended(lambda rank, size: signal.raise_signal(signal.SIGINT))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("of_process", [None, "spawn"])
 def test_each_start_chooses_its_own_start_method(of_process, request):
     def train(rank, world_size):
@@ -232,6 +238,7 @@ def script_with(folder, *, on_import="", in_function="pass"):
     return f"{folder}/once.py:train"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["on_import", "in_function"])
 def test_each_program_may_set_torch_up_as_its_process_would(tmp_path, where):
     pytest.importorskip("torch")
@@ -240,6 +247,7 @@ def test_each_program_may_set_torch_up_as_its_process_would(tmp_path, where):
     assert ended(program).results == {"n1": 0, "n2": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["on_import", "in_function"])
 @pytest.mark.parametrize(
     ("call", "is_of_simulator"),

@@ -178,6 +178,7 @@ def test_every_key_is_tried():
     assert keys - tried == {"name", "description", "node", "program"}  # see test_programs.py
 
 
+@pytest.mark.slow
 def test_name_and_description_change_nothing():
     assert outcome(*DATA.split(), "name=other", "description=words") == outcome(*DATA.split())
 

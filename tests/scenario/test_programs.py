@@ -66,6 +66,7 @@ def scenario_file(folder):
     return str(folder / "own.toml")
 
 
+@pytest.mark.slow
 def test_programs_learn_from_each_other_and_end_at_their_own_speed():
     nodes = ended(compute=EXACT | {"distribution": "factors", "factors": [1, 2]})
     assert nodes.accuracy == 1
@@ -89,6 +90,7 @@ def test_a_cut_keeps_programs_apart_until_it_heals(swarm):  # noqa: F811
     assert nodes.accuracy == 1
 
 
+@pytest.mark.slow
 def test_a_reading_does_not_begin_anew_and_changes_no_event():
     def played(is_read):
         calls = []
@@ -118,6 +120,7 @@ def test_a_killed_program_is_called_again_and_goes_on_from_its_checkpoint():
     assert nodes.ended_s["n2"] > 3.7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [0, 0.5])
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 def test_a_program_that_never_comes_back_is_not_waited_for(fault, at):
@@ -129,6 +132,7 @@ def test_a_program_that_never_comes_back_is_not_waited_for(fault, at):
     assert np.isnan(nodes.trace.accuracy[-1, 1])
 
 
+@pytest.mark.slow
 def test_a_stopped_program_saves_as_after_ctrl_c():
     nodes = ended(churn={"events": [{"at": 0.5, "stop": "n2"}, {"at": 3, "start": "all"}]})
     assert nodes.results["n2"] >= 9
@@ -240,6 +244,7 @@ def test_a_loss_that_is_not_reported_is_unknown():
     assert np.isnan(ended(scores).trace.loss).all()
 
 
+@pytest.mark.slow
 def test_the_options_of_a_deployment_are_set_aside_and_named(tmp_path):
     options = {"state_dir": tmp_path / "state", "key_file": tmp_path / "absent", "topology": "ring"}
     notes = ended(arguments=options).trace.notes
@@ -282,6 +287,7 @@ def test_a_loop_that_goes_on_after_its_node_has_stopped_still_takes_time():
     assert ended(node={"stop": {"cycles": 1}}).ended_s["n1"] >= 1
 
 
+@pytest.mark.slow
 def test_a_run_whose_nodes_stop_is_replayed(tmp_path):
     scenario = load(scenario_file(tmp_path), ["arguments.steps=3"], allow_code=True)
     first = simulate(scenario, events=tmp_path / "events")

@@ -105,6 +105,7 @@ def test_the_hidden_loss_of_a_private_node_is_no_difference(tmp_path: Path) -> N
     replayed(_written(tmp_path, entries), entries)
 
 
+@pytest.mark.slow
 def test_a_difference_ends_the_simulation_and_is_not_logged_as_a_bug(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -136,6 +136,7 @@ def test_a_rule_that_fails_is_not_called_a_bug_of_p2pfl(own_topology, wrong, cap
     assert "p2pfl bug" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_seed_replaces_only_the_seed():
     keys = {"node": {"gossip": {"staleness_rule": "plain"}}, "churn": {"mode": "on-off"}}
     results = small(**keys).run(seed=3), small(seed=3, **keys).run(), small(**keys).run()

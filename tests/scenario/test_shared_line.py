@@ -37,6 +37,7 @@ def test_a_thin_line_sets_the_time_of_all_that_is_sent():
     assert summary(trace, "")["limited_by"] == "line"
 
 
+@pytest.mark.slow
 def test_the_processors_set_the_time_of_steps_that_do_not_wait():
     trace = ended(partial(gossips, steps=20), network={"shared_bytes_per_s": 1e6}).trace
     assert figures(trace)["line_busy"] == pytest.approx(trace.sent[-1].sum() / 1e6 / trace.seconds)

@@ -10,6 +10,7 @@ from tests.loop.epochs import Script, play
 from tests.loop.programs import Loops
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("value", "flaw"), [(np.nan, "is not finite"), (1e6, "times as large")])
 def test_a_corrupt_snapshot_is_refused_and_its_giver_is_named(monkeypatch, caplog, value, flaw):
     loops, freezing = Loops(), Replica.freezing

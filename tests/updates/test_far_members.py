@@ -13,6 +13,7 @@ from p2pfl.updates.rules.model.common import Move
 from p2pfl.updates.rules.network.window import Window
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import STEP_S, Loops, join
+from tests.tiers import slow_cases
 from tests.updates.test_sharing import Walker
 
 slow = pytest.mark.slow
@@ -39,6 +40,7 @@ def run(far="c", steps=10, batches=20, has_host=False, **line):
     return scripts, [count / len(one.seen) for count, one in zip(counts, scripts, strict=True)]
 
 
+@slow
 def test_near_members_keep_their_pace_and_the_far_one_names_its_distance():
     (a, b, c), rates = run()
     assert min(rates[:2]) > 0.5 > rates[2] > 0.1
@@ -111,7 +113,7 @@ def test_a_third_of_a_stale_update_comes_later_as_far_as_memory_allows(monkeypat
     assert not later.moves
 
 
-@pytest.mark.parametrize("has_host", [False, True])
+@pytest.mark.parametrize("has_host", [False, *slow_cases(True)])
 def test_far_members_see_a_step_in_parts_and_the_result_has_it_once(has_host):
     def program(jump):
         weights, seen = np.zeros(3, np.float32), []

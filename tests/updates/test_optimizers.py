@@ -10,7 +10,7 @@ from p2pfl.errors import TaskError
 from tests.loop.programs import Loops, join
 
 torch = pytest.importorskip("torch")
-optim, slow = torch.optim, pytest.mark.slow
+optim = torch.optim
 STEPS = 30
 
 
@@ -36,10 +36,8 @@ def pair(program):
     return Loops().together(**{name: partial(program, name) for name in "ab"})[0]
 
 
-@pytest.mark.parametrize(
-    "name",
-    ["RMSprop", *(pytest.param(one, marks=slow) for one in ("Adagrad", "Adafactor", "Muon"))],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["RMSprop", "Adagrad", "Adafactor", "Muon"])
 def test_other_adaptive_optimizers_get_the_gain_and_are_told_their_limit(name):
     if not hasattr(optim, name):
         pytest.skip(f"this torch has no {name}")
@@ -48,6 +46,7 @@ def test_other_adaptive_optimizers_get_the_gain_and_are_told_their_limit(name):
     assert f"the optimizer {name}" in status["warnings"][0]
 
 
+@pytest.mark.slow
 def test_the_gain_does_not_multiply_the_weight_decay():
     weights, status = pair(partial(train, partial(optim.AdamW, weight_decay=0.5)))
     assert status["progress"]["steps"][0]["weight"] > 0.6
@@ -55,6 +54,7 @@ def test_the_gain_does_not_multiply_the_weight_decay():
     assert not status["warnings"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_adam", "weight"), [(True, math.sqrt(0.5)), (False, 0.5)])
 def test_adam_on_arrays_is_known_by_its_first_step(is_adam, weight):
     def program(name):
@@ -97,6 +97,7 @@ def quantize(model, optimizer, is_trained=False):
     optimizer.state[model.weight]["exp_avg"] = Quantized(codes)
 
 
+@pytest.mark.slow
 def test_a_loop_trains_beside_quantized_weights_and_moments(caplog):
     weights, _ = pair(partial(train, optim.SGD, before_join=quantize))
     assert weights[1:].std() > 0.02

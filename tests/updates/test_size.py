@@ -123,6 +123,7 @@ def test_a_member_that_returns_untrained_at_the_end_gets_each_update_once(away_s
     assert max(nodes.sent_bytes.values()) < 1e6  # the model has 4.2 MB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("latency_s", [0.002, 0.03])
 def test_a_member_that_returns_takes_no_step_on_half_of_what_it_has_missed(latency_s):
     loops, held = Loops(0, Conditions(latency_s=latency_s)), []

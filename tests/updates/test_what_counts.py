@@ -11,6 +11,7 @@ import pytest
 
 from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join
+from tests.tiers import slow_cases
 
 STEPS = 40
 
@@ -35,7 +36,8 @@ def one_result(**programs):
 
 
 @pytest.mark.parametrize(
-    ("weighting", "share"), [("auto", 0.75), ("sqrt", 0.75), ("rows", 0.9), ("equal", 0.5)]
+    ("weighting", "share"),
+    [("auto", 0.75), *slow_cases(("sqrt", 0.75), ("rows", 0.9), ("equal", 0.5))],
 )
 def test_members_count_by_their_rows(weighting, share):
     member = partial(walk, weights=np.zeros(2, np.float32), train={"weighting": weighting})
@@ -55,6 +57,7 @@ def test_a_model_in_half_precision_does_not_undo_updates_that_it_rounds_away():
     assert 128 * (result.item() - 8) == pytest.approx(STEPS / 5, abs=2)
 
 
+@pytest.mark.slow
 def test_a_module_in_16_bits_takes_in_updates_between_its_own(monkeypatch):
     torch = pytest.importorskip("torch")
     monkeypatch.setattr(
@@ -159,7 +162,7 @@ def share_of_ddps_way(a, b):
     return ours @ ddp / (ddp @ ddp)
 
 
-@pytest.mark.parametrize("gradients", [NOISE, 10 + NOISE], ids=["unrelated", "alike"])
+@pytest.mark.parametrize("gradients", [NOISE, *slow_cases(10 + NOISE)], ids=["unrelated", "alike"])
 def test_adam_moves_as_far_as_under_ddp(gradients):
     assert share_of_ddps_way(*gradients) == pytest.approx(1, abs=0.17)
 
@@ -179,6 +182,7 @@ def weight_of_signs(name, steps, fails_at=None, sizes=1):
     return next(one["weight"] for one in swarm.status()["progress"]["steps"] if one["name"] == name)
 
 
+@pytest.mark.slow
 def test_the_status_has_the_gain_of_unrelated_adaptive_steps():
     loops = Loops()
     loops.host("a", 0.002).latency_s = loops.host("b", 0.002).latency_s = 0
@@ -186,6 +190,7 @@ def test_the_status_has_the_gain_of_unrelated_adaptive_steps():
     assert found == pytest.approx([0.5**0.5] * 2, abs=0.08)
 
 
+@pytest.mark.slow
 def test_arrays_keep_their_gain_after_a_restart():
     def twice():
         with pytest.raises(OSError):

@@ -79,7 +79,7 @@ def targets(steps, scale):
     return lambda script: setattr(script, "target", scale if script.step in steps else 1.0)
 
 
-QUICK = "sgd", "one value", "first steps"
+QUICK = ("sgd",)
 WILD = {
     "sgd": (unscaled(40, 43), {}),
     "moderate": (unscaled(40, 43, 30), {}),
@@ -132,6 +132,7 @@ def test_huge_moments_of_one_member_do_not_freeze_another():
     assert all(state["exp_avg_sq"].max() < 1e-6 for state in a.optimizer.state.values())
 
 
+@slow
 def test_a_key_switches_the_guard_off():
     a = Script("a", steps=20)
     b = Script("b", unscaled(15, 18), steps=20, train={"guard": False})
@@ -140,6 +141,7 @@ def test_a_key_switches_the_guard_off():
     assert a.accuracy < 0.5
 
 
+@slow
 def test_a_drop_resets_the_moments_in_their_own_memory():
     seen = []
 
@@ -153,6 +155,7 @@ def test_a_drop_resets_the_moments_in_their_own_memory():
     assert 0 in [step for _, step in seen]
 
 
+@slow
 def test_a_regression_from_small_weights_to_large_targets_loses_no_step(caplog):
     def program(name):
         weights = np.ones(8, np.float32)
@@ -189,6 +192,7 @@ def test_a_gross_edit_is_kept_where_the_warning_says(is_in_meeting):
     assert ("inside swarm.together()" in warnings) != is_in_meeting
 
 
+@slow
 def test_gross_first_steps_wait_for_those_of_a_slower_member():
     b = Script("b", unscaled(0, 5, 100))
     a = Script("a", at(0, lambda _: list(polling(lambda: b.step > 5))))
@@ -244,6 +248,7 @@ def test_a_rare_class_with_huge_gradients_is_learnt(kind, caplog):
     assert "dropped" not in caplog.text
 
 
+@slow
 def test_a_weighted_class_of_one_member_gets_through_although_the_activations_have_grown():
     def loss(outputs, targets):
         weight = torch.tensor(1000.0)
@@ -281,8 +286,9 @@ MEANT = {
 }
 
 
+@slow
 @pytest.mark.parametrize(
-    "habit", [reloads, *(pytest.param(one, id=name, marks=slow) for name, one in MEANT.items())]
+    "habit", [reloads, *(pytest.param(one, id=name) for name, one in MEANT.items())]
 )
 def test_what_scripts_do_on_purpose_is_not_wild(habit, caplog):
     a, b = Script("a", habit), Script("b", habit)
@@ -300,6 +306,7 @@ def test_a_change_that_all_members_make_is_accepted():
     assert not a.is_partial
 
 
+@slow
 @pytest.mark.parametrize(("factor", "is_wild"), [(50, True), (0, False)])
 def test_arrays_may_go_back_but_not_blow_up(factor, is_wild, caplog):
     def program(name):
@@ -316,6 +323,7 @@ def test_arrays_may_go_back_but_not_blow_up(factor, is_wild, caplog):
     assert (TOLD in caplog.text) == is_wild
 
 
+@slow
 def test_an_old_accident_of_one_member_does_not_excuse_another():
     def program(name, wild):
         weights = np.ones(8, np.float32)

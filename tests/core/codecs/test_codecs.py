@@ -63,11 +63,13 @@ def test_chunks_decode_like_the_whole_payload(codec, size):
 # --- round trips ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(VECTORS)
 def test_float32_round_trips_exactly(vector):
     assert np.array_equal(encode("float32", vector, rng()).values(), vector)
 
 
+@pytest.mark.slow
 @given(VECTORS)
 def test_float16_is_the_nearest_half_and_beyond_65504_the_largest(vector):
     decoded = encode("float16", vector, rng()).values()

@@ -140,6 +140,7 @@ def test_a_quarter_in_near_is_forty_times_fewer_bytes():
     assert round_trip_nbytes("float32", 2410) / (round_trip_nbytes("near", 2410) / 4) > 40
 
 
+@pytest.mark.slow
 @given(st.binary(min_size=264, max_size=264), st.binary(min_size=112, max_size=112))
 def test_hostile_blocks_leave_models_finite_and_ranges_bounded(requested, replied):
     state = gossip_state(normal(300))

@@ -28,6 +28,7 @@ from tests.core.world import (
     run_all,
     settle,
 )
+from tests.tiers import seeds
 
 LARGE = CHUNK + 257
 INDEX = st.integers(0, 63)
@@ -166,7 +167,7 @@ def test_under_random_faults_every_exchange_applies_at_both_ends_or_neither(seed
 
 
 @pytest.mark.parametrize("codec", CODECS)
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(quick=1, slow=2))
 @pytest.mark.parametrize("masses", [(), MASSES[:2]])
 def test_exchanges_apply_exactly_once_when_flows_abort_between_chunks(seed, codec, masses):
     world = random_faults(seed, n=2, moves=150, size=LARGE, codec=codec, masses=masses)
@@ -174,6 +175,7 @@ def test_exchanges_apply_exactly_once_when_flows_abort_between_chunks(seed, code
     assert_exactly_once(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [*CODECS, "near"])
 @pytest.mark.parametrize("seed", range(3))
 def test_the_weighted_sum_is_kept_through_faults_parts_and_restarts(seed, codec):
@@ -227,12 +229,14 @@ def mean_drift(*, resolving: bool, seed: int = 1) -> tuple[float, float]:
     return float(np.linalg.norm(world.drift()) / n), len(world.added)
 
 
+@pytest.mark.slow
 def test_the_mean_stays_under_30_percent_loss_and_churn_as_in_section_7_invariant_4():
     drift, exchanges = mean_drift(resolving=True)
     assert exchanges > 500
     assert drift < 1e-3
 
 
+@pytest.mark.slow
 def test_without_outcome_queries_loss_and_churn_move_the_mean():
     drift, _ = mean_drift(resolving=False)
     assert drift > 0.01

@@ -28,6 +28,7 @@ def way(vector):
     return (vector - normal(SIZE)) @ GAP / (GAP @ GAP)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["float32", "near"])
 @pytest.mark.parametrize("weight", [0.02, 0.1, 0.5])
 def test_a_first_flow_of_any_weight_shows_both_ends_their_midpoint(codec, weight):

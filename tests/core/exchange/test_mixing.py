@@ -284,6 +284,7 @@ def test_consensus_distance_is_the_root_mean_square_distance_to_the_mean():
     assert consensus_distance(far) == 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("c", [0.05, 0.1, 0.25, 0.5])
 def test_one_random_exchange_contracts_as_in_section_7_invariant_2(c):
     """E over all ordered pairs is exact, so only the rounding of float32 is allowed for."""

@@ -24,6 +24,7 @@ def squares(x: np.ndarray, seeds: int) -> np.ndarray:
     return np.array([float((sketched(x, seed) ** 2).sum()) for seed in range(seeds)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "x",
     [

@@ -297,6 +297,7 @@ def test_empty_statuses_take_no_bytes():
     assert wire.decode_header(msgpack.packb(parts)).packet == quiet
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(
         st.text("abcdefgh_", max_size=32),

@@ -32,6 +32,7 @@ def write_ledger(folder, fields):
     (folder / "ward.3.ledger").write_bytes(blake2b(packed).digest() + packed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", [SystemExit, OSError])
 def test_dying_at_any_operation_of_a_write_never_under_counts(tmp_path, monkeypatch, failure):
     taken = 0

@@ -196,6 +196,7 @@ async def test_a_success_other_than_200_is_not_called_a_refusal():
             await anna.request(HUB, probe_from(ANNA))
 
 
+@pytest.mark.slow
 async def test_a_large_model_is_mixed_through_the_tunnel():
     ones = np.ones(1_000_000, np.float32)
     config = {"gossip": {"codec": "float32"}}

@@ -1014,6 +1014,7 @@ def bomb() -> bytes:
     return gzip.compress(bytes(64 << 20))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("coding", ["gzip", "deflate", "br", "zstd"])
 async def test_a_compressed_body_is_never_inflated(coding: str, bomb: bytes) -> None:
     boris = FakeService()

@@ -190,6 +190,7 @@ DRAWS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draw", DRAWS.values(), ids=DRAWS)
 @pytest.mark.parametrize("is_torch", [True, False])
 def test_a_task_cannot_predict_the_global_generators_during_a_step(draw, is_torch):

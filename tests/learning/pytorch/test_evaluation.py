@@ -106,6 +106,7 @@ CLASSIFIERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CLASSIFIERS)
 def test_a_classifier_keeps_its_accuracy_however_sure_it_is(name, own, caplog):
     found = scored(200 * SCORES, LABELS, **own(CLASSIFIERS[name]))
@@ -139,6 +140,7 @@ OTHERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OTHERS)
 def test_outputs_that_do_not_predict_the_targets_get_only_their_loss(name, own, caplog):
     outputs, targets, loss = OTHERS[name]
@@ -163,6 +165,7 @@ def test_metrics_can_give_the_accuracy_that_the_loss_hides(caplog):
     assert not caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "loss",
     [
@@ -209,6 +212,7 @@ def test_the_ignore_index_inside_a_model_is_heeded(step):
     assert found.accuracy == share((TAG_SCORES.argmax(2) == TAGS)[TAGS > 0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "loss",
     [

@@ -211,6 +211,7 @@ async def test_sites_count_for_privacy_and_members_without_data_do_not(swarm):
     assert min(site.state.own_steps for site in sites) >= 18
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_site_stops_when_half_the_sites_have_spent_their_budget(swarm):
     start_host(swarm)
@@ -294,6 +295,7 @@ async def test_a_data_plan_is_kept_at_either_end_and_all_still_mix(swarm, metere
     assert false_alarms(swarm, HOST, since=0) == []
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_site_on_battery_keeps_its_model_fresh(swarm):
     start_host(swarm)
@@ -368,6 +370,7 @@ async def test_summaries_and_specs_pass_between_sites_that_are_never_on_together
 # --- revocation ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_revocation_at_one_site_excludes_the_member_everywhere(swarm):
     host = start_host(swarm, signer=True)

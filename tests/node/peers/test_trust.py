@@ -204,6 +204,7 @@ def two_digests(signer: str, seq: int) -> tuple[SignedDigest, ...]:
     return tuple(replace(one, proof=sign(statement_bytes("default", one))) for one in unsigned)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_forged", [False, True])
 @virtual
 async def test_an_old_proof_spreads_to_all_unless_it_is_forged(swarm: Swarm, is_forged) -> None:
@@ -429,6 +430,7 @@ async def test_an_invalid_reply_is_a_fault_and_the_exchange_is_resolved_later(
     assert np.allclose(swarm.vectors().mean(axis=0), mean, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @pytest.mark.parametrize(
     ("kind", "reply"),

@@ -194,6 +194,7 @@ def test_the_nth_call_of_a_name_meets_the_nth_call_at_every_other_site():
     calling(script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_a_call_that_was_cut_off_gets_its_total_when_it_is_repeated(is_restarted):
     async def script(swarm):
@@ -211,6 +212,7 @@ def test_a_call_that_was_cut_off_gets_its_total_when_it_is_repeated(is_restarted
     calling(script)
 
 
+@pytest.mark.slow
 def test_a_call_that_is_repeated_with_other_values_ends_its_sum_and_the_next_one_works():
     async def script(swarm):
         first, second, _ = swarm.sums.values()

@@ -205,6 +205,7 @@ def test_an_end_names_a_site_that_does_not_sign_and_at_last_does_without_it():
     assert north.final.shortfall == "west did not sign it"
 
 
+@pytest.mark.slow
 def test_a_second_south_does_not_stand_in_for_west():
     swarm = Swarm("north", "south", "south", listed=LISTED)
     north, _, double = swarm.sites
@@ -232,6 +233,7 @@ def test_a_meeting_that_an_earlier_release_has_only_counted_is_none():
     assert north.ledger.own.met == ()
 
 
+@pytest.mark.slow
 def test_a_double_that_comes_later_holds_the_run_up_and_is_not_missed_afterwards():
     swarm = Swarm(*LISTED, listed=LISTED)
     double = swarm.start("south")
@@ -267,6 +269,7 @@ def test_a_site_that_keeps_out_of_the_next_run_is_not_counted_in_it():
     assert (west.phase, west.ledger.own.result) == (Phase.HANDING_OUT, first)
 
 
+@pytest.mark.slow
 def test_a_late_site_denies_the_credit_that_release_0_5_gives_it_for_an_earlier_run():
     swarm = Swarm(*LISTED)
     swarm.work_until_ended()

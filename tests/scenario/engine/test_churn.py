@@ -44,6 +44,7 @@ def absences(given: Scenario, horizon_s: float) -> list[list[tuple[float, float]
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("offline", "state"), [(0.1, "kept"), (0.3, "lost"), (0.6, "checkpoint")])
 def test_on_off_keeps_the_stated_share_away(offline: float, state: str) -> None:
     given = scenario(400, mode="on-off", offline=offline, session_s=20.0, state=state)
@@ -56,6 +57,7 @@ def test_on_off_keeps_the_stated_share_away(offline: float, state: str) -> None:
     assert away / 400_000 == pytest.approx(offline, abs=0.015)
 
 
+@pytest.mark.slow
 def test_on_off_times_are_exponential_and_begin_with_everybody_there() -> None:
     found = absences(scenario(500, mode="on-off", offline=0.3, session_s=20.0), 2000.0)
     firsts = np.array([of_node[0][0] for of_node in found])
@@ -99,6 +101,7 @@ def test_nobody_leaves_before_the_beginning_or_after_the_end_and_all_return() ->
     assert all(until <= 200.0 for of_node in absences(given, 1000.0) for _, until in of_node)
 
 
+@pytest.mark.slow
 @given(horizon=st.floats(1.0, 400.0), longer=st.floats(1.0, 400.0), seed=st.integers(0, 99))
 @pytest.mark.parametrize("mode", ["on-off", "diurnal"])
 def test_a_longer_run_has_the_same_beginning(

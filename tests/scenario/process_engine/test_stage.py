@@ -155,6 +155,7 @@ async def test_a_node_resumes_when_its_last_pause_ends(tmp_path: Path) -> None:
         assert conditions(stage) == "RFR", "a pause ends with its incarnation"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stop", "dies"), [({}, True), ({"stop": {"cycles": 5}}, False)])
 async def test_an_exit_is_a_death_unless_a_stop_condition_is_set(
     tmp_path: Path, stop: dict[str, Any], dies: bool

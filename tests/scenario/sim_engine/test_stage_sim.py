@@ -38,6 +38,7 @@ def scenario(**values: Any) -> Scenario:
     return Scenario.model_validate(whole | values)
 
 
+@pytest.mark.slow
 def test_a_trace_has_every_array_in_its_shape() -> None:
     trace = simulate(scenario())
     assert trace.times == pytest.approx(np.linspace(0, 4, 9))
@@ -122,6 +123,7 @@ def test_a_lone_node_trains_alone() -> None:
 # --- samples ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_first_sample_measures_the_initial_weights() -> None:
     trace = simulate(scenario(**AVERAGING))
     initial = Learners(scenario(**AVERAGING)).initial

@@ -250,6 +250,7 @@ def test_main_figures_are_the_expected_ones_or_the_defaults(file: Path) -> None:
         )
 
 
+@pytest.mark.slow
 def test_tables_have_a_line_for_every_cell_and_every_run_that_was_tried(file: Path) -> None:
     sweep = grid(file, "nodes=4,8")
     done = {run.id: fake_summary(run) for run in sweep.runs[1:]}

@@ -93,6 +93,7 @@ def test_a_matrix_that_cannot_be_summed_is_never_sent(value, error):
         take(z, 800)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1e-8, 0.5, 4, 1e6])
 def test_sums_are_those_of_integers_in_any_order(scale):
     first = noise(SIZE) * np.float32(scale)
@@ -166,6 +167,7 @@ def test_moments_survive_their_coding():
     assert len(packed) < len(codes) / 3
 
 
+@pytest.mark.slow
 def test_damage_to_any_byte_is_a_wire_error_or_harmless():
     target, rng = UPDATES["update"], np.random.default_rng(0)
     (whole,) = target.seeds()

@@ -12,6 +12,7 @@ from p2pfl.updates.rules.model.records import pack
 from p2pfl.updates.rules.model.snapshot import PIECE_VALUES
 from p2pfl.updates.rules.network import lag
 from p2pfl.updates.rules.network.link import unpack_message
+from tests.tiers import seeds
 from tests.updates.rules.swarm import Member, state_of, talk
 
 
@@ -21,9 +22,7 @@ def first_weights(seed=0, size=300):
     return (rng.normal(size=size) * 10.0 ** rng.integers(-9, 4, size)).astype(np.float32)
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.extended) for n in range(6, 12))]
-)
+@pytest.mark.parametrize("seed", seeds(quick=1, slow=2, extended=9))
 @pytest.mark.parametrize(
     "matrices", [(), pytest.param([Matrix(7, 32, 33)], marks=pytest.mark.slow)]
 )
@@ -113,6 +112,7 @@ def test_the_start_sends_only_the_pieces_that_differ():
     assert 4 * PIECE_VALUES < nbytes < 5 * PIECE_VALUES
 
 
+@pytest.mark.slow
 def test_a_download_may_take_longer_than_the_log_reaches_back(monkeypatch):
     monkeypatch.setattr(log, "_KEPT_BYTES", 2000)
     monkeypatch.setattr("p2pfl.updates.rules.model.replica._LOG_SHARE", 0)

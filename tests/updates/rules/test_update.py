@@ -74,6 +74,7 @@ def test_a_member_that_is_behind_counts_more_but_never_over_one():
     assert weight_of("a", shares, batches | {"a": 0}, 2) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("signs", "expected"), [((0, 0, 0, 0), 2), ((9, 9, 9, 9), 1), ((9, -9, 9, -9), 4)]
 )
@@ -110,6 +111,7 @@ def test_a_malformed_or_oversized_update_is_refused_and_changes_nothing(changes,
     assert replica.receive(pack_update(ENTRY, content)) == ENTRY
 
 
+@pytest.mark.slow
 def test_any_damage_to_a_message_is_a_wire_error_or_harmless():
     rng, weights = np.random.default_rng(0), np.ones(300, np.float32)
     a, b = Member(1, weights.copy()), Member(2, weights)

@@ -20,6 +20,7 @@ def spec(tmp_path):
     return words
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "words"),
     [

@@ -64,6 +64,7 @@ def test_the_gradient_of_buckets_is_that_of_the_loss():
     assert (up - down) / 2 == pytest.approx(step @ gradient, rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("buckets", [4096, 8192, 16_384])
 def test_what_buckets_have_learnt_is_carried_over_to_another_number_of_them(buckets):
     here = site(orders(2000))

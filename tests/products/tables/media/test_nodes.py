@@ -123,6 +123,7 @@ def test_serve_refuses_too_many_rows_before_it_embeds_one(model, backbones, monk
     assert backbones.embedded == before
 
 
+@pytest.mark.slow
 def test_a_restart_keeps_the_text_and_its_model_and_every_line_gets_a_prediction(tmp_path):
     table, state = write(tmp_path / "a.csv", tickets(60)), tmp_path / "state"
     train(table, state, **HASHED)

@@ -24,6 +24,7 @@ def listed(folder, path, persons=3, images=12, **columns):
     return write(folder / "list.csv", rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "columns"),
     [

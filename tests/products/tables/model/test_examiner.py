@@ -114,6 +114,7 @@ def test_a_timid_model_is_calibrated_for_new_rows(options):
     assert 0.8 <= best_factor(new, drafted(learners, weights)[0]) <= 1.25
 
 
+@pytest.mark.slow
 def test_beside_a_site_of_release_0_4_only_the_bias_is_shifted_in_two_rounds():
     def as_old(tallies):
         old = Tally.unpack(tallies[1]).model_dump_json(include={"rows", "true", "predicted"})

@@ -32,6 +32,7 @@ def test_the_default_model_learns_and_a_new_spec_keeps_its_predictions(kind):
     assert np.abs(after - before).mean() < 0.05 * before.std()
 
 
+@pytest.mark.slow
 def test_a_new_class_starts_unlikely_and_leaves_the_others_as_they_were():
     here = KINDS["two classes"]()
     old = learner(here)

@@ -123,6 +123,7 @@ def test_a_level_of_the_model_is_not_missing_for_standing_among_numbers():
     assert values(table.features["stage"]) == ["1", "2", "none", None]
 
 
+@pytest.mark.slow
 def test_a_level_that_no_row_had_gets_a_note_though_its_column_has_buckets():
     one = learner(site(orders(1500)))
     assert one.spec.features["supplier"].buckets

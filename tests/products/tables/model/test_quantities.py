@@ -14,6 +14,7 @@ def quantity(values, x=X, **options):
     return site(columns | {"cost": values}, "cost", ignore=(), kind="cost=number", **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("values", "bounds"),
     [

@@ -37,6 +37,7 @@ def assert_apart(one, rows, name, spec=None):
     assert not train & held_out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "each", "spell", "options"),
     [

@@ -44,6 +44,7 @@ def test_packed_files_are_known_by_their_content(tmp_path, csv_file):
     assert_is_clean(tmp_path / "a.zip", csv_file)
 
 
+@pytest.mark.slow
 def test_the_sheet_with_the_label_is_read(tmp_path, csv_file):
     legend = {1: ["column", "meaning"], 2: ["ill", "1 if ill"], 3: ["age", "in years"]}
     path = write_workbook(tmp_path / "a.xlsx", {"Empty": {}, "Legend": legend, "Data": ROWS})

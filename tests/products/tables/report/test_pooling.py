@@ -92,6 +92,7 @@ def test_two_classes(tmp_path):
     assert overall.thresholds == ()
 
 
+@pytest.mark.slow
 def test_a_rare_class_gets_thresholds_even_if_it_is_the_first(tmp_path):
     tables = [patients(1500, seed, wards=("east", "north"), ages=(20, 54)) for seed in (1, 2)]
     overall, truth, predicted = pooled(tmp_path, tables)

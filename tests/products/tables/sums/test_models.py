@@ -133,6 +133,7 @@ def test_with_a_site_of_0_4_the_id_is_that_of_the_weights_and_the_report_says_so
     assert "the id covers only the weights" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("epsilon", [None, 3])
 def test_a_column_of_texts_trains_too(epsilon, tmp_path):
     words = {"ill": "fever and a bad cough", "well": "walks without any trouble"}

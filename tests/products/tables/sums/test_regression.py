@@ -148,6 +148,7 @@ def test_by_site_leaves_out_a_site_with_one_class():
     assert "from 3 of the 4 sites" in fit_sheet(fit).notes[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "sentence", "sums"),
     [

@@ -14,6 +14,7 @@ OPTIONS = ReadOptions(label="ill")
 TEXTS = {1: {0: "age", 1: "ill"}, 2: {0: "63", 1: "yes"}, 3: {0: "41", 1: "no"}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "parts"),
     [
@@ -28,6 +29,7 @@ def test_what_the_library_can_read_is_read(tmp_path, name, parts):
     assert table.features["age"].values.tolist() == [63, 41]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", [90, 16_000])
 def test_a_far_cell_that_only_the_library_sees_gets_a_sentence(tmp_path, column):
     path = write_parts(tmp_path / "a.xlsb", xlsb_parts(TEXTS | {1_000_000: {column: "x"}}))
