@@ -21,7 +21,9 @@ class Downloading(GossipState):
     is_downloading = True
 
 
-def download(*ages, own_age=0, blocked="", kind=Downloading, meanwhile=lambda state: None):
+def download(
+    *ages, own_age=0, blocked="", metered=(), kind=Downloading, meanwhile=lambda state: None
+):
     """Pull from "a" and "b", whose answers have these ages in turn, and the last one from then on.
 
     All values of an answer equal its age. Returns the state, and each (peer, codec, size) asked.
@@ -41,7 +43,7 @@ def download(*ages, own_age=0, blocked="", kind=Downloading, meanwhile=lambda st
         trust=SimpleNamespace(is_blocked=lambda peer: peer == blocked),
         throttle=SimpleNamespace(plan=None, can_afford=lambda _: True, on_download=lambda: None),
     )
-    pulling = Download(state, SimpleNamespace(metered=()), rpc, lambda: ["a", "b"])
+    pulling = Download(state, SimpleNamespace(metered=metered), rpc, lambda: ["a", "b"])
     Loops().play(lambda: pulling.run("a", AGE))
     return state, asked
 
@@ -57,6 +59,12 @@ def test_a_part_needs_half_the_wanted_age_and_all_of_the_own(own_age, age, is_ta
 def test_after_a_failure_the_next_neighbour_is_asked_for_less():
     _, asked = download(0, AGE)
     assert asked[:2] == [("a", "float32", FIRST_VALUES), ("b", "int8", FIRST_VALUES // 4)]
+
+
+@pytest.mark.parametrize(("metered", "source"), [("a", ("b", "float32")), ("ab", ("a", "int8"))])
+def test_a_peer_with_a_data_plan_is_spared_or_asked_for_fewer_bytes(metered, source):
+    _, asked = download(AGE, metered=metered)
+    assert {(peer, codec) for peer, codec, _ in asked} == {source}
 
 
 def test_only_six_failures_in_a_row_end_a_download_and_change_nothing():
