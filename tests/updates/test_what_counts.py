@@ -162,7 +162,7 @@ def share_of_ddps_way(a, b):
     return ours @ ddp / (ddp @ ddp)
 
 
-@pytest.mark.parametrize("gradients", [NOISE, *slow_cases(10 + NOISE)], ids=["unrelated", "alike"])
+@pytest.mark.parametrize("gradients", [NOISE, 10 + NOISE], ids=["unrelated", "alike"])
 def test_adam_moves_as_far_as_under_ddp(gradients):
     assert share_of_ddps_way(*gradients) == pytest.approx(1, abs=0.17)
 
