@@ -36,6 +36,7 @@ POLL_S, SILENT_S, REPEAT_S = 1.0, 3.0, 60.0
 """How often a waiting loop looks for news, when it first prints a line, and when it does again."""
 WATCH_S = 0.1
 _SYNC_ROUNDS = 2
+"""The second about halves the distance that is left between four members."""
 
 
 class NodeThread:

@@ -37,6 +37,7 @@ from p2pfl.updates.rules.plan.shortfall import missed_after
 _REQUEST_SHARE = 0.6
 """Of the requests that a peer allows; the rest is for other messages."""
 _WATCH_S = 0.05
+"""No message ends a far member's pause between updates, and noticing it late costs accuracy."""
 _HELD_BACK_MAX_S = 2.0
 """A neighbour whose data plan is used up must not keep all others from sharing."""
 

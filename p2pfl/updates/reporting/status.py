@@ -16,13 +16,13 @@ from p2pfl.updates.members.company import Company
 from p2pfl.updates.members.member import Member
 from p2pfl.updates.members.quota import Quota
 from p2pfl.updates.members.start import next_run_option
+from p2pfl.updates.rules.local.deferral import STALE
 from p2pfl.updates.rules.model.notes import Counting
 from p2pfl.updates.rules.plan.progress import DONE, TimeLeft, Work
 from p2pfl.updates.rules.plan.shortfall import NOTABLE, missed_share, shortfall
 from p2pfl.updates.rules.plan.waits import ASLEEP_S
 
 _NAMED_MAX = 8
-_STALE = 10
 
 
 class RunStatus:
@@ -192,7 +192,7 @@ class RunStatus:
         elif self._member.pace.is_far:
             outlook += ", and the distance to the others sets the pace"
         stalest = max(self._by_name(), key=lambda one: self._counting(one)["staleness"] or 0)
-        if (found := self._member.countings.get(stalest.seat.key)) and found.staleness >= _STALE:
+        if (found := self._member.countings.get(stalest.seat.key)) and found.staleness >= STALE:
             outlook += (
                 f"; the updates of {stalest.seat.name} are {found.staleness:.0f} steps stale, and "
                 f"have a weight of {found.weight:.2g}"

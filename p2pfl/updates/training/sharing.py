@@ -49,7 +49,7 @@ _POWERS = POWERS | {Rule.SQRT: 0.5}
 """Of a member's rows, in its share. "linear" has 1, and with "equal" all plans are the same."""
 _MEASURES_EVERY = 50
 """Adam's second moments and running statistics travel every so many batches, and sooner at first:
-whenever the member's batches have grown by a quarter."""
+whenever the member's batches have grown by a quarter. Checkpoints need recent statistics."""
 _PRIVATE_STEP_S = 0.25
 """Stands for a private step's duration, which depends on the records and so must size no update."""
 

@@ -27,9 +27,9 @@ from p2pfl.updates.rules.model.update import VALUES_MAX, Content, encode, values
 _SAMPLE = 1 << 14
 """So many values give the threshold, which saves sorting the model."""
 _STEP = 1.3
-"""Of the threshold; most values that are sent lie a little above it."""
+"""The quantisation step, in thresholds; most values that are sent lie a little above one."""
 _FINEST = 1 / 16
-"""Of the median movement; the threshold of a model that fits into an update many times."""
+"""The lowest threshold, as a share of the median movement; a lower one only costs bytes."""
 _MULTIPLE_MAX = 1 << 15
 
 

@@ -9,6 +9,7 @@ from p2pfl.updates.rules.local.pieces import Trained
 
 _MUCH = 0.25
 _FEW_UPDATES, _MANY_STEPS = 20, 16
+"""Rare updates cost accuracy even if they are large, since members diverge between them."""
 _SAMPLE = 1 << 12
 
 
