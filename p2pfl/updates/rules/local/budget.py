@@ -19,7 +19,7 @@ from p2pfl.updates.rules.model.update import VALUES_MAX
 _SINGLES = 0.2
 """The least share of the bytes for single values, since a bias counts for more than a weight."""
 _AMPLE = 0.125
-"""With so many bytes for each value of a model, single values do nearly as well in half the time."""
+"""With so many bytes per value of a model, single values do nearly as well in half the time."""
 _RANK_MIN = 4
 """A pass for one direction costs nearly as much as one for so many."""
 _TALL, _STILL = 8, 1 / 16
