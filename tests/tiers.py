@@ -8,18 +8,13 @@ def slow_cases(*cases):
     return _marked(cases, pytest.mark.slow)
 
 
-def extended_cases(*cases):
-    """Mark further seeds or sizes for `make test-extended`."""
-    return _marked(cases, pytest.mark.extended)
-
-
 def seeds(*, quick=0, slow=0, extended=0, first=0):
     """Return consecutive seeds, with the given number in each tier."""
     numbers = range(first, first + quick + slow + extended)
     return [
         *numbers[:quick],
         *slow_cases(*numbers[quick : quick + slow]),
-        *extended_cases(*numbers[quick + slow :]),
+        *_marked(numbers[quick + slow :], pytest.mark.extended),
     ]
 
 

@@ -14,7 +14,6 @@ from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task import Task, build_learner
-from tests.tiers import extended_cases
 
 MODELS = {"numpy": lambda: MLP(3, 2), "torch": lambda: torch.nn.Linear(3, 2)}
 VALID = [([1, 0, 1], 0), ([1e6, 0, -1e6], 1)]
@@ -127,13 +126,7 @@ def quick_disk(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("has_ids", [False, True])
 @pytest.mark.parametrize(
-    ("model", "seed"),
-    [
-        *(("numpy", seed) for seed in range(6)),
-        *extended_cases(*(("numpy", seed) for seed in range(6, 12))),
-        ("torch", 0),
-        ("torch", 4),
-    ],
+    ("model", "seed"), [*(("numpy", seed) for seed in range(12)), ("torch", 0), ("torch", 4)]
 )
 def test_one_record_stays_within_its_bounds_in_any_life(model, seed, has_ids, tmp_path):
     target = (VALID + INVALID)[seed % 6]
@@ -145,7 +138,6 @@ def twins(number):
     return [(at, [1, 0, 1], 0) for at in range(number)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("others", range(1, 8))
 def test_one_record_never_decides_whether_the_others_of_its_arrival_begin(others, tmp_path):
     life = [(twins(40), None, (True, 3), 3), (twins(40 + others), 40, None, 3)]

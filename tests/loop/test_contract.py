@@ -11,7 +11,6 @@ from torch import nn
 
 from tests.loop.programs import join, meet, virtually
 from tests.loop.test_results import PLAIN
-from tests.tiers import seeds
 
 X = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
 
@@ -108,7 +107,7 @@ def program(seed, target, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"result": "mean"}, {"members": 2, "steps": 24}])
-@pytest.mark.parametrize("seed", seeds(slow=2, extended=2))
+@pytest.mark.parametrize("seed", range(4))
 def test_all_that_is_not_shared_is_always_as_in_a_plain_loop(loops, seed, options):
     a, b = partial(program, seed, 1), partial(program, seed + 100, -1)
     joined = loops.together(a=partial(a, **options), b=partial(b, **options))

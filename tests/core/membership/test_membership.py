@@ -29,7 +29,6 @@ from tests.core.membership.views import (
     view,
     watch,
 )
-from tests.tiers import extended_cases, seeds
 
 # --- a swarm in virtual time ---------------------------------------------------------------------
 
@@ -240,7 +239,7 @@ def detection_bound_s(n: int) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("n", [3, 5, 10, *extended_cases(20, 50)])
+@pytest.mark.parametrize("n", [3, 5, 10, 20, 50])
 def test_a_crash_is_noticed_by_everybody_within_the_bound(n):
     for seed in range(2):
         swarm = Swarm(n, seed=seed)
@@ -251,7 +250,8 @@ def test_a_crash_is_noticed_by_everybody_within_the_bound(n):
         assert {event.peer for _, event in swarm.deaths()} == {"0001"}
 
 
-@pytest.mark.parametrize("seed", seeds(slow=1, extended=1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
 def test_nobody_is_falsely_dead_in_200_s_with_10_percent_loss(seed):
     swarm = Swarm(20, seed=seed, loss=0.1)
     swarm.run(200)
@@ -273,7 +273,7 @@ def test_a_node_frozen_for_10_s_is_back_at_once_and_declares_nobody_dead(n):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("n", "apart_s"), [(4, 60), (10, 600), *extended_cases((20, 60))])
+@pytest.mark.parametrize(("n", "apart_s"), [(4, 60), (20, 60), (10, 600)])
 def test_two_partitions_continue_and_merge_after_the_repair(n, apart_s):
     swarm = Swarm(n, seed=apart_s)
     swarm.run(5)
@@ -300,7 +300,6 @@ def test_a_node_that_leaves_is_dead_at_once_and_soon_for_everybody():
     assert {event.reason for _, event in swarm.deaths()} == {"left"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "forged",
     [

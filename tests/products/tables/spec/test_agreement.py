@@ -8,7 +8,6 @@ from p2pfl.products.tables.spec.agreement import Offer, conflict, decide
 from p2pfl.products.tables.spec.fitting import fit_spec
 from p2pfl.products.tables.task.follower import SpecFollower
 from tests.products.tables.made_up import patients, site
-from tests.tiers import seeds
 
 
 def summary(rows, **options):
@@ -43,7 +42,8 @@ def without(rows, name):
     return [{key: value for key, value in row.items() if key != name} for row in rows]
 
 
-@pytest.mark.parametrize("seed", seeds(slow=2, extended=4))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
 def test_late_joiners_partitions_and_absences_end_in_one_spec_with_all_classes_and_levels(seed):
     rng = np.random.default_rng(seed)
     names = list("abcde")
