@@ -78,10 +78,10 @@ demo: $(DEMO_STAMP)  ## six real nodes on this machine, with faults, in a minute
 # three at a time, as many tests wait
 PYTEST := $(BIN)/pytest -n 3 --dist worksteal --durations=$(SLOWEST)
 
-test: install  ## the quick tier, in about four minutes on two cores; with ARGS, those tests of both tiers
+test: install  ## the quick tier, in three to four minutes on two cores; with ARGS, those tests of both tiers
 	$(if $(ARGS),$(BIN)/pytest $(ARGS),$(PYTEST) -m 'not slow')
 
-test-slow: install  ## the slower tier; tests with real processes come last, when the cores are free
+test-slow: install  ## the slower tier, in over half an hour; tests with real processes come last, when the cores are free
 	$(PYTEST) -m 'slow and not extended' --ignore=tests/integration; first=$$?; \
 		$(PYTEST) -m 'slow and not extended' tests/integration && exit $$first
 
