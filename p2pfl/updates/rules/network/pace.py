@@ -125,9 +125,9 @@ class UpdatePace:
         """Record an update, the processor time of sharing since the last, and the latest step."""
         is_costly = self.is_cut_by_line and has_factors(self._size, self._matrices, self.count)
         needed_s = cost_s / SHARE - cost_s
-        pause_s = max(
-            needed_s, self._least_s * self._crowding * (_FACTORS_PERIOD if is_costly else 1)
-        )
+        # the larger factor, and not both: a crowd loses more by stale updates than by small ones
+        periods = max(self._crowding, _FACTORS_PERIOD if is_costly else 1)
+        pause_s = max(needed_s, periods * self._least_s)
         self.due, self._period_s = now + pause_s, max(pause_s, step_s)
         self._step_s = step_s
         room = min(_IDLE * self._period_s / needed_s, 2) if needed_s > 0 else 1
