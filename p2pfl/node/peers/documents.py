@@ -42,6 +42,8 @@ _TIMEOUTS_S = (2.0, 4.0, 10.0)
 _PAUSE_S = 0.05
 """Between two requests to one peer; keeps well below its rate limit."""
 _REQUESTS_MAX = 200
+_COMPRESSED_FROM = 128
+"""Bytes of all documents. Fewer do not get smaller, so they stay readable in a packet capture."""
 _PIECE_BYTES_MAX = 24_000
 _SAVE_POLL_S = 1.0
 _SAVE_PAUSE_MAX_S = 60.0
@@ -300,7 +302,8 @@ class DocumentGossip:
     def _message(self, kind: type[M], theirs: tuple[Holding, ...] | None, peer: str) -> M:
         store, now = self.store, self.clock()
         room = min(_PIECE_BYTES_MAX, self.config.limits.header_bytes * 3 // 8)
-        if self.peers.supports(peer, Capability.COMPRESSED_DOCUMENTS) and peer not in self._plain:
+        is_plain = peer in self._plain or sum(one.size for one in store) < _COMPRESSED_FROM
+        if self.peers.supports(peer, Capability.COMPRESSED_DOCUMENTS) and not is_plain:
             from p2pfl.core.replication.compression import compress  # a lone node never needs it
 
             return kind(store.digest(), compressed=compress(store, theirs, room, now))
