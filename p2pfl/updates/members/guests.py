@@ -53,9 +53,10 @@ class Guests:
             if is_guest and peer not in self._guests:
                 self._guests.add(peer)
                 log.warning(
-                    "%s trains without epochs, so its steps do not count for this run, and its "
+                    "%s %s without epochs, so its steps do not count for this run, and its "
                     "schedule does not follow it; give it the same script and release",
                     printable(node.peers.peer(peer).name),
+                    "trains" if steps[peer] else "may still be starting. Otherwise it trains",
                 )
         self.wants_weights = bool(self._guests)
         if not self._guests and node.state.x is not (common := self._member.gossip.replica.weights):
