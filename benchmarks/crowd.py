@@ -167,7 +167,9 @@ def draw(rows: list[dict[str, Any]], path: Path) -> None:
 
     figure = Figure((6.4, 3.2), layout="constrained")
     axes, reference = figure.subplots(), {row["members"]: row["DDP"] for row in rows}
-    axes.plot(list(reference), list(reference.values()), "o--", c="grey", label="DDP, free line")
+    axes.plot(
+        list(reference), list(reference.values()), "o--", c="grey", label="DDP, unlimited link"
+    )
     for mbit in dict.fromkeys(row["Mbit/s"] for row in rows):
         scores = {row["members"]: row["accuracy"] for row in rows if row["Mbit/s"] == mbit}
         axes.plot(list(scores), list(scores.values()), "o-", label=f"p2pfl, {mbit:g} Mbit/s shared")

@@ -17,9 +17,9 @@ Runs = Mapping[str, list[Any]]
 
 _NAMES = {
     "ddp": "DDP",
-    "ddp-free": "DDP on a free line",
+    "ddp-free": "DDP, unlimited link",
     "ddp-by-speed": "DDP, batches split by speed",
-    "ddp-by-speed-free": "DDP on a free line, batches split by speed",
+    "ddp-by-speed-free": "DDP, unlimited link, batches split by speed",
     "powersgd": "DDP with PowerSGD",
 }
 
