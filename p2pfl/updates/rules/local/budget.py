@@ -34,11 +34,6 @@ def cheap_bytes(size: int, matrices: Sequence[Matrix]) -> int:
     return round(min(factors + _CHEAP_SHARE * (size - _size(matrices)), _CHEAP_SHARE * size))
 
 
-def has_factors(size: int, matrices: Sequence[Matrix], nbytes: int) -> bool:
-    """Whether an update of so many bytes has any."""
-    return bool(matrices) and min(nbytes, VALUES_MAX) < _AMPLE * size
-
-
 def may_be_embedding(matrix: Matrix) -> bool:
     """Whether a direction would spend nearly all its bytes on the rows."""
     return matrix.rows > _TALL * matrix.columns
@@ -66,7 +61,7 @@ class Ranks:
 
         A matrix of rank 0 waits for its turn. A single value takes about a byte.
         """
-        if not has_factors(size, matrices, nbytes):
+        if not matrices or min(nbytes, VALUES_MAX) >= _AMPLE * size:
             return {}, nbytes
         share = max(_SINGLES, 1 - self._all_values / size)
         singles = min(share * nbytes, (size - _size(matrices)) / 2)

@@ -7,6 +7,7 @@ Beyond the size that costs little more than a pass, it grows only while the proc
 
 Each member sends to every other, so n members put n(n - 1) messages on a shared line in a period.
 A larger run therefore has longer periods, and its updates begin smaller; see `crowding`.
+Periods are no longer than that, because stale updates cost more accuracy than small ones.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import math
 from collections.abc import Sequence
 
 from p2pfl.core.cycle.pace import SHARE
-from p2pfl.updates.rules.local.budget import cheap_bytes, has_factors
+from p2pfl.updates.rules.local.budget import cheap_bytes
 from p2pfl.updates.rules.model.products import Matrix
 from p2pfl.updates.rules.model.update import BYTES_MAX
 from p2pfl.updates.rules.network.capacity import Capacity
@@ -24,17 +25,12 @@ CALLS_AT_ONCE = 3
 """A node calls so many neighbours at a time."""
 _MEASURES_SHARE = 0.1
 """Of the bytes of a member's updates, for Adam's moments and running statistics."""
-_SHARE_MIN = 0.001
-"""Of the model's values."""
 _ROOMY_VALUES = 1 << 14
 """So many cost about as much processor time as the request that carries them."""
 _LEAST_VALUES = 1 << 10
 """The headers of a call and its reply take about so many bytes; fewer would hardly shorten it."""
 _FILL = 0.7
 """Of a period, so that an update is usually there before the next is due."""
-_FACTORS_PERIOD = 3
-"""Times the shortest period, on a thin line. A small update costs about twice the processor time
-with factors, so there are fewer and larger ones."""
 _IDLE = 0.25
 """The processor has room while sharing takes under this part of its fifth."""
 _ALONE_SHARE, _ALONE_MIN_S = 0.02, 0.25
@@ -63,12 +59,10 @@ class UpdatePace:
     """
 
     def __init__(self, size: int, least_s: float, matrices: Sequence[Matrix] = ()) -> None:
-        self._size, self._matrices = size, matrices
         # in `transformer`, half of the values cost more time than a third, and gained nothing
         self._largest = min(max(size // 3, _ROOMY_VALUES), BYTES_MAX // 2)
         self._cheap = min(max(cheap_bytes(size, matrices), _ROOMY_VALUES), self._largest)
         self._most = self._cheap
-        self._least = min(max(round(_SHARE_MIN * size), _LEAST_VALUES), self._cheap // 8)
         self._least_s = self._period_s = least_s
         self._delivered = self._cut = self._far = 0
         self.count = self._cheap // 4
@@ -86,11 +80,7 @@ class UpdatePace:
         before, self._crowding = self._crowding, crowding(members)
         self._turn = max(rank - CALLS_AT_ONCE, 0)
         if self._crowding > before:
-            self.count = max(round(self.count * (before / self._crowding) ** 2), self._smallest)
-
-    @property
-    def _smallest(self) -> int:
-        return max(round(self._least / self._crowding**2), _LEAST_VALUES)
+            self.count = max(round(self.count * (before / self._crowding) ** 2), _LEAST_VALUES)
 
     @property
     def can_measure(self) -> bool:
@@ -123,11 +113,8 @@ class UpdatePace:
 
     def on_update(self, now: float, cost_s: float, step_s: float, nbytes: int) -> None:
         """Record an update, the processor time of sharing since the last, and the latest step."""
-        is_costly = self.is_cut_by_line and has_factors(self._size, self._matrices, self.count)
         needed_s = cost_s / SHARE - cost_s
-        # the larger factor, and not both: a crowd loses more by stale updates than by small ones
-        periods = max(self._crowding, _FACTORS_PERIOD if is_costly else 1)
-        pause_s = max(needed_s, periods * self._least_s)
+        pause_s = max(needed_s, self._least_s * self._crowding)
         self.due, self._period_s = now + pause_s, max(pause_s, step_s)
         self._step_s = step_s
         room = min(_IDLE * self._period_s / needed_s, 2) if needed_s > 0 else 1
@@ -153,7 +140,7 @@ class UpdatePace:
             factor = max(factor, 0.5)
         if factor < 1:  # the next update has no measures to carry
             factor = min(factor * (1 + self._latest_measures / self.count), 1)
-        self.count = min(max(round(self.count * factor), self._smallest), self._most)
+        self.count = min(max(round(self.count * factor), _LEAST_VALUES), self._most)
         self._delivered += 1
         self._far += min(seconds, round_trip_s) > 2 * self._period_s
         self._cut += 2 * self.count < self._cheap
