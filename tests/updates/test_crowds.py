@@ -94,7 +94,8 @@ def test_the_bytes_under_way_fit_the_line_none_go_twice_and_nobody_seems_gone(se
     assert line.peak < 2 * bytes_per_s
     assert set(line.copies.values()) == {1}
     assert not line.suspicions
-    assert not any(one.end["caveat"] for one in scripts)
+    # updates that are late by half of the 20 steps cannot be told from a split
+    assert not any(one.end["caveat"] for one in scripts) or min(one.steps for one in scripts) > 30
 
 
 def test_no_call_is_repeated_when_the_line_becomes_a_hundred_times_slower(monkeypatch):

@@ -6,6 +6,10 @@ import re
 import pytest
 
 from p2pfl.core.results.seal import MISSED
+from p2pfl.updates.rules.model.update import Entry
+from p2pfl.updates.rules.plan.progress import DONE, Work
+from p2pfl.updates.rules.plan.seats import Seat
+from p2pfl.updates.rules.plan.shortfall import missed_after
 from tests.loop.epochs import Script, have_one_result, play
 from tests.loop.programs import Loops
 
@@ -94,3 +98,10 @@ def test_the_absence_of_a_member_that_outruns_its_small_plan_counts():
     play(loops, a, meanwhile=crash)
     assert have_one_result(a, b)
     assert missed_by(a) == {"b": pytest.approx(16, abs=5)}
+
+
+@pytest.mark.parametrize(("heard", "reached", "missed"), [(30, 54, 14), (10, 28, 0)])
+def test_a_pause_beside_a_large_update_counts_but_late_news_do_not(heard, reached, missed):
+    last = Entry("a", 0, 1, batches=30, reached=heard * DONE // 100)
+    work = Work(Seat("a", 1, "", "a", 1, 100), batches=10, reached=reached * DONE // 100)
+    assert round(100 * missed_after(last, work, 40) / DONE) == missed

@@ -35,8 +35,10 @@ def missed_after(last: Entry, work: Work, all_batches: int) -> int:
         return max(work.reached - earned, 0)
     # a slow member leaves a small gap before each update, and takes part all the same
     gap = work.reached - last.reached - earned
-    # the others' work is heard of up to an update late, so a gap of that size is no absence
-    is_absence = _is_much(gap - earned, work, DONE)
+    # On a slow link the progress lags by about an update, and catches up in jumps. A member that
+    # has paused is behind it afterwards.
+    is_ahead = all_batches * DONE >= work.reached * work.plan
+    is_absence = _is_much(gap - earned * is_ahead, work, DONE)
     return min(last.missed + gap, work.reached) if is_absence else last.missed
 
 
