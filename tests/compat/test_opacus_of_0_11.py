@@ -70,6 +70,11 @@ def without_optimizer(script, in_pieces=False):
     script.make_private(in_pieces).train(has_optimizer=False)
 
 
+def twice_without_optimizer(script):
+    without_optimizer(script)
+    script.train(has_optimizer=False)
+
+
 def made_private_late(script):
     with script.join() as swarm:
         steps = swarm.steps(STEPS, wait_for=2)
@@ -153,7 +158,8 @@ def claims(script):
         (partial(without_optimizer, in_pieces=True), STEPS, "", "the optimizer from make_private"),
         (made_private_late, None, "", "more epsilon than planned"),
         (two_runs, 2 * STEPS, "Opacus", "adds to the epsilon"),
-        (two_steps_a_batch, 2 * STEPS, "Opacus", None),
+        (two_steps_a_batch, 2 * STEPS, "Opacus", "more steps than this run has batches"),
+        (twice_without_optimizer, 2 * STEPS, "", "repeats the noise"),
         (a_step_without_noise, STEPS, NO_GUARANTEE, "lacks the noise"),
         (running_statistics, STEPS, NO_GUARANTEE, "neither running statistics"),
         (one_piece_a_step, None, NO_GUARANTEE, "only a piece"),
@@ -167,6 +173,7 @@ def test_a_program_runs_to_its_end_and_is_warned_once(program, steps, claim, war
     assert claims(fast) == {claim}
     assert steps is None or len(fast.steps) == len(slow.steps) == steps
     assert warning is None or caplog.text.count(warning) == 2
+    assert ("more steps than" in caplog.text) == (program is two_steps_a_batch)
 
 
 def test_a_mean_without_a_public_score_is_the_members_own():

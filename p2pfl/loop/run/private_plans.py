@@ -93,7 +93,14 @@ def warn_if_unlimited(learner: LoopLearner, loop: PlannedLoop) -> None:
 
 def follow_opacus(learner: LoopLearner, loop: PlannedLoop, own_steps: int) -> None:
     """Have the quota remember steps without noise, and say what a new accountant does not know."""
+    quota = loop.run.quota
     if learner.opacus is None:
+        if _has_opacus(learner) and (own_steps or (quota and quota.taken)):
+            loop.news.alert(
+                "this member has trained before, so a new accountant of Opacus reports too low an "
+                "epsilon, and the same seed repeats the noise, which others can then cancel; give "
+                "p2pfl.join the optimizer that make_private has returned"
+            )
         return
     if (own_steps and not loop.run.is_resumed) or loop.run.number > 1:
         loop.news.alert(
@@ -101,7 +108,6 @@ def follow_opacus(learner: LoopLearner, loop: PlannedLoop, own_steps: int) -> No
             "reports, unless your script restores its accountant, and voids it if those steps had "
             "no noise"
         )
-    quota = loop.run.quota
     if quota.has_plain_steps if quota else loop.run.is_resumed:
         learner.has_plain_steps = True
         loop.news.alert(
@@ -110,6 +116,7 @@ def follow_opacus(learner: LoopLearner, loop: PlannedLoop, own_steps: int) -> No
         )
     if quota is None:
         return
+    learner.opacus.steps_left = quota.left
     learner.opacus.on_bypass = quota.record_plain_steps
     if learner.has_plain_steps:
         quota.record_plain_steps()

@@ -11,6 +11,7 @@ node warns and claims no guarantee.
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
@@ -58,6 +59,7 @@ class OpacusWatch:
 
     Attributes:
         has_stepped: set by each step that changes the weights; the caller clears it.
+        steps_left: of the member's plan, if it has one.
         on_bypass: is called before anything is sent that the noise does not cover.
     """
 
@@ -65,6 +67,7 @@ class OpacusWatch:
         self, optimizer: Any, module: torch.nn.Module, learner: Learner, config: DeviceConfig
     ) -> None:
         self.has_stepped = self._has_noise = False
+        self.steps_left = math.inf
         self.on_bypass: Callable[[], None] = lambda: None
         self._learner = learner
         self._bypasses: set[str] = set()
@@ -138,6 +141,12 @@ class OpacusWatch:
         self._follow_seed()
         self._add_noise()
         self._has_noise = self._optimizer.noise_multiplier > 0
+        self.steps_left -= 1
+        if self.steps_left == -1:
+            log.warning(
+                "Opacus has taken more steps than this run has batches, which may spend more "
+                "epsilon than planned; call optimizer.step() once a batch"
+            )
 
     def before_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
