@@ -1,12 +1,15 @@
 """Trainers, backbones and exports on an accelerator."""
 
+import threading
 import warnings
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
 
 import p2pfl
+from p2pfl.build import running
 from p2pfl.learning.task import find_task
 from p2pfl.products.media import named
 from tests.accelerator.standin import NAME
@@ -35,11 +38,17 @@ optimizer = "adamw"
 """
 
 
-def test_a_real_node_trains_a_task_file_resumes_and_is_exported(device, tmp_path):
+def test_a_real_node_trains_a_task_file_resumes_and_is_exported(device, tmp_path, monkeypatch):
+    def building(*arguments, prepare=running.prepare, **options):
+        # each of the two starts may get another thread of asyncio's pool
+        with patch.object(threading.current_thread(), "_name", "builder"):
+            return prepare(*arguments, **options)
+
+    monkeypatch.setattr(running, "prepare", building)
     (path := tmp_path / "task.py").write_text(TASK)
     with device.counting() as usage:
         shown = run(path, tmp_path / "state", 2)
-    assert len(usage.threads) == 2, "one builds the model, one trains"
+    assert usage.threads == {"builder", "p2pfl-device_0"}
     task = find_task(str(path), allow_code=True)
     x, y = task.test_data()
     outputs = exported(task, tmp_path / "state")(x)
