@@ -188,7 +188,7 @@ def main() -> None:
     add, runs = parser.add_argument, Path(__file__).resolve().parents[1] / "runs"
     add("members", nargs="*", type=int, default=[1, 2, 4, 8, 16])
     add("--mbit", nargs="+", type=float, default=[25.0], help="the rate of the shared line")
-    add("--seeds", nargs="+", type=int, default=[711, 712, 713])
+    add("--seeds", nargs="+", type=int, default=[741, 742, 743])
     add("--steps", type=int, default=300)
     add("--step-s", type=float, default=0.02, help="the virtual time of a step")
     add("--topology", default="full")
