@@ -10,6 +10,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
+import p2pfl
 from p2pfl.core.exchange import weighting
 from p2pfl.errors import CodeError, ConfigError
 from p2pfl.learning.datasets import digits
@@ -191,8 +192,8 @@ def test_runs_of_0_5_are_kept_unless_corrected_or_compared_with_new_ones(over, f
     runs = plan_sweep("old.toml", [over]).runs
     done = {run.id: {"versions": {"p2pfl": "0.5.0"}} for run in runs[:finished]}
     assert len(outdated(Path("out"), runs, done)) == repeated
-    for version in ("0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"):
-        done = {name: {"versions": {"p2pfl": version}} for name in done}
+    for minor in range(6, int(p2pfl.__version__.split(".")[1])):
+        done = {name: {"versions": {"p2pfl": f"0.{minor}.0"}} for name in done}
         assert len(outdated(Path("out"), runs, done)) == (finished if finished < len(runs) else 0)
 
 
@@ -205,7 +206,8 @@ def test_runs_of_0_5_are_kept_unless_corrected_or_compared_with_new_ones(over, f
         ("0.8.0", ["update rule"]),
         ("0.9.0", ["by epochs"]),
         ("0.10.0", ["factors"]),
-        ("0.11.0", []),
+        ("0.11.0", ["pace"]),
+        ("0.12.0", []),
     ],
 )
 def test_kept_runs_of_an_earlier_release_say_what_they_scored(version, expected):
