@@ -105,6 +105,19 @@ def test_the_others_go_on_after_a_crash_and_the_member_joins_again(loops, caplog
 
 
 @pytest.mark.slow
+def test_members_get_their_last_epoch_if_a_late_one_ends_the_run_during_a_meeting(loops):
+    for name, step_s in zip("abc", (0.1, 0.1, 0.02), strict=True):
+        loops.host(name, step_s)
+    a, b, c = (Meeter(name, 2, count=30, batches=3) for name in "abc")
+    b.meets = lambda at: sleep(25 if at == 28 else 0) or True
+    play(loops, a, b, c, starts={"c": 15})
+    assert list(a.means) == list(range(30))
+    assert (a.means, a.models) == (b.means, b.models)
+    assert c.means == {29: mean_of("abc")}
+    assert a.result == b.result == c.result
+
+
+@pytest.mark.slow
 def test_a_stalled_script_is_awaited_for_wait_minutes_and_then_gets_the_others_number(
     loops, caplog
 ):

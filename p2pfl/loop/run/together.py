@@ -83,7 +83,9 @@ class Together:
                 if loop.has_last_batch or loop.was_left:
                     loop.end(keeps_loaded=True)
                 arrival = self._arrive()
-                if not loop.has_ended and any(one.has_ended for one in arrival.answers.values()):
+                # a member that has skipped this point awaits the script at its last meeting
+                ended = (one.has_ended and not one.was_away for one in arrival.answers.values())
+                if not loop.has_ended and any(ended):
                     loop.end()  # they may be waiting for this member's last update, to meet then
                     arrival = self._arrive()
                 first = arrival.call
