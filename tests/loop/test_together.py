@@ -118,6 +118,17 @@ def test_members_get_their_last_epoch_if_a_late_one_ends_the_run_during_a_meetin
 
 
 @pytest.mark.slow
+def test_all_get_one_mean_if_the_time_is_up_while_only_one_waits_in_a_meeting(loops):
+    for name, step_s in zip("abc", (0.02, 0.02, 2), strict=True):
+        loops.host(name, step_s)
+    a, b, c = (Meeter(name, count=30, batches=3, options={"minutes": 0.07}) for name in "abc")
+    b.meets = lambda at: sleep(3) or True
+    play(loops, a, b, c)
+    assert a.means == b.means == c.means == dict.fromkeys(range(2), mean_of("abc"))
+    assert a.models == b.models == c.models
+
+
+@pytest.mark.slow
 def test_a_stalled_script_is_awaited_for_wait_minutes_and_then_gets_the_others_number(
     loops, caplog
 ):

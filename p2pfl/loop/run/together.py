@@ -58,6 +58,7 @@ class Together:
         self.model: Any = None
         self.has_same_model = True
         self.scoreboard = Scoreboard(counter, thread.node.clock)
+        self._counter = counter
         self._loop = loop = counter.loop
         self._thread = thread
         self._run = loop.run
@@ -65,6 +66,7 @@ class Together:
         self._meetings = loop.run.meetings
         self._me = loop.run.member.seat.key
         self._members: Collection[str] | None = None  # of the open meeting
+        self._is_ending = False  # the open meeting moves to after the last step
 
     @property
     def is_open(self) -> bool:
@@ -83,13 +85,12 @@ class Together:
                 if loop.has_last_batch or loop.was_left:
                     loop.end(keeps_loaded=True)
                 arrival = self._arrive()
-                # a member that has skipped this point awaits the script at its last meeting
-                ended = (one.has_ended and not one.was_away for one in arrival.answers.values())
-                if not loop.has_ended and any(ended):
-                    loop.end()  # they may be waiting for this member's last update, to meet then
+                self._is_ending = self._is_awaited_at_end(arrival)
+                shown = None if loop.has_ended else self._show_same_model()
+                if self._is_ending and not loop.has_ended:
+                    loop.end()
                     arrival = self._arrive()
                 first = arrival.call
-                shown = None if loop.has_ended else self._show_same_model()
                 if len(arrival.parts) > 1:
                     loop.own.show_norm_batches(max(one.norm_batches for one in arrival.parts))
             self.model = loop.held() if shown is None else shown
@@ -136,6 +137,17 @@ class Together:
             loop.news.warn_once(_MISSED)
         return arrival
 
+    def _is_awaited_at_end(self, arrival: Gathering) -> bool:
+        """Whether a member has ended, and may need this one's last update to join this meeting.
+
+        One that has skipped this point of a complete run waits at the script's last meeting
+        instead. Not all members get the same answers, so they agree on this in the hold.
+        """
+        return any(
+            one.has_ended and (self._counter.is_cut_short or not one.was_away)
+            for one in arrival.answers.values()
+        )
+
     def _show_same_model(self) -> Any:
         loop, place = self._loop, self._place
         # however many calls follow here, a member that turns up finds the means in their place
@@ -150,10 +162,10 @@ class Together:
             loop.news.warn_once(_MISSED)
         return loop.own.show_met(snapshot)
 
-    def _agree_on_model(self) -> Snapshot:
+    def _agree_on_model(self) -> Snapshot | None:
         for _ in range(_HOLDS):
             snapshot = self._hold()
-            if self._members == [self._me] or self._place.was_left_out:
+            if snapshot is None or self._members == [self._me] or self._place.was_left_out:
                 break
             own = holding(self._me, snapshot.history.origin, snapshot.history.counts)
             parts = self._call(self._members, own).parts
@@ -162,10 +174,15 @@ class Together:
             self._loop.settle()
         return snapshot
 
-    def _hold(self) -> Snapshot:
+    def _hold(self) -> Snapshot | None:
+        """Return the model with the updates of all members here; None if the run ends first."""
         loop, meetings = self._loop, self._meetings
-        own = loop.news.ask(meetings.hold)
+        own = loop.news.ask(meetings.hold)._replace(is_ending=self._is_ending)
         parts = self._call(self._members, own).parts
+        self._is_ending |= any(part.is_ending for part in parts)
+        if self._is_ending:
+            self._thread.post(meetings.release)
+            return None
         counts: dict[Stream, int] = {}
         for author, start, updates in (held for part in parts for held in part.held):
             counts[author, start] = max(counts.get((author, start), 0), updates)

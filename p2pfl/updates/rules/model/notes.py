@@ -91,6 +91,7 @@ class Part(NamedTuple):
         origin, held: of its common model, when all have arrived. On arrival, `origin` is the digest
             of the script's model instead, if the meeting will leave that in place.
         rows, scores, standing: for a mean; no standing if it does not hold the meeting's model.
+        is_ending: with `held`; it has heard of a member that awaits all after their last step.
     """
 
     member: _Key
@@ -102,6 +103,7 @@ class Part(NamedTuple):
     rows: Real = 0.0
     scores: Annotated[tuple[Score, ...], many(parsed(Score), SCORES_MAX)] = ()
     standing: Annotated[Standing | None, optional(parsed(Standing))] = None
+    is_ending: Annotated[bool, flag] = False
     proof: Proof = b""
 
 
