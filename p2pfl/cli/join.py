@@ -91,6 +91,10 @@ def join(
     if invitation is None:
         if only_check or approve or out or as_json:
             raise ConfigError("--check, --approve, --out and --json need an INVITATION; give one")
+        if stay or quiet or verbose:
+            echo(
+                "warning: without an INVITATION, --stay, --quiet and --verbose do nothing", err=True
+            )
         open_page(_own_settings(config_file, settings, options))
         return
     if until_stdin_closes:
