@@ -16,8 +16,6 @@ TEMPLATES = {"torch": "torch_task.py", "numpy": "numpy_task.py"}
 TEST = '''\
 """What becomes of the task when nodes fail: simulated, and the same at every run of pytest."""
 
-pytest_plugins = ["p2pfl.testing"]  # gives the fixture `swarm`
-
 
 def test_it_is_learnt_though_nodes_fail(swarm):
     nodes = swarm("{task}", nodes=5, seed=1)
