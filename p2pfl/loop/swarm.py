@@ -434,7 +434,7 @@ class Swarm:
 
     @property
     def lacking(self) -> tuple[str, ...]:
-        """The names of all members of the run that have not scored the latest `mean`'s model."""
+        """The names of all members that missed the latest `mean`, or held another model there."""
         if (together := self._session.together) is None:
             return ()
         together.scoreboard.is_lacking_read = True
