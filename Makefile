@@ -102,7 +102,7 @@ test-newest:  ## the same tests on the newest Python, with the newest libraries;
 		hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 	$(NEWEST)/bin/pytest -n 3 --dist worksteal --durations=$(SLOWEST) -m 'not slow' $(WITHOUT_TORCH)
 
-test-extended:  ## before a release, two to four hours of CPU: all scenarios, JAX, Keras, pretrained models, the newest Python
+test-extended:  ## before a release, one to four hours of CPU: all scenarios, JAX, Keras, pretrained models, the newest Python
 	@# a part that fails does not hide the others
 	@$(MAKE) --no-print-directory --keep-going test-newest test-extended-pinned
 
