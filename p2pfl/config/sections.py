@@ -65,7 +65,7 @@ class TrainConfig(WithAuto):
     )
     share_moments: bool = Field(
         True,
-        description="average Adam's second moments with peers, for 6 to 13 % more bytes",
+        description="average Adam's second moments with peers, which costs some traffic",
     )
     guard: bool = Field(
         True,
@@ -78,8 +78,8 @@ class TrainConfig(WithAuto):
     )
     weighting: Literal["equal", "linear", "sqrt", "rows"] = Field(
         "linear",
-        description="how much a member's data count: by its rows, or equal. auto: by the root of "
-        "its rows. With linear and sqrt, a node with few rows shortens its updates instead",
+        description="a member's aggregation weight: the square root of its rows (auto), its rows, "
+        "or equal. In gossip, linear and sqrt shorten the updates of small members instead",
     )
     rest_s: NonNegative = Field(
         120.0,
@@ -122,7 +122,8 @@ class GossipConfig(WithAuto):
     )
     fresh_cycles: Positive = Field(
         1.0,
-        description="a node that has missed at most 4 (1 + this) cycles does not catch up in part",
+        description="tolerance for short absences: a node counts as having slept only if it has "
+        "missed more than 4 (1 + this value) cycles",
     )
     staleness_exponent: NonNegative = Field(
         0.5,
