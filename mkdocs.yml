@@ -56,6 +56,7 @@ nav:
           - Byzantine robustness: robustness.md
           - Threat model: security.md
       - Running nodes:
+          - Churn: churn.md
           - Deployment: deployment.md
           - Configuration: configuration.md
           - Command line: reference/cli.md
