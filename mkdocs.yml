@@ -74,6 +74,7 @@ nav:
           - Python: reference/python.md
           - Learning in Python: reference/learning.md
           - Protocol: protocol.md
+          - Protocol of runs by epochs: protocol-epochs.md
           - Extending: extending.md
           - Contributing: contributing.md
 

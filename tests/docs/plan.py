@@ -66,6 +66,9 @@ FINISHED: Mapping[str, str] = {
 }
 """Get `p2pfl finish` once all members train together, which spares half a minute."""
 
+FILES_FROM: Mapping[str, str] = {"docs/programs.md": "docs/three-devices.md"}
+"""A page that uses the files of another, so that the manual prints them only once."""
+
 
 def matching(text: str, table: Mapping[str, object]) -> str | None:
     """The first pattern of a table that the command begins with."""

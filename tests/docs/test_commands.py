@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from p2pfl.cli import cli
 from p2pfl.errors import P2pflError
-from tests.docs.plan import ELSEWHERE, FINISHED, PARSED, SCRIPTS, SHORT
+from tests.docs.plan import ELSEWHERE, FILES_FROM, FINISHED, PARSED, SCRIPTS, SHORT
 from tests.docs.playing import (
     Session,
     find_command,
@@ -32,6 +32,7 @@ from tests.docs.reading import (
     PROGRAMS,
     ROOT,
     Command,
+    Listing,
     blocks,
     commands,
     steps,
@@ -59,6 +60,9 @@ def test_a_documents_commands_run_and_print_the_documented_output(
     if needing and missing() is not None:
         pytest.skip(f"{missing()}; not run: {'; '.join(step.text for step in needing)}")
     with Session(document, tmp_path, monkeypatch) as session:
+        for step in steps(FILES_FROM[document]) if document in FILES_FROM else ():
+            if isinstance(step, Listing):
+                session.play(step)
         for step in steps(document):
             session.play(step)
             if needing and step == needing[-1]:
