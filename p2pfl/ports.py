@@ -96,6 +96,21 @@ class Evaluation:
     narrow_accuracy: float | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class Reloaded:
+    """What a learner's latest `reload` has found, besides the change that it describes.
+
+    Attributes:
+        has_new_rows: that change has brought something to learn, and has not only removed rows.
+        has_new_test: the test data have changed, so earlier scores no longer hold.
+        fault: why the previous test data stay.
+    """
+
+    has_new_rows: bool = True
+    has_new_test: bool = False
+    fault: str = ""
+
+
 State: TypeAlias = Mapping[str, NDArray[Any]]
 """What a learner keeps besides the shared weights, by name. Of it, only `moments` are sent."""
 
@@ -201,6 +216,8 @@ class Learner(Protocol):
         has_own_noise: its script makes the steps differentially private, with Opacus.
         has_plain_steps: something in this run has bypassed that noise, so it claims no guarantee.
         has_data: False for a member that only mixes; its `initial` weights are never used.
+        awaits_data: it has no training samples yet, and takes no step until a `reload` finds some.
+        awaits_batch: its data are a stream that has no batch at present.
         is_loop: `step` waits for a training loop of the user's, which the node cannot pause.
         is_lean: saves memory, as the built-in learners do with large models: `step` takes its
             momentum as `Halves`, and keeps no reference to its weights, which are the node's base.
@@ -219,7 +236,8 @@ class Learner(Protocol):
         samples: size of the training data; 0 if it is not known.
         training_bytes: of the CPU's memory that its steps will take besides; 0 if not known.
         evaluation_steps: estimated cost of `evaluate`, in local steps; None if it is never called.
-        reload_every_s: pause between calls of `reload`.
+        reload_every_s: pause between calls of `reload`; infinite if it is called only on request.
+        reloaded: what the latest of those calls has found.
     """
 
     layout: Layout
@@ -232,6 +250,8 @@ class Learner(Protocol):
     has_own_noise: bool = False
     has_plain_steps: bool = False
     has_data: bool = True
+    awaits_data: bool = False
+    awaits_batch: bool = False
     is_loop: bool = False
     is_lean: bool = False
     lends_model: bool = False
@@ -249,6 +269,7 @@ class Learner(Protocol):
     training_bytes: int = 0
     evaluation_steps: float | None = 0.0
     reload_every_s: float | None = None
+    reloaded: Reloaded = Reloaded()
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from: (d,) float32, from the swarm's seed."""

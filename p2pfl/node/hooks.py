@@ -105,6 +105,12 @@ class Keeping(Protocol):
     async def before_update(self) -> None:
         """Look at the model before the node adds an update of its own."""
 
+    def on_new_data(self) -> None:
+        """Note that this node has got training data which earlier models have not seen."""
+
+    def on_new_test_data(self) -> None:
+        """Forget the scores that were measured on the previous test data."""
+
     def present(self) -> Vector:
         """Return the weights that stand for the swarm now."""
 

@@ -249,7 +249,8 @@ class Node:
     ) -> None:
         config, learner, clock = self.config, self.learner, self.clock
         gossip = config.gossip
-        if not learner.has_data:  # it needs a first model; a ratio that is set holds for any rule
+        if not learner.has_data or learner.awaits_data:
+            # it needs a first model; a ratio that is set holds for any rule
             gossip = gossip.model_copy(update={"catch_up_ratio": gossip.catch_up_ratio})
         self.state = GossipState(
             saved.weights,
@@ -453,6 +454,7 @@ class Node:
                 scratch=self.scratch,
                 saved=saved,
             )
+            self.rpc.riders.append(self.keeper.shared.new_data)
         self.checkpointer = Checkpointer(
             config=self.config,
             store=store,

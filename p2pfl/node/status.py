@@ -32,10 +32,14 @@ def state_of(node: Components) -> str:
     """Return the node's current activity in a word or two."""
     if node.responder.is_leaving:
         return "leaving"
+    if node.throttle.is_held:
+        return "paused"
     if node.throttle.throttled and not node.throttle.is_only_rate_limited:
         return "throttled"
-    if not node.learner.has_data:
+    if not node.learner.has_data or node.learner.awaits_data:
         return NO_DATA
+    if node.learner.awaits_batch:
+        return "waiting"
     if (spending := node.mode.spending) and not spending.is_stepping:
         return "spent" if spending.is_over else "waiting"
     if node.state.is_downloading:
@@ -153,6 +157,8 @@ def describe(node: Components) -> dict[str, Any]:
         "test_loss": measured.loss if measured and math.isfinite(measured.loss) else None,
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
         "result": {"model": result.name, "reason": result.reason, "age": steps_of(result.age)},
+        "rows": node.learner.samples if node.config.tells_samples else None,
+        "refused_reload": node.progress.refused_reload or None,
         "update_rule": [stage for stage in node.mode.update_rule if stage != idle_stage],
         "update_share": state.rule.factors.share,
         "weighting": weighted,

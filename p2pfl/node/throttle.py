@@ -9,6 +9,7 @@
   exchanges to this node, and to probe it rarely.
 - Battery or CPU load: no training, hence no own exchanges. Incoming ones are served, which takes
   milliseconds and keeps the model fresh.
+- A pause by the node's program: no training, and an exchange now and then.
 
 Work in progress is never interrupted. Each reason is reported once when it starts and ends.
 """
@@ -70,6 +71,7 @@ class Throttle:
     Attributes:
         energy_j: used by the whole machine since the node started; None if unavailable.
         throttled: one sentence per active reason.
+        is_held: the node's program has paused its training.
     """
 
     def __init__(
@@ -89,6 +91,7 @@ class Throttle:
         self._contacted_at: dict[str, float] = {}
         self.energy_j: float | None = None
         self.throttled: list[str] = []
+        self.is_held = False
         self._recorder = recorder
         self._config = config
         self._traffic = traffic
@@ -231,7 +234,7 @@ class Throttle:
     @property
     def is_paused(self) -> bool:
         """Whether the next training cycle has to wait."""
-        return not self._may_train.is_set()
+        return self.is_held or not self._may_train.is_set()
 
     async def may_train(self) -> None:
         """Wait until training may go on."""

@@ -102,7 +102,7 @@ def _stakes(node: Components) -> dict[str, Stake]:
     """Only counts that were told to peers go in, so the shares reveal no other."""
     masses = node.masses
     rows = {peer: claim.samples for peer, claim in node.peers.trainers().items()}
-    if node.learner.has_data:
+    if node.learner.has_data and not node.learner.awaits_data:
         rows[node.id] = node.learner.samples if node.config.tells_samples else 0
     if not node.mode.takes_exchanges:
         return dict.fromkeys(rows, Stake(Rule.LOCKSTEP, 0))

@@ -251,6 +251,16 @@ class Keeper:
             self._writer.pending[BEST] = self.results.model(weights(), self._best)
             self._evaluated[BEST] = self._best.at, found
 
+    def on_new_data(self) -> None:
+        """Note that this node has got training data which earlier models have not seen."""
+        self.shared.new_data.on_arrival()
+
+    def on_new_test_data(self) -> None:
+        """Have the shared model scored again, and the best one chosen anew."""
+        self._evaluated.clear()
+        self._best = self._best and replace(self._best, score=None)
+        self.watch = ScoreWatch()
+
     async def score_kept(
         self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
     ) -> tuple[Evaluation, int, str] | None:

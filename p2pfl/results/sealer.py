@@ -129,7 +129,7 @@ class Sealer:
         first = Statement(
             name=printable(config.name),
             layout=learner.layout.digest,
-            has_data=learner.has_data,
+            has_data=learner.has_data and not learner.awaits_data,
             run=self._starting_run(result),
             generation=max(generation_of(self.state.age), generation),
             members=config.stop.members or 0,
@@ -312,6 +312,8 @@ class Sealer:
 
     def _observe(self) -> None:
         sealing, documents = self.sealing, self.documents
+        if self.learner.has_data and not (sealing.ledger.own.has_data or self.learner.awaits_data):
+            sealing.state(has_data=True)
         sealing.observe(
             self._statements.read(documents), self._ends.read(documents), self._situation()
         )

@@ -34,6 +34,7 @@ from p2pfl.core.results.provenance import (
 from p2pfl.node.work import frozen_copy
 from p2pfl.ports import Checkpoint, Clock, Evaluation, Learner, ModelStore, Scratch
 from p2pfl.results.model_writer import ModelWriter
+from p2pfl.results.new_data import NewData
 from p2pfl.results.result_store import ResultStore, in_scratch
 from p2pfl.results.rules.contributors import Contributors
 
@@ -42,6 +43,7 @@ _SCAN_GAP_S = 0.01
 """For each member, between two scans of all members before updates; up to a tick. A scan takes
 about a thousandth of that."""
 _IDLE_CYCLES = 3
+_DIGEST_DIGITS = 8
 _CATCH_UP_SHARE = 0.1
 
 
@@ -61,6 +63,7 @@ class SharedModel:
         model: None until the swarm has trained together. It has no weights if no models are kept.
         outdated: describes the shared model that this process has given up, if any.
         contributors: follows which members train.
+        new_data: knows when a member last got new training data.
         scores: the newest of the mean and of the latest model, by those names.
         run_number: goes into the provenance of the node's models.
     """
@@ -103,6 +106,9 @@ class SharedModel:
         score = before.score and replace(before.score, is_exact=False)
         self.scores = {LATEST: before.own_score, before.present: score}
         self.run_number = saved.provenance.run
+        self.new_data = NewData(state, min(before.new_data_age, state.age))
+        if before.data_mark not in ("", self._data_mark()):  # they came while the node was off
+            self.new_data.on_arrival()
         self._is_written = False
         self._is_together = model is not None and saved.provenance.is_shared
         self._late_updates = 0
@@ -112,6 +118,12 @@ class SharedModel:
         self._age_with_all = -1
         self._updated_at = clock()
         self._scan_due = -math.inf
+
+    def _data_mark(self) -> str:
+        learner = self._learner
+        if learner.budget is not None or learner.is_loop:
+            return ""
+        return f"{learner.samples} {learner.data_digest[:_DIGEST_DIGITS]}"
 
     def on_run(self, number: int) -> None:
         """Take the number of the run that the node is in."""
@@ -136,6 +148,7 @@ class SharedModel:
     async def before_update(self) -> None:
         """Call once a cycle, before the node adds an update of its own."""
         self._updated_at = now = self._clock()
+        self.new_data.before_update()
         await self._give_up_if_outdated()
         if self._learner.is_loop or now >= self._scan_due:
             self._scan_due = now + min(_SCAN_GAP_S * self.contributors.known, TICK_S)
@@ -181,6 +194,8 @@ class SharedModel:
             clock_at=self._results.today(),
             run=self.run_number,
             has_mean=has_mean,
+            new_data_age=self.new_data.age,
+            data_mark=self._data_mark(),
             own_score=self.scores[LATEST] if has_mean else None,
             is_of_gossip_loop=self._learner.is_loop
             and not (self._config.stop.members or self._learner.plan),

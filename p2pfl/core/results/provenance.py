@@ -3,7 +3,8 @@
 A model that trains on after other members have stopped forgets what only they knew. So the result
 is the *sealed* model, which every site has signed. Without a current one, as beside training loops,
 it is the node's estimate of the swarm's *mean*. While members are missing, it is the mean that all
-last *shared*, unless a later one has plainly outgrown that. The node's own model is the *latest*.
+last *shared*, unless a later one has plainly outgrown that or has learnt from new data. The node's
+own model is the *latest*.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ _OUTGROWN_AGE = 0.5
 """A seal with less of a shared model's training is from a swarm that was stopped between two."""
 _LARGE_GAIN = 0.1
 """More accuracy than a model usually gains by specialising on the data of one node."""
+SETTLING_STEPS = 800
+"""After sites have come together or have got new data; before, the model may not know all data."""
 _MOMENT_SHARE = 0.1
 _MOMENT_STEPS = 50
 
@@ -157,6 +160,8 @@ class Provenance:
         progress: in a checkpoint of a run by epochs, its members and updates; see `saved.py`.
         is_former_best: it was the best before its node's program began anew from its own weights.
         score_history: what a script has pooled in that run; see `updates/reporting`.
+        new_data_age: the age at which a member last got new training data; 0 if none has.
+        data_mark: tells at a restart whether the node's training data have changed; never sent.
     """
 
     at: float
@@ -175,6 +180,8 @@ class Provenance:
     progress: str = ""
     is_former_best: bool = False
     score_history: str = ""
+    new_data_age: int = 0
+    data_mark: str = ""
 
     @property
     def present(self) -> str:
@@ -238,6 +245,32 @@ def choose(
         if latest.has_mean:
             return Choice(MEAN, "it is the swarm's present model", latest)
         return Choice(LATEST, "this node has no other current model", latest)
+    choice = _while_members_are_missing(latest, shared, best)
+    kept = choice.provenance
+    if kept is latest or not _lacks_new_data(kept, latest):
+        return choice
+    if _has_forgotten(latest, kept):
+        reason = "members have stopped, and later models score worse in spite of their new data"
+        return choice._replace(reason=reason)
+    return Choice(latest.present, "it has learnt from new data while members are missing", latest)
+
+
+def _lacks_new_data(kept: Provenance, latest: Provenance) -> bool:
+    """Whether data have arrived after a model was kept, or too shortly before to be learnt."""
+    return latest.new_data_age > 0 and kept.age < latest.new_data_age + SETTLING_STEPS
+
+
+def _has_forgotten(latest: Provenance, kept: Provenance) -> bool:
+    """Whether test data of all classes show that the latest model has lost more than it gained."""
+    score = latest.score
+    if score is None or not score.has_all_classes or (score.age or latest.age) <= kept.age:
+        return False
+    return (gain(kept, latest) or 0.0) > TOLERANCE
+
+
+def _while_members_are_missing(
+    latest: Provenance, shared: Provenance, best: Provenance | None
+) -> Choice:
     if best is not None and best.at > shared.at and _is_proven_better(best, shared):
         has_fallen = (gain(best, latest) or 0.0) > TOLERANCE
         if has_fallen or not _is_proven_better(latest, shared):
@@ -254,6 +287,8 @@ def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | Non
         return False  # its user has restored another model
     if sealed.sealed is not None and sealed.sealed.is_agreed:
         return True
+    if sealed.age < latest.new_data_age or (latest.has_drifted and _lacks_new_data(sealed, latest)):
+        return False
     shared = latest if latest.is_churning else shared
     later = shared if shared is not None and shared.at > sealed.at else None
     if sealed.run < latest.run or (later is not None and elapsed_s(sealed.at, later.at) > DAY_S):

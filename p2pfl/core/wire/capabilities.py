@@ -22,7 +22,7 @@ class Capability(IntFlag):
     SPEC_2 = 1 << 6
     """Reads version 2 of the spec of a table."""
     NO_DATA = 1 << 8
-    """Mixes without training. Only a member without data announces it."""
+    """Mixes without training. A member announces it for as long as it has no data."""
     MOMENTS = 1 << 3
     """Answers `SwapMoments`; announced only while its optimizer's moments are shared."""
     ROBUST = 1 << 9

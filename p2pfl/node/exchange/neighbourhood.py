@@ -55,7 +55,7 @@ class Neighbourhood:
 
     def share_of_others(self, peer: str, nodes: int) -> float:
         """Return the neighbours' share of the mass; a member without data holds a mean itself."""
-        if not (self.learner.has_data and self.peers.has_data(peer)):
+        if self.learner.awaits_data or not (self.learner.has_data and self.peers.has_data(peer)):
             return 1.0
         masses = self.masses.now
         return 1 - masses.own / (masses.own + (nodes - 1) * masses.usual)

@@ -84,6 +84,7 @@ ANOTHER_NODE = "another node answered"
 """The fault that is counted against a member whose address now belongs to another node."""
 
 _BANNED = "the peer is banned from this swarm"
+_NO_DATA = Capability.NO_DATA.value
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _WITH_SETTINGS = Exchange, Pull, Probe, Ack
 _WHILE_MOVING_S = {ShareUpdates: 300.0, Sync: 30.0}
@@ -263,7 +264,7 @@ class Rpc:
             digests=trust.digests_for(to) if to and trust.signer and payload_of(body) else (),
             revocations=trust.sample_revocations() if trust.denied else (),
             statuses=status.piggyback(to, body) if to and status else (),
-            capabilities=self.announced,
+            capabilities=self.announced | (_NO_DATA if self.learner.awaits_data else 0),
             extensions=extensions,
             body=body,
         )

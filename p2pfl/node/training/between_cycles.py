@@ -5,6 +5,7 @@ Each takes at most `GUEST_SHARE` of the time, and a failure is a fault that does
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 from dataclasses import dataclass, field
@@ -32,6 +33,7 @@ _BRIEF_S = 0.5
 _OWN_EVERY = 5
 """Nothing is decided by the own model's score, so only one evaluation in so many includes it."""
 GUEST_SHARE = 0.1
+_POLL_S = 0.1
 
 
 class Periodic:
@@ -39,11 +41,13 @@ class Periodic:
 
     def __init__(self, every_s: float, due: float) -> None:
         self.due, self._every_s = due, every_s
+        self.affordable_at = -math.inf
         self._pause = CostPause(1 / GUEST_SHARE - 1)
 
     def record(self, began: float, now: float) -> None:
         """Record a run."""
-        self.due = now + max(self._every_s, self._pause.record(now - began))
+        self.affordable_at = now + self._pause.record(now - began)
+        self.due = max(now + self._every_s, self.affordable_at)
 
 
 @dataclass(kw_only=True)
@@ -66,6 +70,7 @@ class BetweenCycles:
     scratch: Scratch
     _has_announced: bool = False
     _lacks_accuracy: bool = False
+    _awaited_batch: bool = False
     _evaluations: int = 0
     _faults: dict[str, str] = field(default_factory=dict)
 
@@ -138,24 +143,62 @@ class BetweenCycles:
         self._fault_once("evaluation", found.fault)
         return found
 
-    async def reload_if_due(self) -> None:
-        """Have the learner read its data again."""
-        if (began := self.clock()) < self._reloads.due:
+    async def sleep(self, seconds: float) -> None:
+        """Wait for so long, or until new data have arrived."""
+        if self.learner.reload_every_s is None and not self._awaited_batch:
+            await asyncio.sleep(seconds)
             return
+        polls = max(math.ceil(seconds / _POLL_S), 1)
+        for _ in range(polls):
+            await asyncio.sleep(seconds / polls)
+            if await self.reload_if_due():
+                return
+
+    async def reload_if_due(self) -> bool:
+        """Have the learner read its data again; return whether it has others to train on now."""
+        learner, progress, reloads = self.learner, self.progress, self._reloads
+        has_waited, self._awaited_batch = self._awaited_batch, learner.awaits_batch
+        if has_waited and not self._awaited_batch:
+            self._on_other_data(are_new=learner.reload_every_s is not None)
+            return True
+        is_wanted = progress.is_reload_wanted
+        if (began := self.clock()) < (reloads.affordable_at if is_wanted else reloads.due):
+            return False
+        progress.is_reload_wanted = False
+        steps_left = learner.budget.steps_left if learner.budget else 0
         try:
-            change = await self.executor(self.learner.reload)
+            change = await self.executor(learner.reload)
         except ConfigError as error:
-            self._fault_once("data", f"{error}; the previous data stay")
-            return
+            self._note_refusal(str(error))
+            return False
         finally:
-            self._reloads.record(began, self.clock())
-        self._fault_once("data", "")
-        if change:
-            self.progress.data_change = change
-            self.rest.wake(self.clock())
-            if self.learner.budget is None:
-                # Members can read this, and the change may name a file or count a single row.
-                self.recorder.notice("data", "the data were read again")
+            reloads.record(began, self.clock())
+        self._note_refusal(learner.reloaded.fault)
+        if learner.reloaded.has_new_test and self.keeper is not None:
+            self.keeper.on_new_test_data()
+        # A stream or a `Dataset` cannot be compared with the last, so the program is believed.
+        is_declared = is_wanted and not (learner.data_digest or learner.awaits_data)
+        if not (change or is_declared):
+            return False
+        progress.data_change = change or progress.data_change
+        if learner.budget is None:
+            self._on_other_data(are_new=is_declared or learner.reloaded.has_new_rows)
+            # Members can read this, and the change may name a file or count a single row.
+            self.recorder.notice("data", "the data were read again")
+            return True
+        has_new_budget = learner.budget.steps_left > steps_left  # peers may notice nothing else
+        self._on_other_data(are_new=has_new_budget)
+        return has_new_budget
+
+    def _on_other_data(self, *, are_new: bool) -> None:
+        self.rest.wake(self.clock())
+        if are_new and self.keeper is not None:
+            self.keeper.on_new_data()
+
+    def _note_refusal(self, why: str) -> None:
+        self._fault_once("data", why and f"{why}; the previous data stay")
+        is_secret = why and self.learner.budget is not None
+        self.progress.refused_reload = "this node's log says why" if is_secret else why
 
     def _fault_once(self, kind: events.FaultKind, detail: str) -> None:
         """Record a fault unless it repeats the previous outcome; an empty detail is a success."""

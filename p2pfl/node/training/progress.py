@@ -30,6 +30,8 @@ class Progress:
         scored_model: the name of the model that these two are of.
         own_accuracy: of the node's own model, while evaluations are of the one that users get.
         data_change: describes the latest change of the training data.
+        refused_reload: why the latest reload has left the previous data in use; else empty.
+        is_reload_wanted: the program has said that there are new data.
         round_norm: the l2 norm of the latest update in a lockstep.
         warnings: about what has gone into the model for good.
         has_lost_start: a loop was to start from its own weights, and has got a peer's.
@@ -49,6 +51,8 @@ class Progress:
     scored_model: str = ""
     own_accuracy: float | None = None
     data_change: str = ""
+    refused_reload: str = ""
+    is_reload_wanted: bool = False
     round_norm: float | None = None
     warnings: list[str] = field(default_factory=list)
     has_lost_start: bool = False

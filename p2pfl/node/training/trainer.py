@@ -144,11 +144,11 @@ class Trainer:
             scratch=self.scratch,
         )
         while True:
-            if self.throttle.is_paused:
-                await self._pause()
+            while self.throttle.is_paused:
+                await self._pause(between)
             started = clock()
             if wait_s := self._wait_s():
-                await self._idle(wait_s)
+                await self._idle(wait_s, between)
             elif self.progress.cycles_of_run != stop.cycles:
                 await self._cycle()
             is_spent = bool(self.spending and self.spending.is_over and not self.learner.plan)
@@ -285,7 +285,7 @@ class Trainer:
         self.progress.last_cycle_at += self.clock() - since
 
     def _wait_s(self) -> float:
-        if not self.learner.has_data:
+        if not self.learner.has_data or self.learner.awaits_data or self.learner.awaits_batch:
             self.rest.is_learning = False
             self.state.distances.record_norm(math.sqrt(squared(self.state.x)))
             return math.inf
@@ -301,7 +301,7 @@ class Trainer:
         self.rest.is_learning = not self.spending.is_over  # it has no loss to judge by
         return wait_s
 
-    async def _idle(self, wait_s: float) -> None:
+    async def _idle(self, wait_s: float, between: BetweenCycles) -> None:
         """Mix without training, the more rarely the longer that has lasted."""
         least_s = max(self.config.train.cycle_min_s, _IDLE_MIN_S)
         pause_s = max(min((self.clock() - self.progress.last_cycle_at) / 2, _IDLE_MAX_S), least_s)
@@ -311,15 +311,23 @@ class Trainer:
             pause_s -= _WAKE_S
             if not self.is_halted():  # or the others would spend their budgets or epochs first
                 return
-        await asyncio.sleep(min(pause_s, wait_s))
+        await between.sleep(min(pause_s, wait_s))
         if pause_s < wait_s:
             self.after_cycle(frozenset())
             if self._aggregator is not None:
                 await self._aggregator.aggregate()
 
-    async def _pause(self) -> None:
+    async def _pause(self, between: BetweenCycles) -> None:
         await self.before_pause()
         since = self.clock()
+        exchange_due = since
+        while self.throttle.is_held:
+            if self.clock() >= exchange_due:  # behind a NAT it would otherwise receive nothing
+                exchange_due = self.clock() + _IDLE_MAX_S
+                self.after_cycle(frozenset())
+            await between.sleep(_WAKE_S)
+            if self._aggregator is not None:
+                await self._aggregator.aggregate()
         while self.throttle.is_paused and self.throttle.plan is not None:
             self.after_cycle(frozenset())  # peers leave the exchanges to a node with a data plan
             await asyncio.sleep(_IDLE_MAX_S)

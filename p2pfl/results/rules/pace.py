@@ -8,9 +8,8 @@ from __future__ import annotations
 import math
 
 from p2pfl.core.durations import CostPause
+from p2pfl.core.results.provenance import SETTLING_STEPS
 
-SETTLING_STEPS = 800
-"""After sites have come together; before, the model may not know the data of all."""
 _EVERY_STEPS_MIN, _EVERY_STEPS_MAX = 500, 60_000
 _EVERY_SHARE = 0.1
 """Between those bounds, this share of the steps since the sites came together."""

@@ -10,7 +10,7 @@ from p2pfl.node.exchange.neighbourhood import Neighbourhood, pack_degree
 
 def neighbourhood(own=30, theirs=70, neighbours="abc", tells_samples=True, masses=None):
     return Neighbourhood(
-        learner=SimpleNamespace(samples=own, has_data=own > 0),
+        learner=SimpleNamespace(samples=own, has_data=own > 0, awaits_data=False),
         peers=SimpleNamespace(
             claim_of={"a": SimpleNamespace(samples=theirs)}.get, has_data={"a": theirs > 0}.get
         ),
