@@ -265,6 +265,8 @@ class Node:
         )
         self.state.mean = SwarmMean(saved.mean, self.state.age, models_seen=saved.cycles)
         self.state.cues = learner.cues
+        usual_steps = saved.own_steps // saved.cycles if saved.cycles > 1 else 0
+        self.state.staleness.assumed_cycle_steps = usual_steps or config.train.steps_max
         if not saved.is_last and pace.loss_s() > LOSS_S:
             self.state.catching_up.fall_behind()
         self.recorder = Recorder(journal, clock, config.limits.max_peers)

@@ -54,6 +54,8 @@ class Staleness:
     Attributes:
         is_for_sleepers: the rule is `catch-up`, which discounts no model that has trained.
         catch_up_ratio: below this share of its peer's age, a model is replaced.
+        assumed_cycle_steps: stands for the length of a cycle until one is known. The first cycle
+            after each start has a single step, and counted in those, a lag would be in steps.
     """
 
     def __init__(self, config: GossipConfig, limit: int, *, trusts_one_peer: bool) -> None:
@@ -66,17 +68,21 @@ class Staleness:
         self.catch_up_ratio = config.catch_up_ratio if has_ratio else 0.0
         self._at_request: dict[str, tuple[Steps, Steps]] = {}
         self._was_discounted: dict[str, bool] = {}
-        self._cycle_steps = 1
+        self._cycle_steps = self.assumed_cycle_steps = 1
+        self._own_cycles = 0
 
     def on_cycle(self, steps: int) -> None:
         """Take the length of an own cycle, since a node may get no request that states one."""
         self._cycle_steps = max(self._cycle_steps, steps)
+        self._own_cycles += 1
 
     def lag(self, age: int, others_age: int) -> Lag:
         """Return how far a model of this age is behind."""
         fewer, more = sorted(map(steps_of, (age, others_age)))
         ratio = fewer / more if more else 1.0
-        return Lag((more - fewer) / self._cycle_steps, 0.0, ratio, self._config)
+        is_known = self._cycle_steps > 1 or self._own_cycles > 1
+        cycle_steps = self._cycle_steps if is_known else self.assumed_cycle_steps
+        return Lag((more - fewer) / cycle_steps, 0.0, ratio, self._config)
 
     def weight(self, age: int, others_age: int) -> float:
         """Return s, from 0 to 1, for a model that catches up."""
