@@ -73,6 +73,7 @@ nav:
       - Development:
           - Python: reference/python.md
           - Learning in Python: reference/learning.md
+          - Discovery: discovery.md
           - Protocol: protocol.md
           - Protocol of runs by epochs: protocol-epochs.md
           - Extending: extending.md
