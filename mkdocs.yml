@@ -12,72 +12,73 @@ exclude_docs: |
 
 nav:
   - Home: index.md
-  - Guide:
+  - Start:
       - Installation: install.md
-      - How a node works: node.md
       - From one machine to three devices: three-devices.md
       - Your first task file: first-task.md
       - A node in an async application: service.md
-      - Tests with churn: testing.md
-      - Tutorial: tutorial.md
+  - Concepts:
+      - How a node works: node.md
+      - Discovery: discovery.md
+      - Churn: churn.md
       - Choose a way to train: modes.md
+      - Glossary: glossary.md
+  - Train:
+      - Task files: models.md
+      - Your training loop: training-loop.md
+      - A run by epochs: epochs.md
+      - Decide together: together.md
+      - Lockstep: lockstep.md
+      - The end of a run: results.md
+      - Seals and kept models: seals.md
+  - Operate:
+      - Deployment: deployment.md
+      - Across sites: across-sites.md
+      - Watch a run: monitoring.md
+      - Troubleshooting: troubleshooting.md
+      - Upgrading: upgrading.md
+  - Simulate and test:
+      - Tests with churn: testing.md
+      - Scenarios: scenarios.md
+      - Scenario scripts: scripts.md
+      - Rehearse your own script: programs.md
+      - Sweeps and replays: sweeps.md
+      - Simulator: simulator.md
+  - Protect:
+      - Keys: keys.md
+      - Differential privacy: privacy.md
+      - Robustness: robustness.md
+      - Threat model: security.md
+  - Design:
+      - Protocol: protocol.md
+      - Protocol of runs by epochs: protocol-epochs.md
+      - The update rule: optimizer.md
+      - Benchmarks: benchmarks.md
+      - Extending: extending.md
+      - Contributing: contributing.md
+  - Reference:
+      - Configuration: configuration.md
+      - Scenario keys: scenario-keys.md
+      - Command line: reference/cli.md
+      - Python: reference/python.md
+      - Learning in Python: reference/learning.md
+      - Changelog: changelog.md
+  - Tables, studies and sums:
+      - Tutorial: tutorial.md
       - Prepare your data: data.md
       - Run a study: study.md
       - Join in a browser: join-page.md
-      - Across sites: across-sites.md
-      - Watch a run: monitoring.md
-      - The end of a run: results.md
       - Read the report: report.md
       - Use the model: predictions.md
       - Secure sums: sums.md
-  - Reference:
-      - Troubleshooting: troubleshooting.md
-      - Glossary: glossary.md
-      - Data:
+      - In detail:
           - Tables: tables.md
           - Table formats: table-files.md
           - Statistics of tables: statistics.md
           - Images and text: media.md
-          - Questions by secure sums: sum-questions.md
-      - Your own model:
-          - Models and task files: models.md
-          - Your training loop: training-loop.md
-          - A run by epochs: epochs.md
-          - Decide together: together.md
-          - Lockstep: lockstep.md
-          - The update rule: optimizer.md
-      - Results:
-          - Seals and kept models: seals.md
           - Details of the report: report-details.md
-          - Serving predictions: serving.md
-      - Protection:
-          - Keys and certificates: keys.md
-          - Differential privacy: privacy.md
-          - Byzantine robustness: robustness.md
-          - Threat model: security.md
-      - Running nodes:
-          - Churn: churn.md
-          - Deployment: deployment.md
-          - Configuration: configuration.md
-          - Command line: reference/cli.md
-          - Upgrading: upgrading.md
-          - Changelog: changelog.md
-      - Experiments:
-          - Scenarios: scenarios.md
-          - Scenario scripts: scripts.md
-          - Rehearse your own script: programs.md
-          - Scenario keys: scenario-keys.md
-          - Sweeps, replays and recordings: sweeps.md
-          - Simulator: simulator.md
-          - Benchmarks: benchmarks.md
-      - Development:
-          - Python: reference/python.md
-          - Learning in Python: reference/learning.md
-          - Discovery: discovery.md
-          - Protocol: protocol.md
-          - Protocol of runs by epochs: protocol-epochs.md
-          - Extending: extending.md
-          - Contributing: contributing.md
+          - Serving and ONNX: serving.md
+          - Questions by secure sums: sum-questions.md
 
 theme:
   name: material
