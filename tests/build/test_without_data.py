@@ -88,4 +88,8 @@ async def test_a_tables_model_can_be_exported_from_it(tmp_path):
     table = {"label": "state", "ignore": "cost"}
     async with host(tmp_path) as relay, site(tmp_path, east, peers=relay.address, **table) as one:
         await come_true(lambda: has_mixed(relay, one) and not relay.node.layout.is_opaque)
-    export(tmp_path / "host", tmp_path / "model.npz")
+    export(tmp_path / "host", tmp_path / "model.safetensors")
+    model = p2pfl.load(tmp_path / "model.safetensors")
+    predicted = model.predict(east)
+    assert len(predicted) == 200
+    assert set(predicted) <= set(model.classes)

@@ -15,7 +15,7 @@ from p2pfl.scenario.load import load
 from p2pfl.scenario.sim_engine.stage_sim import simulate
 
 NUMPY = "task.name=digits-numpy"
-SECTION_7_7 = {
+OF_LEARNING = {
     "clean-20": [NUMPY, "duration.cycles=80"],
     "churn-30": ["seed=1"],
     "churn-50": [NUMPY, "duration.cycles=100", "seed=2"],
@@ -63,9 +63,9 @@ def holds(name: str, *changes: str, samples: int | None = 30) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", in_tiers(SECTION_7_7))
-def test_learning_reaches_what_section_7_7_promises(name: str) -> None:
-    holds(name, *SECTION_7_7[name])
+@pytest.mark.parametrize("name", in_tiers(OF_LEARNING))
+def test_learning_with_and_without_churn_meets_the_scenarios_expectations(name: str) -> None:
+    holds(name, *OF_LEARNING[name])
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ class Rule(StrEnum):
 
     ROOT = "root"
     """The default. By rows, a class that only small sites have is lost; with equal masses, a few
-    wrong labels weigh too much (`benchmarks/weighting.py` of 0.10)."""
+    wrong labels weigh too much."""
     ROWS = "rows"
     LINEAR = "linear"
     SQRT = "sqrt"

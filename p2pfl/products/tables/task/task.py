@@ -38,7 +38,7 @@ from p2pfl.support.units import count_text
 log = logging.getLogger(__name__)
 
 _USELESS_BELOW = 50
-"""A private site's images or texts of a class, times epsilon (0.10's `benchmarks/media.py`)."""
+"""A private site's images or texts of a class, times epsilon."""
 _DOUBTFUL_BELOW = 3000
 """The same of all classes together."""
 
