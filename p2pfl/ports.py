@@ -154,6 +154,19 @@ class Examination:
     figures: bytes = b""
 
 
+@dataclass(frozen=True, slots=True)
+class Predictor:
+    """A copy of a learner's model that training does not change.
+
+    Attributes:
+        module: the torch module or scikit-learn estimator; None for a numpy model.
+        predict: gives the outputs for a batch of inputs.
+    """
+
+    module: Any
+    predict: Callable[[Any], Any]
+
+
 class Examiner(Protocol):
     """Calibrates and scores the models that are sealed; runs off the event loop, between steps.
 
@@ -238,6 +251,7 @@ class Learner(Protocol):
         evaluation_steps: estimated cost of `evaluate`, in local steps; None if it is never called.
         reload_every_s: pause between calls of `reload`; infinite if it is called only on request.
         reloaded: what the latest of those calls has found.
+        predictor: makes a model from the shared and local arrays; may be called while a step runs.
     """
 
     layout: Layout
@@ -270,6 +284,7 @@ class Learner(Protocol):
     evaluation_steps: float | None = 0.0
     reload_every_s: float | None = None
     reloaded: Reloaded = Reloaded()
+    predictor: Callable[[State], Predictor] | None = None
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from: (d,) float32, from the swarm's seed."""

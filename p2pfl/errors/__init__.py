@@ -3,6 +3,7 @@
     P2pflError
     ├── ConfigError            ours: an option or a file is wrong; the text names the fix
     │   ├── TaskError          the user's task file or data cannot be used
+    │   │   ├── NoSamplesError    there are no samples
     │   │   └── OutOfMemoryError  they are sound, but this device has too little memory
     │   ├── CodeError          a file names a Python file, which nobody allowed to run
     │   └── StateError         the state directory cannot be used (damaged, or of another model)
@@ -49,6 +50,10 @@ class ConfigError(P2pflError, ValueError):
 
 class TaskError(ConfigError):
     """The user's task file, or the data it gives, cannot be used."""
+
+
+class NoSamplesError(TaskError):
+    """There are no samples; a node that can read its data again waits for some."""
 
 
 class OutOfMemoryError(TaskError):

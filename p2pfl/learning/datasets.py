@@ -26,7 +26,7 @@ from typing import Any, BinaryIO
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.errors import TaskError
+from p2pfl.errors import NoSamplesError, TaskError
 from p2pfl.learning.validation import Arrays, checked_data
 from p2pfl.support.files import open_nonblocking
 from p2pfl.support.wall_clock import is_set
@@ -158,7 +158,7 @@ def load_folder(folder: str | Path, max_age_days: float = math.inf) -> Arrays:
             raise TaskError(f"{path}: rows of x and y are {last}, those of other files {first}")
     if not parts:
         recent = f" of the last {max_age_days:g} days" * math.isfinite(max_age_days)
-        raise TaskError(f"{folder}: has no usable .npz file{recent}; {_WRITE_IT}")
+        raise NoSamplesError(f"{folder}: has no usable .npz file{recent}; {_WRITE_IT}")
     x, y = zip(*parts, strict=True)
     return np.concatenate(x), np.concatenate(y)
 

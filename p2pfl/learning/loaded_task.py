@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.learning.data.data import Data, Schema
+from p2pfl.learning.seeding import Generators, Untouched
 from p2pfl.learning.task_type import Task
 from p2pfl.ports import Learner
 
@@ -30,6 +31,9 @@ class LoadedTask(ABC):
         revealing: returns why `facts` would reveal records; empty if they would not.
         compares_outputs: its learners' settings tell what the model computes. Simulated nodes all
             have one task, and do without.
+        generators: the global ones as loading the data has left them.
+        test_generators: those from which `test_data()` has drawn, as they were before.
+        repeats_draws: both data functions compute one random split.
     """
 
     task: Task
@@ -42,6 +46,9 @@ class LoadedTask(ABC):
     ids: Hashes | None = None
     revealing: Callable[[], str] = str
     compares_outputs: bool = False
+    generators: Generators = field(default_factory=Untouched)
+    repeats_draws: bool = False
+    test_generators: Generators = field(default_factory=Untouched)
 
     @abstractmethod
     def learner(self, train: Data, seed: int) -> Learner:

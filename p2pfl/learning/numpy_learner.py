@@ -24,7 +24,7 @@ from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.core.parameters.settings import Setting, Settings
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import Batches
-from p2pfl.learning.data.data import Data, as_arrays
+from p2pfl.learning.data.data import Data, as_arrays, is_empty
 from p2pfl.learning.metrics import Scores
 from p2pfl.learning.outputs import (
     VALUES_MAX,
@@ -38,7 +38,16 @@ from p2pfl.learning.outputs import (
     with_generic_sizes,
 )
 from p2pfl.learning.validation import Arrays, checked_update, labelled
-from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
+from p2pfl.ports import (
+    PROGRESS,
+    Evaluation,
+    Learner,
+    Predictor,
+    State,
+    Update,
+    pack_json,
+    unpack_json,
+)
 
 if TYPE_CHECKING:
     from p2pfl.learning.loaded_task import LoadedTask
@@ -262,8 +271,16 @@ class NumpyLearner(Learner):
         self._task, self._model, self._swarm_seed = parts.task, parts.model, parts.swarm_seed
         self.layout = Layout(self._model.layout.entries, parts.facts)
         self._rng = np.random.default_rng(seed)
-        self.use(train)
-        self._test = self._check_data(parts.test, "test_data()")
+        if parts.task.is_embedded:
+            self.predictor = partial(_predictor, self._model)
+        if is_empty(train):
+            self._batches = Batches(1, 1, self._rng)
+        else:
+            self.use(train)
+        if is_empty(parts.test):
+            self.evaluation_steps = None
+            return
+        self.use_test(parts.test)
         if parts.compares_outputs and self.layout.size <= VALUES_MAX:
             found = with_generic_sizes([self._test[0].shape], self._generated_outputs)
             self.settings = Settings((found,) if found else ())
@@ -280,6 +297,11 @@ class NumpyLearner(Learner):
         self._train = checked
         self.samples = len(self._train[1])
         self._batches = Batches(self.samples, self._task.batch_size, self._rng)
+
+    def use_test(self, test: Data) -> None:
+        """Evaluate on these data from now on; raises as `use`."""
+        self._test = self._check_data(test, "test_data()")
+        self.evaluation_steps = 0.0
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from: (d,) float32, new.
@@ -380,3 +402,7 @@ class NumpyLearner(Learner):
                 f"{outputs.shape}: classes must be 0 .. {outputs.shape[-1] - 1}"
             )
         return x, y
+
+
+def _predictor(model: NumpyModel, arrays: State) -> Predictor:
+    return Predictor(None, lambda x: model.outputs(arrays, np.asarray(x, np.float32)))

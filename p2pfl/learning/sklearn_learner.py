@@ -6,6 +6,8 @@ A local step is one call with a minibatch. The estimator keeps its own loss, sol
 from __future__ import annotations
 
 import math
+from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,7 +18,7 @@ from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.core.parameters.settings import Setting, Settings
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
-from p2pfl.learning.data.data import Data, as_arrays
+from p2pfl.learning.data.data import Data, as_arrays, is_empty
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.metrics import Scores
 from p2pfl.learning.numpy_learner import EVALUATION_ROWS, cross_entropy
@@ -36,6 +38,7 @@ from p2pfl.ports import (
     PROGRESS,
     Evaluation,
     Learner,
+    Predictor,
     State,
     Update,
     pack_json,
@@ -68,21 +71,39 @@ class SklearnLearner(Learner):
                 "SGDClassifier, SGDRegressor, Perceptron, MLPClassifier or MLPRegressor"
             )
         (x, y), test = (as_arrays(data, self._name) for data in (parts.train, parts.test))
+        if is_empty((x, y)):
+            x, y = test if len(test[1]) else (x, y)
+            if x.ndim != 2 or (is_classifier(model) and not parts.schema.classes):
+                raise TaskError(
+                    f"{self._name} cannot tell its size without samples; let train_data() give x "
+                    "of shape (0, features), and list the classes of a classifier: classes = [...]"
+                )
         self._classes = 0
         if is_classifier(model):
-            self._classes = len(parts.schema.classes) or int(max(y.max(), test[1].max(), 1)) + 1
+            self._classes = (
+                len(parts.schema.classes) or int(max(y.max(), test[1].max(initial=1))) + 1
+            )
         if not hasattr(model, "n_features_in_"):
             # the first call creates the weights; a blank sample makes them equal on all nodes
             model.set_params(random_state=parts.swarm_seed % 2**32)
             classes = {"classes": np.arange(self._classes)} if self._classes else {}
-            model.partial_fit(np.zeros((1, x.shape[1])), np.zeros_like(y[:1]), **classes)
+            model.partial_fit(
+                np.zeros((1, x.shape[1])), np.zeros((1, *y.shape[1:]), y.dtype), **classes
+            )
         entries = tuple(Entry(name, array.shape) for name, array in self._arrays().items())
         self.layout = Layout(entries, parts.facts)
         self._initial = self.layout.flatten(self._arrays())
         self._rng = np.random.default_rng(seed)
-        self._test = self._checked(test, "test_data()")
-        self.use(train)
-        if parts.compares_outputs:
+        if parts.task.is_embedded:
+            self.predictor = partial(_predictor, deepcopy(model))
+        self.evaluation_steps = None
+        if not is_empty(test):
+            self.use_test(test)
+        if is_empty(train):
+            self._batches = Batches(1, 1, self._rng)
+        else:
+            self.use(train)
+        if parts.compares_outputs and not is_empty(test):
             found = repeatable(self._generated_outputs)
             self.settings = Settings((found,) if found else ())
             self._load(self._initial)
@@ -96,6 +117,11 @@ class SklearnLearner(Learner):
         self._train = self._checked(train, "train_data()")
         self.samples = len(self._train[1])
         self._batches = Batches(self.samples, self._task.batch_size, self._rng)
+
+    def use_test(self, test: Data) -> None:
+        """Evaluate on these data from now on; raises as `use`."""
+        self._test = self._checked(test, "test_data()")
+        self.evaluation_steps = 0.0
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from: (d,) float32, new."""
@@ -165,8 +191,7 @@ class SklearnLearner(Learner):
         return {OPTIMIZER + name: array for name, array in found.items()}
 
     def _arrays(self) -> dict[str, NDArray[Any]]:
-        layers = _numbered(self._model, "coefs_", "intercepts_")
-        return layers or {"coef_": self._model.coef_, "intercept_": self._model.intercept_}
+        return _arrays_of(self._model)
 
     def _load(self, weights: Vector) -> None:
         views = self.layout.views(weights)
@@ -204,6 +229,18 @@ class SklearnLearner(Learner):
                     f"{where}: y has class {y.max()}, expected 0 .. {self._classes - 1}"
                 )
         return x.astype(next(iter(self._arrays().values())).dtype), y
+
+
+def _arrays_of(model: Any) -> dict[str, NDArray[Any]]:
+    layers = _numbered(model, "coefs_", "intercepts_")
+    return layers or {"coef_": model.coef_, "intercept_": model.intercept_}
+
+
+def _predictor(untrained: Any, arrays: State) -> Predictor:
+    model = deepcopy(untrained)
+    for name, array in _arrays_of(model).items():
+        array[...] = arrays[name]
+    return Predictor(model, model.predict)
 
 
 def _numbered(owner: Any, *lists: str) -> dict[str, NDArray[Any]]:

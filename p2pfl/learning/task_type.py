@@ -57,6 +57,8 @@ class Task:
         device, precision: where and how a torch model trains; chosen per node, not in the file.
         is_private: it is trained with differential privacy; likewise.
         is_precision_given: float32 then applies to a frozen base of half precision too; likewise.
+        is_embedded: a program runs the node, and may ask it for a reload or a model; likewise.
+        may_be_empty: its node can wait for the first samples; likewise.
         path: the user's file, None for a built-in task.
         digest: `source_digest` of that file as it was loaded, or of a built-in task's name.
         generators: the global ones as that file has left them; its functions draw from copies.
@@ -95,6 +97,8 @@ class Task:
     precision: str = "float32"
     is_private: bool = False
     is_precision_given: bool = False
+    is_embedded: bool = False
+    may_be_empty: bool = False
     path: Path | None = None
     digest: str = ""
     generators: Generators = field(default_factory=Untouched, compare=False)

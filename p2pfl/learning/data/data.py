@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 Data: TypeAlias = "Arrays | Loader"
 
+NO_SAMPLES: Arrays = np.zeros(0, np.float32), np.zeros(0, np.int64)
 _CHUNK_VALUES = 1 << 18
 
 
@@ -151,6 +152,26 @@ def count(data: Data) -> int:
     return len(data[1]) if isinstance(data, tuple) else data.samples
 
 
+def is_empty(data: Data) -> bool:
+    """Whether these data stand for samples that have yet to arrive."""
+    return isinstance(data, tuple) and not len(data[1])
+
+
+def as_empty(given: Any) -> Arrays | None:
+    """Return arrays without rows if a data function gave no samples, in any form; else None."""
+    source = getattr(given, "dataset", given) if hasattr(given, "batch_sampler") else given
+    parts = source if is_pair(source) else [source]
+    if isinstance(source, Mapping):
+        parts = source.values()
+    try:
+        if any(len(part) for part in parts):
+            return None
+    except (TypeError, NotImplementedError):  # a stream has no length
+        return None
+    row = getattr(given[0], "shape", (0,))[1:] if is_pair(given) else ()
+    return np.zeros((0, *row), np.float32), NO_SAMPLES[1]
+
+
 def subset(data: Data, rows: NDArray[np.intp]) -> Data:
     """The samples with these indices, (m,)."""
     return (data[0][rows], data[1][rows]) if isinstance(data, tuple) else data.subset(rows)
@@ -190,6 +211,8 @@ def fingerprints(data: Data) -> NDArray[np.uint64]:
 
 def digest_of(data: Data) -> str:
     """A hash of inputs and targets, whatever the order of rows; empty unless in memory."""
+    if is_empty(data):
+        return ""
     arrays, rows = (data, slice(None)) if isinstance(data, tuple) else data.in_memory()
     if not arrays or any(one.dtype.hasobject for one in arrays):
         return ""

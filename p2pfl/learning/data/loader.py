@@ -26,7 +26,7 @@ from torch.utils.data import (
 )
 
 from p2pfl.core.parameters import chunks
-from p2pfl.errors import TaskError
+from p2pfl.errors import NoSamplesError, TaskError
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.validation import describe
 
@@ -84,6 +84,11 @@ class Loader:
         return not self.samples or isinstance(self._source, DataLoader)
 
     @property
+    def is_stream(self) -> bool:
+        """Whether the source makes batches as it goes, and so may have to wait for one."""
+        return not (self.samples or isinstance(self._source, list))
+
+    @property
     def is_arrays(self) -> bool:
         """Whether all samples are in memory, with equal shapes."""
         return self._arrays is not None
@@ -129,7 +134,7 @@ class Loader:
         for batch in source:
             yield batch
         if batch is None:
-            raise TaskError(f"{self.where} gives {self.kind} without a batch")
+            raise NoSamplesError(f"{self.where} gives {self.kind} without a batch")
 
     def training(self, order: Batches) -> Iterator[Any]:
         """Yield the next batch of this `order`, or an epoch if the source makes its own batches."""

@@ -36,7 +36,8 @@ from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.plan import Plan, private_plan
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
-from p2pfl.learning.data.data import Data
+from p2pfl.learning.data.data import Data, is_empty
+from p2pfl.learning.data.feed import Feed
 from p2pfl.learning.data.loader import Loader, rows_of, tensors_of
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.pytorch.device import Device, seeded
@@ -66,6 +67,8 @@ EVALUATION_VALUES = 1 << 15
 _SMALL_MODEL_VALUES, _SMALL_MODEL_ROWS = 1 << 18, 256
 """The same for a small perceptron, whose time goes into calls; and its largest such batch."""
 _MOMENTS = "the optimizer's state", 'use optimizer = "sgd", which has none, or freeze more layers'
+_FIRST_BATCH_S = 3.0
+"""A stream that takes longer is not tried before training, so that the node can start."""
 _CYCLE_WAIT_S = 5.0
 """How long a checkpoint waits for the end of a cycle, to copy an accelerator's moments."""
 
@@ -145,16 +148,40 @@ class TorchLearner(Learner):
         self._rng = np.random.default_rng((seed, 1))
         self._order_rng = np.random.default_rng(seed)
         check_test = partial(self._device.run, self._checked, parts.test, "test_data()")
-        if parts.compares_outputs:
+        if parts.compares_outputs and not is_empty(parts.test):
             self._weights.compare_outputs(check_test)
-        self.use(train)
-        self._batches = (batch for _ in count() for batch in self._next_batches())
-        self._test, row_values, _ = check_test()
+        self._feed: Feed | None = None
+        self._has_run_dry = False
+        self._batches: Iterator[Any] = self._endless_batches()
+        self._train = Loader([], tuple, "train_data()")
+        if is_empty(train):
+            self._order = Batches(1, 1, self._order_rng)
+        else:
+            self.use(train)
+        self.evaluation_steps = None
+        if not is_empty(parts.test):
+            self.use_test(parts.test)
+        self._capture(self._weights.state())
+        if task.is_embedded:
+            from p2pfl.learning.pytorch.predictors import Predictors
+
+            self.predictor = Predictors(module, self._device).make
+
+    @property
+    def awaits_batch(self) -> bool:  # type: ignore[override]
+        """Whether the latest wait for the stream was in vain, and it has given nothing since."""
+        feed = self._feed
+        return self._has_run_dry and feed is not None and feed.is_waiting
+
+    def use_test(self, test: Data) -> None:
+        """Evaluate on these data from now on; raises as `use`."""
+        task = self._task
+        with self._computing:
+            self._test, row_values, _ = self._device.run(self._checked, test, "test_data()")
         self._test_rows = task.eval_batch_size or max(
-            task.batch_size, _evaluation_rows(module, row_values)
+            task.batch_size, _evaluation_rows(self._module, row_values)
         )
         self.evaluation_steps = self._test.samples / self._train.batch_size(task.batch_size) / 3
-        self._capture(self._weights.state())
 
     def use(self, train: Data) -> None:
         """Train on these data from now on; a `DataLoader` or a stream first ends its epoch.
@@ -166,6 +193,10 @@ class TorchLearner(Learner):
             self._device.run(self._use, train)
 
     def _use(self, train: Data) -> None:
+        is_fed = self._mechanism is None and self._plan is None
+        if is_fed and isinstance(train, Loader) and train.is_stream:
+            self._use_stream(train)
+            return
         needs_two = False
         if self._mechanism is None:
             with channel_sizes(self._module) as sizes:
@@ -184,6 +215,28 @@ class TorchLearner(Learner):
         self._order = Batches(loader.samples or size, size, self._order_rng)
         self._train = loader
         self._needs_two_samples = needs_two
+        if self._feed is not None:
+            self._feed, self._batches = None, self._endless_batches()
+
+    def _use_stream(self, stream: Loader) -> None:
+        size = self._task.batch_size
+        if self._feed is None:
+            feed = Feed(stream, size, may_be_empty=self._task.reload_every_s is not None)
+            self._has_run_dry = not feed.has_batch(_FIRST_BATCH_S)
+            if not self._has_run_dry:
+                self._try_stream(feed)
+            self._feed = self._batches = feed
+            self._order = Batches(size, size, self._order_rng)
+        self._train = self._feed.stream = stream
+        self.samples = 0
+
+    def _try_stream(self, feed: Feed) -> None:
+        """Try the model on the first batch, which is still trained on afterwards."""
+        with user_errors("train_data()", self._task.path):
+            first = Loader([feed.peek()], tuple, "train_data()")
+        with channel_sizes(self._module) as sizes:
+            rows = self._checked(first, "train_data()")[2]
+        feed.skips_leftovers = needs_two_samples(sizes, rows, "train_data()")
 
     def try_step(self) -> None:
         """Take a step and undo it, before any training; it spends no privacy budget.
@@ -191,6 +244,8 @@ class TorchLearner(Learner):
         Raises:
             TaskError: it has failed.
         """
+        if self._has_run_dry or (is_empty(self._parts.train) and not self.samples):
+            return
         with user_errors("training", self._task.path):
             self._device.run(self._try_step)
 
@@ -204,7 +259,8 @@ class TorchLearner(Learner):
             if self._private is not None:
                 self._optimizer.step(self._private.zero_gradients)
             else:
-                batch = next(self._train.epoch(self._task.batch_size))
+                size, feed = self._task.batch_size, self._feed
+                batch = feed.peek() if feed else next(self._train.epoch(size))
                 self._optimizer.step(self._closure_of(batch, "a trial step"))
         self._optimizer.zero_grad()
         self._renew_optimizer()
@@ -227,6 +283,9 @@ class TorchLearner(Learner):
             return self._device.run(self._step, weights, steps, momentum)
 
     def _step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
+        if self._feed is not None and self._feed.skips_leftovers is None:
+            self._try_stream(self._feed)
+        self._has_run_dry = False
         self._load(weights)
         descend = None if momentum is None else self._weights.descent(momentum)
         optimizer = self._optimizer
@@ -250,7 +309,8 @@ class TorchLearner(Learner):
                         # it may be far too long for a rate above those at which it was learnt
                         descend(push := min(rates[-1], self._peak_rate or rates[0]))
                         pushed += push
-                    if done < steps and not self._heed_cues():
+                    self._has_run_dry = self._feed is not None and not self._feed.has_batch()
+                    if self._has_run_dry or (done < steps and not self._heed_cues()):
                         break
             self._peak_rate = max(self._peak_rate, *rates)
             optimizer.zero_grad()
@@ -354,6 +414,9 @@ class TorchLearner(Learner):
     def _capture_thoroughly(self) -> None:
         self._captured = self._weights.state(is_thorough=True), self._captured[1]
         self._moments.capture(self._optimizer.inner, must_copy=True)
+
+    def _endless_batches(self) -> Iterator[Any]:
+        return (batch for _ in count() for batch in self._next_batches())
 
     def _next_batches(self) -> Iterator[Any]:
         batches = self._train.training(self._order)

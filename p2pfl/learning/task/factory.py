@@ -9,7 +9,7 @@ import math
 import sys
 from collections.abc import Callable
 from copy import copy
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -19,14 +19,12 @@ from p2pfl.core.parameters import Layout
 from p2pfl.core.plan import Plan, private_plan
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import swarm_seed
-from p2pfl.learning.data.data import Data, as_arrays, count, digest_of, subset
+from p2pfl.learning.data.data import Data, Schema, as_arrays, count, digest_of, is_empty, subset
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
-from p2pfl.learning.partition import OWNERS, Shard
-from p2pfl.learning.seeding import Generators, Untouched, numpy_seeded
+from p2pfl.learning.partition import Shard
+from p2pfl.learning.seeding import numpy_seeded
 from p2pfl.learning.task.loading import (
-    PrivateReloading,
-    Reloading,
     call_data,
     calling,
     checked,
@@ -40,7 +38,6 @@ from p2pfl.learning.validation import describe
 from p2pfl.ports import Learner, Reloadable
 
 if TYPE_CHECKING:
-    from p2pfl.learning.data.data import Schema
     from p2pfl.learning.private.private import Mechanism
 
 _FOR_TORCH = ("loss", "step", "optimizer", "scheduler", "clip_norm", "shared")
@@ -68,11 +65,15 @@ def build_learner(
     Raises:
         TaskError: the user's code raised, or what it gives cannot be used; one sentence.
     """
-    if mechanism is not None and shard is not None and task.reload_every_s:
+    is_private_shard = mechanism is not None and shard is not None
+    if is_private_shard and task.reload_every_s:
         raise TaskError(
             f"{task.name}: with privacy, reload_every_s cannot be combined with a shard"
         )
-    parts = prepare(replace(task, is_private=mechanism is not None), swarm, threads)
+    reloads = bool(task.reload_every_s) or (task.is_embedded and not is_private_shard)
+    may_be_empty = reloads and not (task.epochs or task.swarm_scaling)  # these measure the data
+    task = replace(task, is_private=mechanism is not None, may_be_empty=may_be_empty)
+    parts = prepare(task, swarm, threads)
     parts = replace(parts, compares_outputs=True)
     train = own_part(task, parts.train, shard)
     if mechanism is not None and shard is None:  # a shard's records depend on all the others
@@ -80,32 +81,25 @@ def build_learner(
     learner = parts.learner(train, seed, parts.model, mechanism)
     learner.task_digest = task.digest
     learner.data_digest = digest_of(train)
-    if task.path is not None and (parts.repeats_draws or parts.generators.has_drawn):
+    is_split = parts.repeats_draws and not is_empty(train)
+    if task.path is not None and (is_split or parts.generators.has_drawn):
         from p2pfl.learning.task.held_out import DrawnData
 
         learner = cast(Learner, DrawnData(learner, task))
-    if task.reload_every_s is None:
+    if learner.predictor is not None and (scaling := parts.task.scaling_in_use) is not None:
+        learner.predictor = partial(scaling.before, learner.predictor)
+    if not (reloads and hasattr(learner, "use")):
         return learner
+    from p2pfl.learning.task.reloading import PrivateReloading, Reloading
+
     if mechanism is None:
-        reloading = Reloading(learner, parts.task, parts.schema, shard, train)
-    else:
-        reloading = PrivateReloading(learner, parts.task, parts.schema, train, mechanism)
-    if not (parts.repeats_draws or (shard and shard.partition.rule == OWNERS)):
-        reloading.generators = copy(parts.generators)  # no other function relies on its draws
-    return cast(Learner, reloading)
+        return cast(Learner, Reloading(learner, parts, shard, train))
+    return cast(Learner, PrivateReloading(learner, parts, train, mechanism))
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared(LoadedTask):
-    """A task's loaded and validated model and data, from which learners are built.
-
-    Attributes:
-        generators: the global ones as loading the data has left them.
-        repeats_draws: both data functions compute one random split.
-    """
-
-    generators: Generators = field(default_factory=Untouched)
-    repeats_draws: bool = False
+    """A task's loaded and validated model and data, from which learners are built."""
 
     def learner(
         self, train: Data, seed: int, model: Any = None, mechanism: Mechanism | None = None
@@ -176,7 +170,7 @@ class Prepared(LoadedTask):
         for name in ("layout", "initial", "step", "evaluate"):
             if not hasattr(inner, name):
                 raise TaskError(f"{task.name}: learner() gives {describe(inner)} without '{name}'")
-        if task.reload_every_s and not isinstance(inner, Reloadable):
+        if (task.reload_every_s or is_empty(train)) and not isinstance(inner, Reloadable):
             raise TaskError(
                 f"{task.name}: learner() gives {describe(inner)} without 'use'; with "
                 "reload_every_s, the new data are passed to its method use(train)"
@@ -204,6 +198,10 @@ def prepare(
     given, ids = call_data(task, "train_data", generators, is_start=True)
     train, schema = checked(task, "train_data", given)
     del given
+    if is_empty(train):  # the names of classes and columns must be those of the peers
+        of_test = read_data(task, "test_data")[1]
+        schema = Schema(schema.classes or of_test.classes, schema.columns or of_test.columns)
+    after_train = copy(generators)
     if task.swarm_scaling and task.scaling_in_use is None:
         if task.is_private:
             raise TaskError(f"{task.name}: swarm_scaling would reveal records; scale by constants")
@@ -244,7 +242,12 @@ def prepare(
 
         private_data.warn_of_computed_names(task, schema)
     parts = Prepared(task, start, model, train, test, schema, facts, ids, revealing)
-    return replace(parts, generators=generators, repeats_draws=repeats_draws)
+    # without rows nothing tells whether both functions draw one split, which must then be the same
+    repeats_draws |= is_empty(train)
+    of_test_data = task.generators if repeats_draws else after_train
+    return replace(
+        parts, generators=generators, repeats_draws=repeats_draws, test_generators=of_test_data
+    )
 
 
 def _revealing_names(task: Task, schema: Schema, preprocessing: Any) -> str:

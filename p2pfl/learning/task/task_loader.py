@@ -10,7 +10,7 @@ import ast
 import difflib
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import fields
@@ -38,10 +38,34 @@ _NOT_IN_FILES = {
     "device",
     "precision",
     "is_private",
+    "may_be_empty",
+    "is_embedded",
     "is_precision_given",
 }
 _NAMES = {field.name for field in fields(Task)} - _NOT_IN_FILES
 _IN_MEMORY = " (in memory)"
+
+
+class InMemory(str):
+    """The name that stands for a task object in a scenario; it carries that object as `source`."""
+
+    source: object
+
+    @classmethod
+    def of(cls, source: object) -> InMemory:
+        """Name an object or a module that has the names of a task file."""
+        name = cls(name_in_memory(source))
+        name.source = source
+        return name
+
+    def __deepcopy__(self, memo: object) -> InMemory:
+        return self  # a copy of the object would miss the data that arrive later
+
+
+def is_task_object(value: object) -> bool:
+    """Whether a value is meant as a task, even if it lacks some of the required names."""
+    found = [name in dir(value) for name in REQUIRED]
+    return all(found) if callable(value) else any(found)  # a program may have a `model` too
 
 
 def find_task(text: str, *, allow_code: bool = False, seed: int = 0) -> Task:
@@ -56,6 +80,8 @@ def find_task(text: str, *, allow_code: bool = False, seed: int = 0) -> Task:
         CodeError: it is a file, and `allow_code` is False; nothing of it ran.
         TaskError: there is neither, or the file cannot be used; the text says what to do.
     """
+    if isinstance(text, InMemory):
+        return task_in_memory(text.source, seed)
     if text in BUILT_IN:
         return BUILT_IN[text]
     path = task_file(text)
@@ -132,8 +158,14 @@ def task_in_memory(source: object, seed: int = 0) -> Task:
         found["model"] = lambda: deepcopy(model)
     for name in found.keys() & {"train_data", "test_data"}:
         if not callable(found[name]):
-            found[name] = lambda data=found[name]: data
+            found[name] = _attribute_reader(source, name, found[name])
     return _from_names(found, _name_of(source), Path(file), "", Generators(seed))
+
+
+def _attribute_reader(source: object, name: str, first: Any) -> Callable[[], Any]:
+    """Give the value that was read already, and at each reload what the attribute holds then."""
+    unread = [first]
+    return lambda: unread.pop() if unread else getattr(source, name)
 
 
 def _name_of(source: object) -> str:

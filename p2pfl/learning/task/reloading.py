@@ -1,0 +1,184 @@
+"""Calls a task's data functions again while it trains. Data that cannot be used change nothing."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter
+from copy import copy
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from p2pfl.errors import TaskError
+from p2pfl.learning.data.data import (
+    Data,
+    as_empty,
+    count,
+    digest_of,
+    fingerprints,
+    is_empty,
+    subset,
+)
+from p2pfl.learning.partition import OWNERS, Shard
+from p2pfl.learning.task.loading import call_data, checked, own_part
+from p2pfl.learning.user_code import user_errors
+from p2pfl.learning.validation import Arrays, checked_data
+from p2pfl.ports import Learner, Reloaded, Wrapper
+
+if TYPE_CHECKING:
+    from p2pfl.core.privacy.budget import Hashes
+    from p2pfl.learning.loaded_task import LoadedTask
+    from p2pfl.learning.private.private import Mechanism
+
+log = logging.getLogger(__name__)
+
+
+class Reloading(Wrapper):
+    """A learner that follows its task's data; `train` is its `shard` of those at the start.
+
+    Attributes:
+        generators: as in `call_data`.
+    """
+
+    def __init__(self, inner: Learner, parts: LoadedTask, shard: Shard | None, train: Data) -> None:
+        super().__init__(inner)
+        self.reload_every_s = parts.task.reload_every_s or math.inf
+        self.samples = count(train)
+        self.awaits_data = is_empty(train)
+        self.data_digest = inner.data_digest
+        must_repeat = parts.repeats_draws or (shard and shard.partition.rule == OWNERS)
+        self.generators = None if must_repeat else copy(parts.generators)
+        self._test_generators = parts.test_generators
+        self._task = parts.task
+        self._schema = parts.schema
+        self._shard = shard
+        self._known = fingerprints(train)
+        self._test_mark = count(parts.test), digest_of(parts.test)
+        self._has_test = not is_empty(parts.test)
+
+    @property
+    def evaluation_steps(self) -> float | None:
+        """See `Learner`; a user's learner need not know what to do without test data."""
+        return getattr(self._inner, "evaluation_steps", 0.0) if self._has_test else None
+
+    def reload(self) -> str:
+        """Use what the data functions give now; describe the change of the training data."""
+        train = self._use_anew()
+        known, digest = fingerprints(train), digest_of(train)
+        new = (Counter(known.tolist()) - Counter(self._known.tolist())).total()
+        dropped = len(self._known) + new - len(known)
+        is_edited = digest != self.data_digest or self.awaits_data != is_empty(train)
+        self._known, self.data_digest = known, digest
+        self.samples, self.awaits_data = count(train), is_empty(train)
+        has_new_rows = bool(new or not dropped)
+        try:
+            self.reloaded = Reloaded(has_new_rows, self.reload_test())
+        except TaskError as error:
+            self.reloaded = Reloaded(has_new_rows, fault=str(error))
+        if new or dropped:
+            return f"{self.samples:,} training samples: {new:,} new, {dropped:,} forgotten"
+        return "the training data have changed" if is_edited else ""
+
+    def reload_test(self) -> bool:
+        """Evaluate on what `test_data()` gives now; return whether that is known to differ.
+
+        Raises:
+            TaskError: it cannot be used.
+        """
+        task = self._task
+        given, _ = call_data(task, "test_data", copy(self._test_generators))
+        test = checked(task, "test_data", given, self._schema)[0]
+        if is_empty(test):
+            self._refuse_loss("test_data", had_samples=self._has_test)
+            return False
+        mark = count(test), digest_of(test)
+        is_other = mark != self._test_mark
+        if not is_other and mark[1]:
+            return False
+        if not hasattr(self._inner, "use_test"):
+            raise TaskError(
+                f"{task.name}: learner() needs a method use_test(test) for new test data"
+            )
+        with user_errors("test_data()", task.path):
+            self._inner.use_test(test)
+        self._test_mark, self._has_test = mark, True
+        return is_other
+
+    def _use_anew(self) -> Data:
+        task = self._task
+        given, _ = call_data(task, "train_data", self.generators)
+        train = own_part(task, checked(task, "train_data", given, self._schema)[0], self._shard)
+        if is_empty(train):
+            self._refuse_loss("train_data", had_samples=not self.awaits_data)
+        else:
+            with user_errors("train_data()", task.path):
+                self._inner.use(train)
+        return train
+
+    def _refuse_loss(self, name: str, *, had_samples: bool) -> None:
+        if had_samples:
+            raise TaskError(f"{self._task.name}: {name}() gives no samples any more")
+
+
+class PrivateReloading(Reloading):
+    """Leaves bad records out; refusing the reload would let one decide about all the others."""
+
+    def __init__(
+        self, inner: Learner, parts: LoadedTask, train: Data, mechanism: Mechanism
+    ) -> None:
+        super().__init__(inner, parts, None, train)
+        self._mechanism = mechanism
+        self._like = _first_record(train)
+        self._left_out = 0
+
+    def _use_anew(self) -> Data:
+        from p2pfl.learning.private import private_data
+
+        task = self._task
+        with user_errors("train_data()", task.path):
+            given, ids = call_data(task, "train_data", self.generators)
+            if (empty := as_empty(given)) is not None:
+                self._refuse_loss("train_data", had_samples=not self.awaits_data)
+                return empty
+            valid = None
+            if isinstance(self._like, tuple):
+                valid = private_data.valid_records(given, self._schema, self._like)
+            if valid is None:
+                train = checked(task, "train_data", given, self._schema)[0]
+                if self.awaits_data and ids is not None:
+                    train, ids = private_data.with_labels(train, ids)
+                self._use(train, ids)
+                self._like = self._like or _first_record(train)
+                return train
+            records = len(given[0])
+            private_data.check_id_count(ids, records)
+            train = self._use_known_classes(valid[0], None if ids is None else ids[valid[1]])
+        if (left_out := records - count(train)) not in (0, self._left_out):
+            log.warning("%d records are left out: not numbers, or of no known class", left_out)
+        self._left_out = left_out
+        return train
+
+    def _use_known_classes(self, train: Arrays, ids: Hashes | None) -> Data:
+        """Use the records; only the learner knows its classes, so try without the highest ones."""
+        x, y = checked_data(*train, f"{self._task.name}: train_data()")
+        highest = y.reshape(len(y), -1).max(axis=1)
+        while True:
+            try:
+                self._use((x, y), ids)
+            except TaskError:
+                rows = highest < highest.max()
+                if y.dtype.kind != "i" or not rows.any():
+                    raise
+                x, y, highest = x[rows], y[rows], highest[rows]
+                ids = None if ids is None else ids[rows]
+            else:
+                return x, y
+
+    def _use(self, train: Data, ids: Hashes | None) -> None:
+        self._mechanism.ids = ids
+        self._inner.use(train)
+
+
+def _first_record(train: Data) -> Data | None:
+    return subset(train, np.arange(1)) if isinstance(train, tuple) and count(train) else None
