@@ -69,6 +69,14 @@ class Scored:
 
 
 @dataclass(frozen=True, slots=True)
+class ModelChanged:
+    """`RunningNode.model()` gives a model of another name from now on, for this reason."""
+
+    name: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class Missed:
     """The reader was too slow, so the oldest events were dropped; `counts` has them by class."""
 
@@ -83,4 +91,4 @@ class Stopped:
     error: BaseException | None = None
 
 
-Event: TypeAlias = PeerJoined | PeerLeft | Exchanged | Scored | Missed | Stopped
+Event: TypeAlias = PeerJoined | PeerLeft | Exchanged | Scored | ModelChanged | Missed | Stopped

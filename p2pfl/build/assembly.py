@@ -47,7 +47,15 @@ from p2pfl.node.model_change import convert_checkpoint
 from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.status import describe
 from p2pfl.node.training.kept_models import KeptModels
-from p2pfl.ports import Checkpoint, Discovery, Scratch, Transport, in_memory, with_defaults
+from p2pfl.ports import (
+    Checkpoint,
+    Discovery,
+    PeerAnnouncement,
+    Scratch,
+    Transport,
+    in_memory,
+    with_defaults,
+)
 from p2pfl.support import system
 from p2pfl.support.atomic_write import atomic_write
 
@@ -141,7 +149,10 @@ async def assemble(
         stack.callback(journal.close)
         scalars = _open_scalars(config, state.node, dashboard, lasting)
         mdns: Discovery | None = None
-        if config.mdns:
+        if ready.discovery is not None:
+            addresses = tuple(advertising.seed_addresses(transport.listening, config, ()))
+            mdns = ready.discovery(PeerAnnouncement(addresses, state.node, name=config.name))
+        elif config.mdns:
             from p2pfl.lan.discovery.mdns import Mdns
 
             ours = replace(ready.announcement, node=state.node)

@@ -13,7 +13,17 @@ from contextlib import suppress
 from weakref import WeakSet
 
 from p2pfl.core import events as journal
-from p2pfl.events import Event, Exchanged, Missed, Peer, PeerJoined, PeerLeft, Scored, Stopped
+from p2pfl.events import (
+    Event,
+    Exchanged,
+    Missed,
+    ModelChanged,
+    Peer,
+    PeerJoined,
+    PeerLeft,
+    Scored,
+    Stopped,
+)
 from p2pfl.node import Node
 
 _PEERS_POLL_S = 0.5
@@ -69,6 +79,7 @@ class EventFeed:
         self._readers: WeakSet[EventStream] = WeakSet()
         self._peers: dict[str, Peer] = {}
         self._end: Stopped | None = None
+        self._model = node.result(sealed=False).name
         self.follow(node)
 
     def follow(self, node: Node) -> None:
@@ -110,10 +121,11 @@ class EventFeed:
                 peer = self._peer(event.peer)
                 self._publish(Exchanged(peer, event.staleness, event.weight, event.outcome))
             case journal.Evaluated():
+                self._refresh()
                 self._publish(Scored(event.accuracy, event.loss, dict(event.metrics), event.cycle))
 
     def _refresh(self) -> None:
-        """Publish who has come or gone. A rumour makes no member, since anybody can start one."""
+        """Publish changes of the members and of the model. A mere rumour makes no member."""
         if self._end is not None:
             return
         node = self._node
@@ -123,6 +135,10 @@ class EventFeed:
         for new in sorted(present - self._peers.keys()):
             self._peers[new] = self._peer(new)
             self._publish(PeerJoined(self._peers[new]))
+        result = node.result(sealed=False)
+        if result.name != self._model:
+            self._model = result.name
+            self._publish(ModelChanged(result.name, result.reason))
 
     def _peer(self, peer: str) -> Peer:
         table = self._node.peers

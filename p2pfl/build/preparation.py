@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import secrets
 from collections.abc import Callable
@@ -33,7 +34,7 @@ from p2pfl.learning.task.task_loader import task_in_memory
 from p2pfl.node import check_config
 from p2pfl.node.config_checks import overruled, unused_by
 from p2pfl.node.training.kept_models import KeptModels
-from p2pfl.ports import Checkpoint, Learner
+from p2pfl.ports import Checkpoint, Discovery, Learner, PeerAnnouncement
 
 if TYPE_CHECKING:
     from p2pfl.lan.storage.budget_file import BudgetFile
@@ -58,6 +59,7 @@ class Prepared:
         budget: of a private node; the one thing that is open, until `assemble` ends.
         study: the text that the node's own invitation passes on; empty without a study.
         choose_start: returns what the node starts from in place of its checkpoint.
+        discovery: makes what finds the peers in place of mDNS, from the node's own announcement.
         replaces_model: another model in the state directory is set aside, and not refused.
     """
 
@@ -73,6 +75,7 @@ class Prepared:
     study: str = ""
     choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
     replaces_model: bool = False
+    discovery: Callable[[PeerAnnouncement], Discovery] | None = None
 
     def with_learner(self, learner: Learner) -> Prepared:
         """The same node with another model."""
@@ -89,6 +92,7 @@ def prepare(
     make_learner: MakeLearner | None = None,
     make_site: Callable[[DeviceConfig, Access, Path], Role] | None = None,
     in_memory: object = None,
+    is_embedded: bool = False,
 ) -> Prepared:
     """Validate the configuration and load the task and its data; blocks, and Ctrl-C interrupts.
 
@@ -100,6 +104,7 @@ def prepare(
         make_learner: is used in place of a task.
         make_site: makes the role in a roster, in place of `RosterSite`; a study has its own.
         in_memory: an object with the names of a task file; `config.task` is then only its name.
+        is_embedded: see `Task`.
 
     Raises:
         CodeError: the task is a Python file and `allow_code` is False.
@@ -119,7 +124,10 @@ def prepare(
     _check_study(config)
     seed = secrets.randbits(63) if config.seed is None else config.seed
     if config.roster is None:
-        role = _role(config, seed, invitation, make_learner, in_memory, allow_code=allow_code)
+        load = partial(
+            _from_task, in_memory=in_memory, allow_code=allow_code, is_embedded=is_embedded
+        )
+        role = _role(config, seed, invitation, make_learner, load)
     elif make_learner is not None:
         raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
     else:
@@ -152,7 +160,10 @@ def prepare(
             path, chosen = device_path(config.swarm, config.name, learner.layout)
             config = config.model_copy(update={"state_dir": str(path)})
         on_error.pop_all()
-    if mechanism is not None and role.keeps_models:
+    if getattr(learner, "awaits_data", False):
+        when = "node.reload()" if learner.reload_every_s == math.inf else "a reload"
+        log.warning("there are no training samples yet; the node trains once %s finds some", when)
+    elif mechanism is not None and role.keeps_models:
         for warning in mechanism.warnings():
             log.warning("privacy: %s", warning)
     return Prepared(
@@ -206,9 +217,7 @@ def _role(
     seed: int,
     invitation: Invitation | None,
     make_learner: MakeLearner | None,
-    in_memory: object,
-    *,
-    allow_code: bool,
+    from_task: Callable[[DeviceConfig, int], Role],
 ) -> Role:
     """Load what the node trains: nothing, a table, a training loop's model, or a task."""
     if config.no_data:
@@ -222,7 +231,7 @@ def _role(
         raise ConfigError(f"--{option} is for a table (csv, tsv, xlsx, parquet), not {config.task}")
     if make_learner is not None:
         return Role(config, make_learner)
-    return _from_task(config, seed, in_memory, allow_code=allow_code)
+    return from_task(config, seed)
 
 
 def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:
@@ -235,8 +244,11 @@ def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:
     return Role(config, follower.first_learner, follower=follower)
 
 
-def _from_task(config: DeviceConfig, seed: int, in_memory: object, *, allow_code: bool) -> Role:
+def _from_task(
+    config: DeviceConfig, seed: int, in_memory: object, *, allow_code: bool, is_embedded: bool
+) -> Role:
     task, shard = load_task(config, allow_code=allow_code, in_memory=in_memory)
+    task = replace(task, is_embedded=is_embedded)
     # `export` must never run the program that an object came from, as if it were a task file
     source = str(task.path or task.name) if in_memory is None else config.task
     located = config.model_copy(update={"task": source})

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -21,17 +24,23 @@ from p2pfl.learning.task.task_loader import name_in_memory
 from p2pfl.node import Node
 from p2pfl.node.model_change import run_following
 from p2pfl.node.status import describe
-from p2pfl.ports import Learner
+from p2pfl.ports import Discovery, Learner, PeerAnnouncement
 from p2pfl.support.pinned import pin_package
 from p2pfl.support.spool import spool_unconfigured_logging
 
 if TYPE_CHECKING:
     from p2pfl.build.event_feed import EventFeed
     from p2pfl.build.role import Sums
+    from p2pfl.build.serving import Model, Serving
     from p2pfl.events import Event, Peer
+
+log = logging.getLogger(__name__)
 
 _BY_PROGRAM = "stopped by the program"
 _LEAVING_POLL_S = 0.05
+
+unreported_failures: dict[RunningNode, BaseException] = {}
+"""The nodes that have failed while their blocks stay open, as in a fixture; pytest reads this."""
 
 
 class RunningNode:
@@ -48,6 +57,7 @@ class RunningNode:
         self._is_cancelled = False
         self._resources = AsyncExitStack()
         self._feed: EventFeed | None = None
+        self._serving: Serving | None = None
 
     @property
     def id(self) -> str:
@@ -82,16 +92,63 @@ class RunningNode:
         return self._open_feed().subscribe(buffer)
 
     def status(self) -> dict[str, Any]:
-        """The content of `/v1/status`: plain values, each with its unit in its name."""
-        return describe(self.node)
+        """The content of `/v1/status`: plain values, each with its unit in its name.
 
-    def weights(self) -> dict[str, NDArray[np.float32]]:
-        """A copy of the node's result: float32 arrays by their names.
-
-        A seal counts only once the node has stopped; then they are what `p2pfl export` gives.
+        It adds `served`, which describes what `model()` gives, and `error`. That is None unless the
+        node has failed, and then its `state` is "failed".
         """
-        result = self.node.result(sealed=self._task.done())
-        return self.node.layout.arrays(result.weights.copy())
+        from p2pfl.build.serving import describe_served
+
+        node, has_stopped = self.node, self._task.done()
+        served = describe_served(node.result(sealed=has_stopped))
+        status = describe(node) | {"served": served, "error": None}
+        if not node.config.privacy.is_on:  # peers may not be told, but the program is
+            status["rows"] = node.learner.samples
+        if has_stopped and (error := _end_of(self._task)[1]) is not None:
+            status |= {"state": "failed", "error": str(error) or repr(error)}
+        return status
+
+    def model(self, name: str | None = None) -> Model:
+        """Return a whole model that is ready to predict; cheap enough to call for each request.
+
+        Args:
+            name: a name or an id that `p2pfl models` lists, such as "mean" or "best". By default,
+                the node chooses. It chooses a seal only once it has stopped.
+
+        Raises:
+            ConfigError: there is no such model, or the task is a table or has its own `learner`.
+        """
+        return self._open_serving().model(name, has_stopped=self._task.done())
+
+    def weights(self, name: str | None = None) -> dict[str, NDArray[Any]]:
+        """Return a copy of that model's shared, local and frozen arrays, as `p2pfl export` does."""
+        return self._open_serving().weights(name, has_stopped=self._task.done())
+
+    def reload(self) -> None:
+        """Say that there are new data; the node calls the task's data functions after its cycle.
+
+        It returns at once, and many calls lead to one reload. The status then has the `rows`, or
+        the reason for a `refused_reload`.
+
+        Raises:
+            ConfigError: this node cannot read its data again.
+        """
+        if self.node.learner.reload_every_s is None:
+            raise ConfigError(
+                "this node reads its data only at its start: it has no task, its learner() has no "
+                "method use(train), or it trains on a shard or a table with privacy"
+            )
+        self.node.progress.is_reload_wanted = True
+
+    def pause(self) -> None:
+        """Stop training after the present cycle. The node still answers, and receives models."""
+        self.node.throttle.is_held = True
+
+    def resume(self) -> None:
+        """Go on training after `pause`."""
+        if self.node.throttle.is_held:
+            self.node.throttle.is_held = False
+            self.node.rest.wake(self.node.clock())
 
     async def sum(self, name: str, array: ArrayLike) -> NDArray[np.float64]:
         """The total of an array over all sites of the roster, none of which sees another's.
@@ -123,6 +180,7 @@ class RunningNode:
         await asyncio.wait([self._task])
         reason, error = _end_of(self._task)
         if error is not None:
+            unreported_failures.pop(self, None)
             raise error
         return reason
 
@@ -140,6 +198,19 @@ class RunningNode:
         reason = await self.stopped()
         await self._resources.aclose()
         return reason
+
+    def _open_serving(self) -> Serving:
+        if self._serving is None or self._serving.node is not self.node:
+            from p2pfl.build.serving import Serving
+
+            self._serving = Serving(self.node)
+        return self._serving
+
+    def _report_failure(self, task: asyncio.Task[str]) -> None:
+        """The block's error may reach nobody: a server goes on when its lifespan is cancelled."""
+        if (error := _end_of(task)[1]) is not None:
+            log.error("the node %s has failed: %s", self.node.config.name, error)
+            unreported_failures[self] = error
 
     def _open_feed(self) -> EventFeed:
         if self._feed is None:
@@ -186,6 +257,7 @@ async def start_node(
     task: str | os.PathLike[str] | object = None,
     key: str | None = None,
     join: str | None = None,
+    discovery: Discovery | Callable[[PeerAnnouncement], Discovery] | None = None,
     **options: Any,
 ) -> AsyncIterator[RunningNode]:
     """Run a node for the duration of the block; on exit it saves its state and leaves the swarm.
@@ -202,6 +274,8 @@ async def start_node(
             It is not needed with `no_data=True`, or with a `roster` for `sum`.
         key: the swarm key as text; use `key_file` for a file.
         join: the output of `p2pfl invite` on another device; supplies swarm, key and peers.
+        discovery: finds the peers in place of mDNS. A function or class is called with this
+            node's own announcement, and returns that `p2pfl.ports.Discovery`.
         options: those of `p2pfl node`, with `_` for `-` (`shard="1/3"`, `codec="int8"`), and all
             keys of its configuration file. Tables (`gossip={...}`) replace `--config` and `--set`.
             `nice` is refused, because it would affect the whole program.
@@ -212,6 +286,7 @@ async def start_node(
         NetworkError: the port is taken.
     """
     given = {"swarm": swarm, "task": task, "key": key, "join": join, **options}
+    given["discovery"] = discovery
     async with node_from_options(given) as node:
         yield node
 
@@ -225,6 +300,10 @@ async def node_from_options(
     key, join, in_memory = given.pop("key", None), given.pop("join", None), None
     if not isinstance(given["task"], str | os.PathLike | None):
         in_memory, given["task"] = given["task"], name_in_memory(given["task"])
+    if (discovery := given.pop("discovery", None)) is not None:
+        if given.get("mdns"):
+            raise ConfigError("start_node: discovery takes the place of mDNS; leave mdns=True out")
+        given["mdns"], discovery = False, partial(_made_discovery, discovery)
     config = config_from_options(given, where="start_node")
     if config.nice:
         raise ConfigError(f"start_node: nice affects a whole program; call os.nice({config.nice})")
@@ -232,10 +311,33 @@ async def node_from_options(
         async with StartGate.of_this_loop().closed():
             with memory_errors():
                 ready = await asyncio.to_thread(
-                    prepare, config, key, join=join, allow_code=True, in_memory=in_memory
+                    prepare,
+                    config,
+                    key,
+                    join=join,
+                    allow_code=True,
+                    in_memory=in_memory,
+                    is_embedded=True,
                 )
+            ready = replace(ready, discovery=discovery)
             node = await stack.enter_async_context(run_node(ready, wrap_transport))
-        yield node
+        node._task.add_done_callback(node._report_failure)
+        try:
+            yield node
+        finally:
+            node._task.remove_done_callback(node._report_failure)
+            unreported_failures.pop(node, None)
+
+
+def _made_discovery(given: Any, own: PeerAnnouncement) -> Discovery:
+    is_made = hasattr(given, "events") and not isinstance(given, type)
+    made: Discovery = given(own) if callable(given) and not is_made else given
+    if not hasattr(made, "events"):
+        raise ConfigError(
+            f"start_node: discovery gives a {type(made).__name__}, expected an object with "
+            "events(); give fixed addresses as peers=[...]"
+        )
+    return made
 
 
 @asynccontextmanager
@@ -257,6 +359,7 @@ async def run_node(
         await stack.aclose()
         ready = ready.with_learner(learner)
         parts = await stack.enter_async_context(assemble(ready, wrap_transport, lasting))
+        parts.node.throttle.is_held = handle.node.throttle.is_held
         handle.node = parts.node
         if handle._feed is not None:
             handle._feed.follow(parts.node)

@@ -7,6 +7,7 @@ a history. Nothing here changes the model or what is sent.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -215,6 +216,14 @@ class Keeper:
             mean = self.model(name)
             return mean and replace(mean, weights=await frozen_copy(mean.weights, self._scratch))
         return self._in_memory(name) or await self._executor(self._store.load, name)
+
+    def kept_at(self, name: str) -> float | None:
+        """Return what changes when this name passes to another model; None if its model trains."""
+        if self._is_present(name):
+            return None
+        sealed = self.sealed.provenance if self.sealed else None
+        kept = {SHARED: self.shared.described(), BEST: self._best}.get(name, sealed)
+        return kept.at if kept else math.inf
 
     def _is_present(self, name: str) -> bool:
         return name in (MEAN, LATEST) or (name == SHARED and self.latest().is_shared)
