@@ -216,6 +216,11 @@ def _from_python(path: Path) -> dict[str, Any]:
         raise ConfigError(
             f"{path}: 'scenario' is {actual}, expected a Scenario or a function of one"
         )
+    if found.task.is_in_memory:
+        raise ConfigError(
+            f"{path}: a task object cannot be stored with a run; call scenario.run() in the "
+            "script, or give the path of a task file"
+        )
     if registered() != before:
         _registering.add(script)
     adds_names = script in _registering and task_file(found.task.name) != script

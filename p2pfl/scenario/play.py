@@ -62,6 +62,11 @@ def play(
         )
     run_code(scenario.code)
     if engine != "virtual":
+        if scenario.task.is_in_memory:
+            raise ConfigError(
+                "other processes cannot reach a task object; put it into a task file, or use the "
+                "simulator or the fixture live_swarm"
+            )
         require_posix("a run with real processes")
         from p2pfl.scenario.process_engine.state_dirs import unused_folder
 

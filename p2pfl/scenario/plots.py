@@ -6,6 +6,7 @@ its curve. User text is escaped, so that it is never parsed as mathtext.
 
 from __future__ import annotations
 
+import io
 import math
 from collections.abc import Sequence
 from pathlib import Path
@@ -56,6 +57,15 @@ def _escape(text: str, most: int) -> str:
 # --- a run --------------------------------------------------------------------------------------
 
 
+class _ShownFigure(Figure):
+    """A notebook shows a plain figure only once pyplot has loaded its backend."""
+
+    def _repr_png_(self) -> bytes:
+        image = io.BytesIO()
+        self.savefig(image, format="png", dpi=100, facecolor="white")
+        return image.getvalue()
+
+
 def plot_run(trace: Trace, path: Path | None) -> Figure:
     """Plot accuracy, loss, metrics, consensus distance and nodes up over time, and save that.
 
@@ -66,7 +76,7 @@ def plot_run(trace: Trace, path: Path | None) -> Figure:
     scores = dict(list(score_curves(trace).items())[:_SCORES])
     has_accuracy = bool(np.isfinite(trace.accuracy).any()) or not scores
     heights = [4.0] * has_accuracy + [1.5] * len(scores) + [1.5, 0.8]
-    figure = Figure(figsize=(10, sum(heights) + 0.7), dpi=150, layout="constrained")
+    figure = _ShownFigure(figsize=(10, sum(heights) + 0.7), dpi=150, layout="constrained")
     *upper, distance, up = figure.subplots(len(heights), 1, sharex=True, height_ratios=heights)
     if has_accuracy:
         _accuracy(trace, columns, upper[0])

@@ -6,7 +6,7 @@ import difflib
 import inspect
 from collections.abc import Callable, Iterable
 from os.path import realpath
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from p2pfl.errors import ConfigError
 
@@ -27,14 +27,15 @@ class Registry(dict[str, T]):
         self._function = function
 
     def add(self, name: str, entry: T) -> None:
-        """Register an entry; a file that is run again replaces its own.
+        """Register an entry; a file or a notebook's cell that is run again replaces its own.
 
         Raises:
             ValueError: the name is taken.
         """
         if name in self:
-            old, new = (_definition(getattr(e, self._function, None)) for e in (self[name], entry))
-            if old is None or old != new:
+            functions = [getattr(one, self._function, None) for one in (self[name], entry)]
+            old, new = map(_definition, functions)
+            if old is None or (old != new and not all(map(_is_of_cell, functions))):
                 raise ValueError(f"there is a {self.what} '{name}' already")
         self[name] = entry
 
@@ -67,3 +68,11 @@ def _definition(function: Callable[..., object] | None) -> tuple[str, str] | Non
     """The file and the name under which a function was defined."""
     code = getattr(function and inspect.unwrap(function), "__code__", None)
     return None if code is None else (realpath(code.co_filename), code.co_qualname)
+
+
+def _is_of_cell(function: Callable[..., object] | None) -> bool:
+    """Whether a function was defined in a cell, which gets another file name at each run."""
+    inner: Any = function and inspect.unwrap(function)
+    if not hasattr(inner, "__code__"):
+        return False
+    return inner.__code__.co_filename.startswith("<") or "__file__" not in inner.__globals__

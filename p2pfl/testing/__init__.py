@@ -7,6 +7,7 @@ a test asks for a fixture. Its entry point has the module's name, by which pytes
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
@@ -81,7 +82,10 @@ def swarm(request: pytest.FixtureRequest) -> Callable[..., Swarm]:
 
 
 def pytest_runtest_call(item: pytest.Item) -> None:
-    """Fail the test itself, and not its teardown, by what it has left unread."""
+    """Fail the test itself, and not its teardown, by a failed node or by what it left unread."""
+    __tracebackhide__ = True
+    if failures := getattr(sys.modules.get("p2pfl.build.running"), "unreported_failures", None):
+        raise failures.popitem()[1]
     for nodes in _unchecked.pop(item.nodeid, []):
         nodes._check_unread()
 
@@ -95,13 +99,23 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     """Show the warnings of all swarms, since pytest hides the log of a test that passes."""
     by_test = {
         report.nodeid: texts
-        for report in terminalreporter.getreports("")  # the setups and teardowns that have passed
-        if (texts := [text for name, text in report.user_properties if name == _WARNING])
+        for report in terminalreporter.stats.get(
+            "", ()
+        )  # the setups and teardowns that have passed
+        if (texts := [one[1] for one in getattr(report, "user_properties", ()) if _is_ours(one)])
     }
     if by_test:
         terminalreporter.section("warnings of simulated swarms", yellow=True)
     for test, texts in by_test.items():
         terminalreporter.write_line("\n  ".join([test, *dict.fromkeys(texts)]))
+
+
+def _is_ours(entry: object) -> bool:
+    """Other suites and plugins put anything into the properties of a test."""
+    match entry:
+        case [str(name), str()]:
+            return name == _WARNING
+    return False
 
 
 with suppress(ModuleNotFoundError):  # `Swarm` itself needs no pytest

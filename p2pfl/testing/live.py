@@ -20,7 +20,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, TypeVar
 
-from p2pfl.build.running import RunningNode, node_from_options, ungrouped
+from p2pfl.build.running import RunningNode, node_from_options, ungrouped, unreported_failures
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import ConfigError, P2pflError, PeerTimeout, PeerUnreachable
 from p2pfl.events import Event, Exchanged, Scored
@@ -137,6 +137,7 @@ class LiveSwarm:
             raise ConfigError("until needs a function, as in until(lambda: nodes.accuracy > 0.9)")
         deadline = time.monotonic() + timeout
         while not (value := condition()) or (isinstance(value, float) and math.isnan(value)):
+            self._raise_failure()
             if time.monotonic() >= deadline:
                 raise AssertionError(f"the condition is still false after {timeout:g} s")
             await asyncio.sleep(_POLL_S)
@@ -154,10 +155,10 @@ class LiveSwarm:
     def accuracy(self) -> float:
         """The mean test accuracy; NaN until each node has one.
 
-        It leaves out nodes without data, and those that the test has stopped or killed.
+        It leaves out nodes without test data, and those that the test has stopped or killed.
         """
         nodes = [node for name, node in self._nodes.items() if name not in self._stopped]
-        scores = [node.status()["accuracy"] for node in nodes if node.node.learner.has_data]
+        scores = [node.status()["accuracy"] for node in nodes if _is_scored(node)]
         return fmean(scores) if scores and None not in scores else math.nan
 
     def events(self, name: str, kind: type[T]) -> list[T]:
@@ -182,6 +183,13 @@ class LiveSwarm:
             rare = [one for one in self._seen[name] if not isinstance(one[1], Exchanged | Scored)]
             lines += [f"{at:7.1f} s  {event}" for at, event in rare[-_EVENTS_SHOWN:]]
         return "\n".join(lines) if self._nodes else "No node has started."
+
+    def _raise_failure(self) -> None:
+        """A swarm that a fixture holds has no block that a node's error could cancel."""
+        for name, run in self._runs.items():
+            if run.done() and not run.cancelled() and (error := run.exception()):
+                unreported_failures.pop(self._nodes[name], None)
+                raise error
 
     def _up(self) -> list[str]:
         return [name for name, run in self._runs.items() if not run.done()]
@@ -215,6 +223,8 @@ class LiveSwarm:
         except P2pflError as error:
             if started.done():
                 error.add_note(f"This is the error of node {name}.")
+                if name in self._nodes:
+                    unreported_failures[self._nodes[name]] = error
                 raise
             started.set_exception(error)
 
@@ -238,6 +248,10 @@ class LiveSwarm:
 
         transport.request = transport.relay_request = request  # type: ignore[method-assign]
         return transport
+
+
+def _is_scored(node: RunningNode) -> bool:
+    return node.node.learner.evaluation_steps is not None
 
 
 def _located(task: Any, folder: Path) -> Any:
@@ -277,3 +291,6 @@ async def running_swarm(
         error = ungrouped(raised)
         error.add_note(report)
         raise error from error.__cause__
+    finally:
+        for node in swarm._nodes.values():
+            unreported_failures.pop(node, None)

@@ -25,6 +25,7 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from p2pfl.errors import ConfigError
+from p2pfl.learning.task.task_loader import InMemory, is_task_object
 from p2pfl.ports import State
 from p2pfl.scenario.checks import check_expectations, mean_accuracy, score_curves
 from p2pfl.scenario.engine.director import NEVER_S
@@ -42,7 +43,7 @@ from p2pfl.scenario.trace import STALENESS_EDGES, Trace
 
 log = logging.getLogger(__package__)
 
-_Work: TypeAlias = str | Path | Mapping[str, Any] | Callable[..., Any]
+_Work: TypeAlias = str | Path | Mapping[str, Any] | Callable[..., Any] | object
 
 _PLANNED = {"churn": Churn, "faults": Faults}
 """The tables to which actions add events."""
@@ -53,9 +54,9 @@ class Swarm:
     """Simulated nodes that learn a task together; they are called n1, n2, ...
 
     Args:
-        task: a built-in one, the path of a task file or a table, or the keys of `[task]`. Or a
-            program: a function of `(rank, world_size)` that calls `p2pfl.join`, or
-            "train.py:train". `arguments={"rate": 0.1}` gives it further ones.
+        task: a built-in one, a task object, the path of a task file or a table, or the keys of
+            `[task]`. Or a program: a function of `(rank, world_size)` that calls `p2pfl.join`,
+            or "train.py:train". `arguments={"rate": 0.1}` gives it further ones.
         nodes: the number of nodes; all start at once.
         seed: seeds all randomness.
         partition: how the training data are split between them; by default "dirichlet:0.1", or
@@ -82,7 +83,9 @@ class Swarm:
         self.seconds = 0.0
         self._runs_to_end = self._has_failed = False
         self._program = task if _is_program(task) else None
-        if callable(task) and "arguments" in tables:  # they need not be plain values
+        if (
+            callable(task) and self._program and "arguments" in tables
+        ):  # they need not be plain values
             self._program = partial(task, **tables.pop("arguments"))
         spec = _task_keys(task)
         if partition is not None:
@@ -122,6 +125,8 @@ class Swarm:
             warnings.warn("duration= does nothing once run() is called", stacklevel=2)
         if seconds is not None:
             self.seconds += seconds
+            if self.seconds and isinstance(self._values["task"].get("name"), InMemory):
+                self._play(self._scenario_values())  # now, since the test may change its data next
             return
         self._unread.detach()
         if not self._scenario({**self._values, "duration": {"seconds": NEVER_S}}).may_end:
@@ -313,13 +318,18 @@ class Swarm:
 
 
 def _is_program(task: _Work) -> bool:
-    return callable(task) or file_of_program(task) is not None
+    return (callable(task) and not is_task_object(task)) or file_of_program(task) is not None
 
 
 def _task_keys(task: _Work) -> dict[str, Any]:
     if _is_program(task):
         return {}
-    return deepcopy(dict(task)) if isinstance(task, Mapping) else {"name": str(task)}
+    keys = dict(task) if isinstance(task, Mapping) else {"name": task}
+    if is_task_object(keys.get("name")):
+        keys["name"] = InMemory.of(keys["name"])
+    elif not isinstance(task, Mapping):
+        keys["name"] = str(task)
+    return deepcopy(keys)
 
 
 def swarm_beside(folder: Path, /, task: _Work, *arguments: Any, **named: Any) -> Swarm:

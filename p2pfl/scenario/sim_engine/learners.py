@@ -38,6 +38,7 @@ from p2pfl.scenario.engine.epochs import ends_by_epochs
 from p2pfl.scenario.engine.observe import named_arrays
 from p2pfl.scenario.engine.tables import SimulatedTables, products
 from p2pfl.scenario.sim_engine.curious import Curious
+from p2pfl.scenario.sim_engine.growing import GrowingData
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
 from p2pfl.scenario.spec.scenario import SWARM
 from p2pfl.sim.world import World
@@ -71,6 +72,7 @@ class Learners:
         self.initial: NDArray[np.float32] | None = None
         self._tables: SimulatedTables | None = None
         self._trainer: BatchedTrainer | None = None
+        self._growing: GrowingData | None = None
         self._byzantine, self._trains = scenario.byzantine, scenario.adversary.definition.trains
         self._trigger: Learner | None = None
         self._privacy, self.budgets = scenario.node.privacy, dict[int, Budget]()
@@ -111,6 +113,13 @@ class Learners:
             is_private=self._privacy.is_on,
         )
         self.may_end = ends_by_epochs(scenario, task.epochs, self._notes)
+        if task.reload_every_s and (why := GrowingData.obstacle(scenario)):
+            self._notes.append(why)
+        elif task.reload_every_s:
+            self._growing = GrowingData(task, scenario, swarm)
+            if self._growing.partition != spec.split():
+                self._notes.append(NO_CLASSES)
+            return
         if self._trains == "backdoor":
             parts = prepare(poison.triggered_test(task), swarm, test_rows=TEST_ROWS)
             self._trigger = parts.learner(parts.train, 0, parts.model)
@@ -129,10 +138,6 @@ class Learners:
             self._notes.append(f'owners() is used only with task.partition = "{OWNERS}"')
         if owners is not None and (found := len(np.unique(owners))) > count:
             self._notes.append(f"{found:,} owners were dealt to {count:,} nodes")
-        if task.reload_every_s:
-            self._notes.append(
-                "reload_every_s is for real nodes: the simulator reads the data once"
-            )
         for index in sorted(self._without_data):
             self._rows.insert(index, self._rows[0][:0])
         for index in self._byzantine if is_poisoned else ():
@@ -145,12 +150,14 @@ class Learners:
     def create(self, index: int, starts: int, *, needs_cues: bool = False) -> Learner:
         """Create the learner of a node that was started `starts` times before."""
         learner: Learner
-        source = self._tables or self._trainer
+        source = self._tables or self._trainer or self._growing
         if source is not None and index in self._without_data:
             return NoData(source.layout)
         seed = _seed(self._seed, index, starts)
         if self._tables is not None:
             learner = self._tables.create(index, seed, self._mechanism(index, seed))
+        elif self._growing is not None:
+            learner = self._growing.learner(index, seed)
         elif self._trainer is not None:
             mechanism = self._mechanism(index, seed)
             learner = self._trainer.learner(
@@ -206,6 +213,8 @@ class Learners:
         """Evaluate the (n, d) models of these nodes on the common test set, if there is one."""
         if not (self.has_data and len(models)):
             return []
+        if self._growing is not None:
+            self._growing.follow_test_data()
         if self._trainer is None or self._personal:
             found = list(map(self.evaluate, nodes, models))
         else:
@@ -217,6 +226,8 @@ class Learners:
         """Evaluate a node's (d,) weights, with its private values; the task must have data."""
         if self._tables is not None:
             return self._tables.evaluate(model)
+        if self._growing is not None:
+            return self._growing.evaluate(model, self._personal.get(index))
         assert self._trainer is not None
         return self._personal.get(index, self._trainer).evaluate(model)
 
@@ -228,7 +239,7 @@ class Learners:
 
     def arrays(self, index: int, model: Vector) -> State:
         """A node's (d,) weights and its private values, as arrays by name."""
-        source = self._tables or self._trainer or self.create(index, 0)
+        source = self._tables or self._trainer or self._growing or self.create(index, 0)
         personal = self._personal.get(index)
         return named_arrays(source.layout, model, personal.state() if personal else {})
 

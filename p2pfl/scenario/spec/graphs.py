@@ -53,6 +53,8 @@ def _graph_of(table: Any) -> nx.Graph:
     """Read rows of two as edges; the adjacency matrix of two nodes means the same either way."""
     import networkx as nx
 
+    if hasattr(table, "columns") and (named := _named_graph(table)) is not None:
+        return named
     if hasattr(table, "toarray"):  # a sparse matrix
         table = table.toarray()
     if hasattr(table, "__array__"):
@@ -67,3 +69,21 @@ def _graph_of(table: Any) -> nx.Graph:
         return nx.from_numpy_array(matrix, create_using=nx.DiGraph)
     except (TypeError, ValueError, nx.NetworkXError):
         raise ValueError(_EXPECTED) from None
+
+
+def _named_graph(frame: Any) -> nx.Graph | None:
+    """Read a square data frame with the names of its columns or rows; None for any other."""
+    import networkx as nx
+
+    columns, numbers = list(frame.columns), list(range(len(frame)))
+    rows = list(getattr(frame, "index", numbers))
+    if len(rows) != len(columns) or (len(rows) == 2 and (rows == numbers or {*rows} != {*columns})):
+        return None  # a list of edges
+    if {*rows} != {*columns}:
+        if numbers not in (rows, columns):
+            raise ValueError("the rows and the columns of the matrix must have the same names")
+        rows = columns = columns if rows == numbers else rows
+    if len({*rows}) < len(rows):
+        raise ValueError("the matrix has a name twice")
+    matrix = np.asarray(frame)[:, [columns.index(name) for name in rows]]
+    return nx.relabel_nodes(_graph_of(matrix), dict(enumerate(rows)))

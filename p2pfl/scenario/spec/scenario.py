@@ -19,6 +19,7 @@ from pydantic import (
 from p2pfl.config import NodeConfig
 from p2pfl.config.base import spelt
 from p2pfl.core.codecs import NEAR, standalone
+from p2pfl.learning.task.task_loader import is_task_object
 from p2pfl.scenario.spec.base import Table
 from p2pfl.scenario.spec.faults import (
     Adversary,
@@ -147,7 +148,8 @@ class Scenario(Table):
     @classmethod
     def _short_form(cls, value: Any) -> Any:
         """`task = "digits"` is short for a table with that name."""
-        return {"name": value} if isinstance(value, str) else value
+        is_name = isinstance(value, str | os.PathLike) or is_task_object(value)
+        return {"name": value} if is_name else value
 
     @field_validator("program", mode="before")
     @classmethod
@@ -253,8 +255,8 @@ class Scenario(Table):
 
     @property
     def may_end(self) -> bool:
-        """Whether the nodes may have an end of their own; only a task file can have epochs."""
-        return self.program is not None or self.task.name.endswith(".py")
+        """Whether the nodes may have an end of their own; only a user's task can have epochs."""
+        return self.program is not None or self.task.name.endswith(".py") or self.task.is_in_memory
 
     @property
     def program_file(self) -> str | None:

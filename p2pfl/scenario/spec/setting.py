@@ -4,15 +4,22 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
-from pydantic import ConfigDict, Field, model_validator
+from pydantic import (
+    ConfigDict,
+    Field,
+    ValidatorFunctionWrapHandler,
+    field_validator,
+    model_validator,
+)
 
 from p2pfl import product_loader
 from p2pfl.config import Count, NonNegative, Positive, TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import Labels, Partition, has_classes, parse_partition
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
+from p2pfl.learning.task.task_loader import InMemory, is_task_object
 from p2pfl.scenario.spec.base import Probability, Table
 from p2pfl.scenario.spec.selectors import Names, Who
 
@@ -67,6 +74,20 @@ class TaskSpec(Table):
     table: TableConfig = Field(
         TableConfig(), description="how tables are read: the keys of a node's [table], as label"
     )
+
+    @field_validator("name", mode="wrap")
+    @classmethod
+    def _name_object(cls, value: Any, as_text: ValidatorFunctionWrapHandler) -> Any:
+        if isinstance(value, InMemory):
+            return value
+        if is_task_object(value):
+            return InMemory.of(value)
+        return as_text(str(value) if isinstance(value, Path) else value)
+
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether the task is an object of this process."""
+        return isinstance(self.name, InMemory)
 
     @property
     def has_tables(self) -> bool:
