@@ -42,19 +42,17 @@ def accuracy(model):
 async def test_an_empty_device_serves_the_swarms_model_and_then_trains(start, kind):
     common = {"model": model_of(kind), "classes": [0, 1]}
     task = points(train_data=NONE, test_data=NONE, **common)
-    async with start(task=points(**common)) as old:
-        async with start("new", task=task, peers=[old.address]) as new:
-            await until(lambda: new.model().age and accuracy(new.model()) > 0.9)
-            assert [new.status()[key] for key in ("state", "rows", "own_steps")] == [
-                "no data",
-                0,
-                0,
-            ]
-            assert not old.peers[0].has_data
-            task.train_data = task.test_data = X[:50], Y[:50]
-            new.reload()
-            await until(lambda: new.status()["accuracy"] and new.status()["own_steps"])
-            await until(lambda: old.status()["intended_share"] == pytest.approx(2 / 3))
+    async with (
+        start(task=points(**common)) as old,
+        start("new", task=task, peers=[old.address]) as new,
+    ):
+        await until(lambda: new.model().age and accuracy(new.model()) > 0.9)
+        assert [new.status()[key] for key in ("state", "rows", "own_steps")] == ["no data", 0, 0]
+        assert not old.peers[0].has_data
+        task.train_data = task.test_data = X[:50], Y[:50]
+        new.reload()
+        await until(lambda: new.status()["accuracy"] and new.status()["own_steps"])
+        await until(lambda: old.status()["intended_share"] == pytest.approx(2 / 3))
 
 
 async def test_a_refused_reload_shows_until_good_data_come(start):
@@ -94,6 +92,11 @@ async def test_private_data_that_arrive_stay_within_the_budget(start, tmp_path, 
         task.train_data = rows[0][:1000], rows[1][:1000]
         node.reload()
         await until(lambda: node.status()["own_steps"] == 3)
+        task.train_data = rows
+        node.reload()
+        await until(lambda: node.node.learner.samples == 2000)
+        await until(lambda: node.status()["own_steps"] == (6 if has_ids else 3))
+        assert node.status()["privacy"]["steps_left"] == 0
         status = node.status()
         assert 3.9 < status["epsilon_spent"] <= 4
         assert status["rows"] is None
@@ -193,3 +196,18 @@ async def test_nodes_meet_by_another_discovery(start):
     with pytest.raises(ConfigError, match="peers="):
         async with start(discovery="127.0.0.1:1"):
             pass
+
+
+@pytest.mark.slow
+async def test_a_model_that_cannot_be_copied_trains_and_gives_its_weights(start):
+    def patched():
+        net = model_of("torch")
+        forward = net.forward
+        net.forward = lambda x: 2 * forward(x)
+        return net
+
+    async with start(task=points(model=patched), cycles=1, seal=False) as node:
+        await node.stopped()
+    with pytest.raises(TaskError, match=r"patched forward.*node.weights"):
+        node.model()
+    assert set(node.weights()) == {"weight", "bias"}

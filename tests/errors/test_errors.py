@@ -12,6 +12,7 @@ from p2pfl.errors import (
     LearnerError,
     LockstepError,
     NetworkError,
+    NoSamplesError,
     P2pflError,
     PeerError,
     PeerForeign,
@@ -64,6 +65,7 @@ def test_a_peers_fault_is_never_taken_for_ours():
         SumError,
         LockstepError,
         ProgramError,
+        NoSamplesError,
         RunError,
     }
     unreachable = {PeerUnreachable, PeerGone, PeerForeign, PeerUntimely}

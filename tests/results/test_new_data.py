@@ -13,7 +13,7 @@ from p2pfl.learning.task import build_learner
 from p2pfl.learning.task.task_loader import task_in_memory
 from p2pfl.node.status import describe
 from tests.node.swarm import virtual
-from tests.results.test_keeper import start
+from tests.results.test_keeper import PACE, start
 
 X, Y = digits().train
 OLD, NINES = np.flatnonzero(Y < 9), np.flatnonzero(Y == 9)
@@ -66,16 +66,32 @@ async def test_an_empty_member_holds_up_no_seal_and_signs_once_it_has_samples(sw
     empty, peer, _ = (start(swarm, tmp_path, name, learner(rows[name]), seal=True) for name in rows)
     await asyncio.sleep(12)
     assert describe(empty)["state"] == "no data"
-    assert {site.node for site in peer.keeper.sealed.provenance.sealed.seal.candidate.sites} == {
-        "b2",
-        "c3",
-    }
+    assert signers(peer) == {"b2", "c3"}
     rows["a1"] += [*NINES, *OLD[:99]]
     await asyncio.sleep(15)
-    assert {site.node for site in peer.keeper.sealed.provenance.sealed.seal.candidate.sites} == set(
-        rows
-    )
+    assert signers(peer) == set(rows)
     assert recall(peer) > 0.7
+
+
+def signers(node):
+    return {site.name for site in node.keeper.sealed.provenance.sealed.seal.candidate.sites}
+
+
+@pytest.mark.slow
+@virtual
+async def test_new_data_wake_a_resting_swarm(swarm, monkeypatch):
+    monkeypatch.setattr("p2pfl.core.update.rest.QUIET_S", 4.0)
+    rows = list(OLD)
+    nodes = swarm.start("a1", learner(rows), train=PACE), swarm.start("b2", learner([]))
+    await asyncio.sleep(1)
+    nodes[0].rest.is_learning = False
+    await asyncio.sleep(20)
+    assert describe(nodes[0])["state"] == "resting"
+    rows += list(NINES)
+    await asyncio.sleep(2)
+    assert describe(nodes[0])["state"] == "training"
+    await asyncio.sleep(8)
+    assert recall(nodes[1]) > 0.7
 
 
 @pytest.mark.parametrize(

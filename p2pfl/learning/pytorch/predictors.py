@@ -35,6 +35,7 @@ class Predictors:
         try:
             with user_errors("copying the model"):
                 self._structure = device.run(_copy, module, Tensor.detach)
+                _check_independent(module, self._structure)
         except TaskError as error:  # it still trains, and the program may never ask for a copy
             self._fault = f"{error}; load node.weights() into a model of your own instead"
 
@@ -73,6 +74,14 @@ def _copy(module: nn.Module, values: Callable[[Tensor], Tensor]) -> nn.Module:
         if isinstance(one, Tensor):
             copies.setdefault(id(one), values(one))
     return deepcopy(module, copies)
+
+
+def _check_independent(module: nn.Module, copy: nn.Module) -> None:
+    """A function is not copied, so one that replaces `forward` may call the layers that train."""
+    for layer, copied in zip(module.modules(), copy.modules(), strict=True):
+        forward = vars(layer).get("forward")
+        if getattr(forward, "__closure__", None) and vars(copied).get("forward") is forward:
+            raise TaskError(f"{type(layer).__name__} has a patched forward, which cannot be copied")
 
 
 def _predict(module: nn.Module, half: torch.dtype | None, x: Any) -> Any:
