@@ -39,6 +39,7 @@ from p2pfl.lan.storage.documents_file import load_documents, save_documents
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir, node_key
 from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.lan.storage.kept_models import ModelDirectory
+from p2pfl.lan.storage.privacy_mark import guarantee_of
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import StartGate, Worker, background
@@ -272,6 +273,7 @@ def _open_state_directory(
         lasting.protected = role.open(path, state.node, ready.access, ready.budget, lasting.stack)
     if ready.budget is not None:
         ready.budget.record_start(learner.layout.facts, lasting.protected.history)
+        ready.budget.budget.inherited = guarantee_of(lasting.protected.mark)
         role.spend(ready.budget)
     if is_replaced:
         set_aside(path)
@@ -287,7 +289,7 @@ def _open_state_directory(
         swarm=config.swarm,
         node=state.node,
         incarnation=state.incarnation,
-        privacy=lasting.protected.mark,
+        privacy=partial(lasting.protected.mark_now, with_defaults(learner)),
     )
     if may_be_of_0_1(path):
         from p2pfl.compat.checkpoints import upgrade_checkpoint

@@ -42,8 +42,10 @@ def offer_next_run(ready: Prepared, *, quiet: bool = False) -> Prepared:
         f"join it by giving their command again{flag}."
     )
     if budget is not None:
+        from p2pfl.core.privacy.privacy import round_up
+
         echo(
-            f"It spends privacy: these data have used epsilon {budget.spent:.3g} of "
+            f"It spends privacy: these data have used epsilon {round_up(budget.spent):g} of "
             f"{budget.config.epsilon:g}, and have {budget.steps_left} steps left."
         )
     is_wanted = confirm(f"Take part in run {finished.number + 1}?", default=budget is None)

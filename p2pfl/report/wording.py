@@ -513,6 +513,8 @@ def protection(site: Site) -> str:
     """What guarded a site's records, besides staying there."""
     if site.has_noise and not site.is_private:
         return "Its script added noise with Opacus. Only that script knows the epsilon."
+    if site.is_private and "noise" in site.facts:
+        return "Its privacy budget may not have paid for all its steps, so there is no guarantee."
     if "noise" in site.facts:
         return "Not all of its steps are known to have noise, so there is no guarantee."
     if not site.is_private:

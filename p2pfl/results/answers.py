@@ -198,10 +198,11 @@ class Answers:
         examiner = self.learner.examiner
         if isinstance(examiner, Scaler) and self.drafts_among(candidate.sites):
             facts["calibration"] = "test rows" if examiner.gives_test_rows else "no rows"
-        if privacy.is_on:
-            facts["epsilon"] = f"{privacy.epsilon:g}"
-            facts["delta"] = f"{privacy.delta:g}"
-            facts["test"] = privacy.test
+        if (budget := self.learner.budget) is not None:
+            epsilon, delta = budget.stated()
+            facts |= {"epsilon": f"{epsilon:g}", "delta": f"{delta:g}", "test": privacy.test}
+            if budget.inherited is None:
+                facts["noise"] = "in some steps"
         else:
             facts[WEIGHTING] = self.weighting.value
             if config.is_private:

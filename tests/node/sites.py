@@ -58,6 +58,10 @@ class CountedBudget:
     config: PrivacyConfig
     steps_left: int
     spent = sigma = 1.0
+    inherited = 0.0, 0.0
+
+    def stated(self) -> tuple[float, float]:
+        return self.spent, self.config.delta
 
     @property
     def share_left(self) -> float:

@@ -85,7 +85,9 @@ def test_with_privacy_a_receipt_is_only_a_signature_and_the_spent_budget_ends_th
     assert [one.rows for one in seal.candidate.sites] == [0, 0]
     for one in seal.receipts:
         assert (one.rows, one.test_rows, one.loss, one.scores, one.figures) == (0, 0, None, (), b"")
-        assert ("epsilon", "3") in [(fact.name, fact.value) for fact in one.facts]
+    # the second site stops once the first has spent its budget, and states what it has spent
+    second, first = sorted(float(one.fact("epsilon")) for one in seal.receipts)
+    assert 2.5 < second <= first == 3
 
 
 @pytest.mark.slow

@@ -110,6 +110,8 @@ class Budget:
         steps_left: for the records that have most.
         spent: epsilon so far, of the records that have spent most.
         has_ids: whether the present records have ids.
+        inherited: the epsilon and delta of the weights that the node continues from, which another
+            ledger may have paid for; None if they are unknown.
     """
 
     def __init__(
@@ -132,6 +134,7 @@ class Budget:
         self.spent = self.ledger.epsilon(config.delta)
         self.steps_left = 0
         self.has_ids = False
+        self.inherited: tuple[float, float] | None = (0.0, 0.0)
         self._rows: list[Rows] = []
         self._left: list[int] = []
         self._reserved = 0
@@ -238,6 +241,11 @@ class Budget:
             raise LearnerError("what is left of the privacy budget does not pay for this question")
         self._commit(self._with_shared(noise))
         self._count_steps_left()
+
+    def stated(self) -> tuple[float, float]:
+        """Return the epsilon and delta that a report or an export states for the model so far."""
+        epsilon, delta = self.inherited or (0.0, 0.0)
+        return privacy.round_up(max(self.spent, epsilon)), max(self.config.delta, delta)
 
     def guarantee(self) -> tuple[float, float]:
         """Epsilon and `privacy.members_found` once all is spent, earlier runs included."""

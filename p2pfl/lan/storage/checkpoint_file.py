@@ -37,6 +37,7 @@ from pydantic_core import from_json
 
 from p2pfl import __version__
 from p2pfl.core.parameters import Entry, Layout, chunks, is_finite
+from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.provenance import UNKNOWN
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
@@ -133,7 +134,9 @@ class Checkpoints:
     Args:
         directory: must exist and have no other writer.
         layout: the model's parameter layout.
-        swarm, node, incarnation, privacy: stored as metadata; see `privacy_mark.py` for the last.
+        swarm, node, incarnation: stored as metadata.
+        privacy: a mark of `privacy_mark.py`, or a function that gives it for each file, and is
+            told whether the weights may change while they are written.
         wall: returns Unix seconds.
 
     Attributes:
@@ -151,7 +154,7 @@ class Checkpoints:
         swarm: str,
         node: str,
         incarnation: int,
-        privacy: str = "unknown",
+        privacy: str | Callable[[bool], str] = "unknown",
         wall: Callable[[], float] = time.time,
     ) -> None:
         for name in (entry.name for entry in layout.entries):
@@ -160,8 +163,9 @@ class Checkpoints:
         self._newest, self._previous = directory / NEWEST, directory / PREVIOUS
         self.layout = layout
         self._about = {"format": FORMAT, "swarm": swarm, "layout": layout.digest, "node": node}
-        self._about |= {"incarnation": str(incarnation), "p2pfl": __version__, "privacy": privacy}
+        self._about |= {"incarnation": str(incarnation), "p2pfl": __version__}
         self._about |= {name.replace(" ", "_"): text for name, text in layout.facts.items()}
+        self._privacy = privacy if callable(privacy) else lambda _: privacy
         self._wall = wall
         self.unsaved: CheckpointFile | None = None
         # a save cancelled at shutdown may still be running when the final save starts
@@ -221,7 +225,11 @@ class Checkpoints:
             OSError: it could not be written; the previous one is intact, nothing is left behind.
             ConfigError: a vector has the wrong length; nothing was touched.
         """
-        arrays, about = self._content(saved)
+        # only a large model that still gossips is saved without a copy
+        is_changing = self.layout.size > PART_VALUES and not (
+            saved.is_last or saved.provenance.progress
+        )
+        arrays, about = self._content(saved, is_changing=is_changing)
         with self._save_lock:
             if self._is_newest_good is None:
                 try:
@@ -243,9 +251,12 @@ class Checkpoints:
         with atomic_write(path, private=True) as file:
             write(file, arrays, about | {KEPT_AS: reason})
 
-    def _content(self, saved: Checkpoint) -> tuple[State, dict[str, str]]:
+    def _content(
+        self, saved: Checkpoint, *, is_changing: bool = False
+    ) -> tuple[State, dict[str, str]]:
         saved_at = datetime.fromtimestamp(self._wall(), UTC).isoformat(timespec="seconds")
-        return _content(self.layout, saved, self._about | {"saved_at": saved_at})
+        present = {"privacy": self._privacy(is_changing), "saved_at": saved_at}
+        return _content(self.layout, saved, self._about | present)
 
 
 def _content(

@@ -1,6 +1,8 @@
 """The mark in a model file's metadata that says how this node's records entered the weights.
 
 epsilon 3, delta 1e-05    only through private steps; it says nothing of other nodes' records
+Opacus                    only with the noise of Opacus, whose epsilon the script alone knows
+Opacus in some steps      the same, but other steps had no noise, or are not known to have had it
 none                      without noise
 unknown                   not known, as in every file of p2pfl 0.2, which has no mark
 """
@@ -18,6 +20,8 @@ from p2pfl.support.files import open_nonblocking
 KEY = "privacy"
 NONE = "none"
 UNKNOWN = "unknown"
+OPACUS = "Opacus"
+PARTLY_OPACUS = "Opacus in some steps"
 
 _PRIVATE = re.compile(r"epsilon (\d+(?:\.\d+)?), delta (\d+(?:\.\d+)?(?:e-\d+)?)")
 
@@ -29,15 +33,21 @@ def private(epsilon: float, delta: float) -> str:
     return f"epsilon {round_up(epsilon):g}, delta {delta:g}"
 
 
+def guarantee_of(mark: str) -> tuple[float, float] | None:
+    """Return the epsilon and delta that a mark states, if it states any."""
+    found = _PRIVATE.fullmatch(mark)
+    return (float(found[1]), float(found[2])) if found else None
+
+
 def weakest(marks: Iterable[str]) -> str:
     """The mark of weights that descend from weights with all of these marks; at least one."""
     marks = set(marks)
     if NONE in marks:
         return NONE
-    found = [match for mark in marks if (match := _PRIVATE.fullmatch(mark))]
+    found = [one for mark in marks if (one := guarantee_of(mark))]
     if len(found) < len(marks):
         return UNKNOWN
-    return private(max(float(one[1]) for one in found), max(float(one[2]) for one in found))
+    return private(max(epsilon for epsilon, _ in found), max(delta for _, delta in found))
 
 
 def read(path: Path) -> str | None:

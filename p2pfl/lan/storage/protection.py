@@ -35,6 +35,7 @@ from p2pfl.support.units import list_text
 
 if TYPE_CHECKING:
     from p2pfl.lan.storage.budget_file import BudgetFile, Spending
+    from p2pfl.ports import Learner
 
 log = logging.getLogger(__name__)
 
@@ -87,7 +88,7 @@ class Protection(BaseModel):
         privacy: the settings, with the budget's label and directory spelled out; None if unknown.
         ledger: the id of the budget's ledger; empty if unknown.
         roster: the node sends nothing of its rows but secure sums with these sites.
-        mark: of the checkpoints that the node writes.
+        mark: of the weights with which the node has started.
         changes: those that `change_protection` allowed, with their times.
     """
 
@@ -110,12 +111,27 @@ class Protected:
     """What holds for a node that may start.
 
     Attributes:
-        mark: for its checkpoints; see `privacy_mark.py`.
+        mark: of the weights with which it starts; see `privacy_mark.py`.
         history: why the guarantee may not hold for all that the weights have learnt; or empty.
     """
 
     mark: str
     history: str = ""
+
+    def mark_now(self, learner: Learner, is_changing: bool) -> str:
+        """Return the mark of the node's present weights.
+
+        Args:
+            is_changing: further steps may enter them while they are written, so only the budget's
+                limit is sure to hold.
+        """
+        if self.mark == privacy_mark.OPACUS and learner.has_plain_steps:
+            return privacy_mark.PARTLY_OPACUS
+        if (budget := learner.budget) is None or budget.inherited is None:
+            return self.mark
+        epsilon, delta = budget.stated()
+        limit = budget.config.epsilon if is_changing else None
+        return privacy_mark.private(max(epsilon, limit or 0), delta)
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,7 +231,7 @@ def protect(
         )
     if marks and _is_other_budget(before, now, config):
         marks.add(privacy_mark.UNKNOWN)
-    protected = _protected(set() if is_exposed else marks, budget)
+    protected = _protected(set() if is_exposed else marks, budget, config)
     now = now.model_copy(update={"mark": protected.mark, "changes": changes})
     try:
         if is_exposed:
@@ -299,12 +315,16 @@ def _marks(path: Path, before: Protection) -> set[str]:
     return {mark for mark in found if mark}
 
 
-def _protected(marks: set[str], budget: BudgetFile | None) -> Protected:
-    if budget is None:
+def _protected(marks: set[str], budget: BudgetFile | None, config: DeviceConfig) -> Protected:
+    if not config.is_private:
         return Protected(privacy_mark.NONE)
-    own = privacy_mark.private(budget.budget.guarantee()[0], budget.budget.config.delta)
-    mark = privacy_mark.weakest([own, *marks])
-    if mark == own:
+    if budget is None:
+        is_whole = marks <= {privacy_mark.OPACUS}
+        return Protected(privacy_mark.OPACUS if is_whole else privacy_mark.PARTLY_OPACUS)
+    delta = config.privacy.delta
+    mark = privacy_mark.weakest([privacy_mark.private(budget.budget.spent, delta), *marks])
+    promised = privacy_mark.private(budget.budget.guarantee()[0], delta)
+    if privacy_mark.weakest([promised, mark]) == promised:
         return Protected(mark)
     if mark != privacy_mark.UNKNOWN:
         return Protected(mark, f"the weights that it continues from have {mark}")
@@ -480,7 +500,8 @@ def _is_other_budget(before: Protection, now: Protection, config: DeviceConfig) 
 
 
 def _has_trained_plainly(path: Path, before: Protection, marks: set[str], is_old: bool) -> bool:
-    if privacy_mark.NONE in marks or (before.privacy is not None and not before.privacy.is_on):
+    unaccounted = marks & {privacy_mark.NONE, privacy_mark.OPACUS, privacy_mark.PARTLY_OPACUS}
+    if unaccounted or (before.privacy is not None and not before.privacy.is_on):
         return True
     if is_old:  # a private cycle records no loss
         with suppress(StateError):

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import Vector
 from p2pfl.core.privacy.budget import Budget, Hashes, Rows, is_unique
 from p2pfl.core.privacy.gaussian import MARGIN, add_noise, normal, uniform
-from p2pfl.core.privacy.privacy import sigma_for
+from p2pfl.core.privacy.privacy import round_up, sigma_for
 from p2pfl.errors import TaskError, is_out_of_memory
 from p2pfl.learning.data.data import Data, count, fingerprints
 from p2pfl.learning.private.generators import secret_generators
@@ -96,6 +96,11 @@ class Mechanism:
             )
         if (epsilon := budget.config.epsilon or 0) > 8:
             found.append(f"epsilon {epsilon:g} protects little; 8 or less is usual")
+        if budget.spent > epsilon:
+            found.append(
+                f"these data have spent epsilon {round_up(budget.spent):g} already, and a limit of "
+                f"{epsilon:g} cannot take that back; reports and exports state what was spent"
+            )
         if budget.waiting:
             found.append(f"{budget.waiting:,} new records wait for more: noise would drown so few")
         elif not budget.steps_left:

@@ -12,6 +12,7 @@ import numpy as np
 
 from p2pfl.config import DeviceConfig, PrivacyConfig
 from p2pfl.core.privacy.budget import NO_HASHES, Budget, Hashes, SharedNoise
+from p2pfl.core.privacy.privacy import round_up
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.budget_file import Spending, check_overlaps, spending, spendings
 from p2pfl.learning.data.data import fingerprints
@@ -76,8 +77,8 @@ class Budgets:
             unless = ", unless the program has record_ids()" if self.is_of_task else ""
             yield (
                 f"The study continues the budget '{own.label}', which {why}. Earlier runs have "
-                f"spent epsilon {own.epsilon:.3g} of it ({_uses(own)}). New rows do not renew "
-                f"it{unless}."
+                f"spent epsilon {round_up(own.epsilon):g} of it ({_uses(own)}). New rows do not "
+                f"renew it{unless}."
             )
             if self.share_left is not None:
                 yield f"The rest pays for at most {self.share_left:.0%} of a run's training steps."
@@ -87,8 +88,8 @@ class Budgets:
             yield "Whether your rows are in another budget shows only when the program has run."
         for one in self.others:
             yield (
-                f"Earlier runs on this computer have spent epsilon {one.epsilon:.3g} of the budget "
-                f"'{one.label}' ({_uses(one)})."
+                f"Earlier runs on this computer have spent epsilon {round_up(one.epsilon):g} "
+                f"of the budget '{one.label}' ({_uses(one)})."
             )
         yield (
             f"Studies share a budget only on this computer and account, and only by {name}, or by "

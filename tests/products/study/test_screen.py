@@ -183,8 +183,9 @@ async def test_a_private_site_sends_noised_histograms_and_no_score_or_count(tmp_
     assert findings == Findings(site="north", noised=findings.noised)
     assert findings.noised.noise > 1
     assert json.loads(served[0])["accuracy"] is None
-    signed = [(one.facts["epsilon"], one.rows, one.scores) for one in report.sites]
-    assert signed == [("1", 0, {}), ("2", 0, {})]
+    assert [(one.rows, one.scores) for one in report.sites] == [(0, {}), (0, {})]
+    for one, limit in zip(report.sites, (1, 2), strict=True):  # the histograms cost a third
+        assert limit / 3 < float(one.facts["epsilon"]) <= limit
     assert leaked(*sent.values(), *served) == []
 
 
