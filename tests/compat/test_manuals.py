@@ -1,0 +1,168 @@
+"""The Python listings of each release's manual, from 0.11 on, still run as they were printed.
+
+Every `manual.txt` is found by itself, and a listing that several releases printed runs once. A
+listing belongs to the first kind in `KINDS` whose pattern it has, and each kind has one test.
+"""
+
+import ast
+import asyncio
+import inspect
+import re
+import runpy
+import shutil
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+from aiohttp.test_utils import TestClient, TestServer
+
+import p2pfl
+from p2pfl.learning.datasets import digits
+from tests.compat.manual import pinned
+from tests.loop.programs import Loops
+
+torch = pytest.importorskip("torch")
+pytestmark = pytest.mark.slow
+
+HERE = Path(__file__).parent
+MANUALS = {path.parent.name: pinned(path) for path in sorted(HERE.glob("*/manual.txt"))}
+KINDS = {
+    # The first has no call of p2pfl. The second needs the files of a whole roster of sites.
+    "not run": r"import onnxruntime|await node\.sum\(",
+    "test": r"def test_\w+\(swarm",
+    "script": r"def train\(rank",
+    "application": r"def make_app\(",
+    "node": r"^async with p2pfl\.start_node",
+    "loop": r"p2pfl\.join\(|in swarm\.|SwarmCallback",
+    "mean": r"swarm\.mean\(",
+    "program": "",
+}
+COSTLY = r"steps\(5000|epsilon|import Scenario$|live_swarm|import train|swarm\(.my_task"
+"""Listings with one of these take several seconds, and so belong to the extended tests."""
+
+
+def kind_of(listing):
+    return next(kind for kind, pattern in KINDS.items() if re.search(pattern, listing, re.M))
+
+
+def each(kind):
+    cases = {
+        listing: pytest.param(
+            release,
+            listing,
+            id=f"{release}-{name}",
+            marks=[pytest.mark.extended] if re.search(COSTLY, listing, re.M) else [],
+        )
+        for release, manual in MANUALS.items()
+        for name, listing in manual.items()
+        if kind_of(listing) == kind
+    }
+    return pytest.mark.parametrize(("release", "listing"), cases.values(), indirect=["release"])
+
+
+@pytest.fixture(autouse=True)
+def _files_that_the_reader_has_made(release, listing, monkeypatch):
+    for text in reversed(MANUALS[release].values()):
+        if named := re.match(r"# (\w+\.py)\n", text):
+            Path(named[1]).write_text(text, "utf-8")
+    Path("listing.py").write_text(listing, "utf-8")
+    Path("clinics").mkdir()
+    shutil.copy("new.csv", "clinics/new-patients.csv")
+    shutil.copy("sealed.safetensors", "model.safetensors")
+    monkeypatch.syspath_prepend(Path.cwd())
+    on_loopback = partial(p2pfl.start_node, bind="127.0.0.1", mdns=False)
+    monkeypatch.setattr(p2pfl, "start_node", on_loopback)
+    yield
+    sys.modules.pop("train", None)
+
+
+def side_by_side(program, members):
+    """Run a program for each of so many readers, at unequal speeds in virtual time."""
+    from tests.compat.readers import Reader
+
+    loops, readers = Loops(), [Reader(rank, members) for rank in range(members)]
+    for one in readers:
+        loops.host(f"n{one.rank}", 0.0005 * (1 + one.rank))
+    loops.together(**{f"n{one.rank}": partial(program, one) for one in readers})
+    return readers
+
+
+@each("loop")
+@pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward", "ignore:Optimal order")
+def test_a_loop_learns_and_saves_a_good_model(release, listing):
+    def program(reader):
+        if "Trainer(" in listing:
+            reader.run(listing)["trainer"].train()
+        elif "p2pfl.join(" in listing:
+            reader.run(listing)
+        else:
+            with reader.join("kitchen", reader.model, reader.optimizer):
+                reader.run(listing)
+
+    stated = re.search(r"(?:wait_for|members)=(\d)", listing)
+    readers = side_by_side(program, int(stated[1]) if stated else 3)
+    for one in readers:
+        assert one.accuracy() > 0.8
+        assert not stated or one.model.weight.equal(readers[0].model.weight)
+        assert ".save" not in listing or one.saved[-1] > 0.8
+
+
+@each("mean")
+def test_counts_are_pooled(release, listing):
+    def program(reader):
+        with reader.join("kitchen", weights := np.ones(4, np.float32)) as swarm:
+            for _ in swarm.steps(1, wait_for=2):
+                swarm.mix(weights)
+            with swarm.together():
+                assert reader.run(listing, tp=3, fp=4 * reader.rank, fn=0)["f1"] == 0.75
+
+    side_by_side(program, 2)
+
+
+@each("script")
+def test_a_whole_script_ends_with_one_good_model_and_saves_its_best(release, listing, swarm):
+    train, saves = runpy.run_path("listing.py")["train"], "torch.save" in listing
+    arguments = {"epochs": 4, "path": str(Path("best.pt").absolute())} if saves else {}
+    nodes = swarm(train, nodes=2, compute={"step_s": 0.02}, arguments=arguments)
+    nodes.run()
+    assert nodes.accuracy > 0.8
+    assert nodes.consensus_distance == 0
+    if saves:
+        (x, y), (w1, b1, w2, b2) = map(torch.tensor, digits().test), torch.load("best.pt").values()
+        assert (((x @ w1.T + b1).relu() @ w2.T + b2).argmax(1) == y).float().mean() > 0.8
+
+
+@each("test")
+def test_a_users_test_passes(release, listing, swarm, live_swarm):
+    names = runpy.run_path("listing.py", {"train": runpy.run_path("train.py")["train"]})
+    for test in (value for name, value in names.items() if name.startswith("test_")):
+        if inspect.iscoroutinefunction(test):
+            asyncio.run(test(live_swarm))
+        else:
+            test(swarm)
+
+
+@each("node")
+async def test_a_node_runs_until_it_stops(release, listing, monkeypatch, capsys):
+    start = p2pfl.start_node
+    monkeypatch.setattr(p2pfl, "start_node", lambda name, **own: start(name, **own | {"cycles": 2}))
+    await eval(compile(listing, "listing.py", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT))
+    assert "2 cycles are done" in capsys.readouterr().out
+
+
+@each("application")
+async def test_an_application_serves_its_nodes_model(release, listing):
+    async with TestClient(TestServer(runpy.run_path("listing.py")["make_app"]("anna"))) as client:
+        response = await client.post("/predict", json=digits().test[0][:3].tolist())
+        assert [label in range(10) for label in await response.json()] == [True] * 3
+
+
+@each("program")
+def test_any_other_listing_runs_without_a_deprecation(release, listing):
+    """Each has a process of its own, since a rule that it registers would stay."""
+    done = subprocess.run([sys.executable, "listing.py"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert "deprecated" not in done.stderr
