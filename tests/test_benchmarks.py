@@ -9,6 +9,7 @@ from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
 
+import numpy as np
 import pytest
 
 from p2pfl import NodeConfig
@@ -147,3 +148,30 @@ def test_the_staleness_benchmark_can_switch_each_condition_off(load, command):
             pass
     (row,) = command("staleness conditions --cases churn --seeds 1")["conditions"]
     assert math.isfinite(float(row["falling"]))
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_niid_bench_gives_each_device_so_many_classes_and_leaves_none_out(load, count):
+    shares = load("_skew.work").class_shares(f"classes:{count}", 10, 10, np.random.default_rng(0))
+    assert np.count_nonzero(shares, axis=1).tolist() == [count] * 10
+    assert shares.sum(0) == pytest.approx(1)
+
+
+@pytest.mark.slow
+def test_the_runners_of_skew_have_the_same_batches_and_fedavg_the_swarms_bytes(
+    command, load, monkeypatch
+):
+    cases, nn = load("_skew.cases").CASES, torch.nn
+    case = cases["graphs"]._replace(optimizer="sgd", rate=0.1, steps=12, published=50.0)
+    monkeypatch.setitem(cases, "graphs", case)
+    linear = {"graphs": lambda: nn.Sequential(nn.Flatten(), nn.Linear(320, 3))}
+    monkeypatch.setattr("_skew.runners.MODELS", linear)
+    monkeypatch.setattr("skew.SHORT_ROUND_STEPS", 1)
+    monkeypatch.setattr("_shared.commit.Checkout.call", lambda _, call, *given: call(*given))
+    monkeypatch.setattr(torch, "set_flush_denormal", bool)  # it would last into other tests
+
+    pooled, epochs, _, _, fedavg, every_step, published = command("skew graphs --seeds 1")["graphs"]
+
+    assert every_step["accuracy"] == pytest.approx(pooled["accuracy"], abs=0.1)
+    assert fedavg["MB"] == pytest.approx(min(epochs["MB"], every_step["MB"]), rel=0.1)
+    assert published["runner"].startswith("published")

@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import _race.swarm
+import _skew.cases
 import numpy as np
 from _race.course import DEBIAN_DATA, FLEETS, Course, Sample, figures
 from _shared.results import Figures, join_options
@@ -151,6 +152,20 @@ def _script(name: str, runner: str, **changes: Any) -> Case:
     return run
 
 
+def _skewed(case: _skew.cases.Case) -> Case:
+    """A case of `skew.py`, as a run by epochs."""
+
+    def run(seed: int, keys: Sequence[str]) -> Figures:
+        if not hasattr(Swarm, "epochs"):
+            raise CannotRunError("it has no swarm.epochs")
+        from _skew.runners import in_swarm  # it needs torch
+
+        scaled = case._replace(rate=RATE_FACTOR * case.rate)
+        return in_swarm(scaled, seed, "epochs", join_options(keys))
+
+    return run
+
+
 _sgd = partial(_digits, "sgd", "train.steps_max=5")
 _ON_OFF = "churn={mode='on-off', offline=0.3, session_s=2}"
 
@@ -167,6 +182,7 @@ USUAL: dict[str, Case] = {
     "split": _sgd("faults.events=[{at=2, until=6, partition=0.4}]"),
     "round-trips": _sgd("duration.seconds=14", "network.latency_s=0.3"),
     "table": _table,
+    **{name: _skewed(case) for name, case in _skew.cases.SMALL.items()},
 }
 RARE: dict[str, Case] = {
     "spread-16": _fleet("spread", seconds=8),
@@ -194,6 +210,7 @@ RARE: dict[str, Case] = {
     "jitter": _sgd("network.latency_s=0.05", "network.latency_sigma=1.5"),
     "lopsided": _lopsided,
     "unequal-rows": _sgd("task.partition=quantity:0.3"),
+    **{name: _skewed(case) for name, case in _skew.cases.CONTROLS.items()},
 }
 """These are dear, or provoke what one rule is for. They run only when they are named."""
 CASES = USUAL | RARE

@@ -1,0 +1,145 @@
+"""Trains a case of skew.py in a swarm, on one machine, or by FedAvg, always on the same batches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+import torch
+from _shared.results import Figures
+from _skew.cases import Case
+from _skew.work import MODELS, Data, data_of
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import ConstantLR, CosineAnnealingLR
+
+import p2pfl
+from p2pfl import testing
+
+_OPTIMIZERS = {
+    "sgd": partial(torch.optim.SGD, momentum=0.9, weight_decay=1e-5),
+    "adam": torch.optim.Adam,
+    "adamw": torch.optim.AdamW,
+}
+
+
+class Script:
+    """One device's model, optimizer and batches; all devices have the same first weights."""
+
+    def __init__(self, case: Case, data: Data, seed: int, rank: int) -> None:
+        torch.manual_seed(seed)
+        self.model = MODELS[case.model]()
+        self.optimizer = _OPTIMIZERS[case.optimizer](self.model.parameters(), case.rate, fused=True)
+        self.scheduler = (
+            CosineAnnealingLR(self.optimizer, case.steps)
+            if case.has_cosine
+            else ConstantLR(self.optimizer, 1)
+        )
+        self.rows = data.shards[rank]
+        self.batches = self._batches(case.batch_size, np.random.default_rng([seed, rank]))
+        self._data = data
+
+    def _batches(self, size: int, rng: np.random.Generator) -> Iterator[np.ndarray]:
+        while True:
+            yield from np.resize(rng.permutation(self.rows), (max(len(self.rows) // size, 1), size))
+
+    def step(self, rows: np.ndarray, row_weights: Tensor | float = 1.0) -> None:
+        x, y = (column[rows] for column in self._data.train)
+        self.optimizer.zero_grad()
+        losses = nn.functional.cross_entropy(self.model(x), y, reduction="none")
+        (row_weights * losses).mean().backward()
+        self.optimizer.step()
+
+    def values(self) -> list[Tensor]:
+        """Return the model's weights and running statistics, which may be written to."""
+        return [one for one in self.model.state_dict().values() if one.is_floating_point()]
+
+    @torch.no_grad()
+    def accuracy(self) -> float:
+        """Return the percentage of correct test rows, of all classes and scanners."""
+        x, y = self._data.test
+        self.model.eval()
+        predicted = torch.cat([self.model(part).argmax(1) for part in x.split(250)])
+        return 100 * (predicted == y).double().mean().item()
+
+
+def _scripts(case: Case, seed: int) -> list[Script]:
+    torch.set_num_threads(1)
+    data = data_of(case, seed)
+    return [Script(case, data, seed, rank) for rank in range(case.devices)]
+
+
+def _shares(scripts: list[Script]) -> Tensor:
+    rows = torch.tensor([len(script.rows) for script in scripts])
+    return rows / rows.sum()
+
+
+def pooled(case: Case, seed: int) -> Figures:
+    """One machine takes a batch of every device in each step, weighted by that device's rows."""
+    first, *_ = scripts = _scripts(case, seed)
+    row_weights = case.devices * _shares(scripts).repeat_interleave(case.batch_size)
+    for _ in range(case.steps):
+        first.step(np.concatenate([next(script.batches) for script in scripts]), row_weights)
+        first.scheduler.step()
+    return {"accuracy": first.accuracy()}
+
+
+def round_megabytes(case: Case) -> float:
+    """Return the traffic of a round of FedAvg, in which each device sends and gets a model."""
+    model_bytes = sum(one.nbytes for one in MODELS[case.model]().state_dict().values())
+    return 2 * case.devices * model_bytes / 1e6
+
+
+def fedavg(case: Case, seed: int, rounds: int) -> Figures:
+    """A server averages the models by their rows, and each device keeps its optimizer's state."""
+    scripts = _scripts(case, seed)
+    for steps in np.array_split(range(case.steps), rounds):
+        for script in scripts:
+            for _ in steps:
+                script.step(next(script.batches))
+                script.scheduler.step()
+        for copies in zip(*(script.values() for script in scripts), strict=True):
+            mean = torch.stack(copies, -1) @ _shares(scripts)
+            for copy in copies:
+                copy.copy_(mean)
+    return {"accuracy": scripts[0].accuracy(), "MB": rounds * round_megabytes(case)}
+
+
+def in_swarm(case: Case, seed: int, mode: str, options: Mapping[str, Any]) -> Figures:
+    """Simulate "epochs", "gossip" or "lockstep"; gossip scores the mean of its devices' results."""
+    scripts = _scripts(case, seed)
+    if mode == "lockstep":
+        options = {"members": case.devices, "steps": case.steps, **options}
+
+    def program(rank: int, world_size: int) -> None:
+        script = scripts[rank]
+        join = partial(p2pfl.join, "skew", samples=len(script.rows), quiet=True, **options)
+        with join(script.model, script.optimizer) as swarm:
+            epochs = [steps := range(case.steps)]
+            if mode == "epochs":
+                epochs = swarm.epochs(1, steps, each_step=script.scheduler, wait_for=world_size)
+            for epoch in epochs:
+                for _ in epoch:
+                    script.step(next(script.batches))
+                    swarm.step()
+                    if mode != "epochs":
+                        script.scheduler.step()
+
+    network = {"shared_bytes_per_s": case.mbit * 125e3, "latency_s": case.latency_s}
+    nodes = testing.Swarm(
+        program,
+        nodes=case.devices,
+        seed=seed,
+        compute={"step_s": case.step_s, "distribution": "factors", "factors": case.slowness},
+        network={key: value for key, value in network.items() if value},
+    )
+    nodes.run()
+    if len(nodes.ended_s) < case.devices:
+        raise RuntimeError(f"only {len(nodes.ended_s)} of {case.devices} programs have ended")
+    return {
+        "accuracy": fmean(one.accuracy() for one in (scripts if mode == "gossip" else scripts[:1])),
+        "seconds": max(nodes.ended_s.values()),
+        "MB": sum(nodes.sent_bytes.values()) / 1e6,
+    }
