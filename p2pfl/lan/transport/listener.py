@@ -37,6 +37,7 @@ from p2pfl.lan.addresses import join
 from p2pfl.lan.forks import close_on_fork
 from p2pfl.lan.transport.bodies import CHUNK_BYTES, transfer_timeout_s
 from p2pfl.lan.transport.outgoing import IS_BANNED, drop_frames, handshake_failure
+from p2pfl.lan.transport.readiness import Readiness
 from p2pfl.lan.worker import background
 from p2pfl.ports import Service
 
@@ -140,6 +141,7 @@ class Connection:
         host: the remote address.
         since: time of acceptance, monotonic seconds.
         handler: its aiohttp protocol.
+        handshake: the task that hands it to the event loop.
         is_handed_over: the event loop owns the socket, and alone may close it.
         transport: None until the handshake is complete.
         peer: the identity in its certificate; None without TLS.
@@ -151,6 +153,7 @@ class Connection:
     host: str
     since: float
     handler: web.RequestHandler
+    handshake: asyncio.Task[None] | None = None
     is_handed_over: bool = False
     transport: asyncio.Transport | None = None
     peer: PeerNode | None = None
@@ -179,7 +182,8 @@ class Connection:
     def close(self) -> None:
         """Close the connection immediately, discarding unsent data."""
         if self.transport is None:
-            # makes the pending handshake fail
+            if self.handshake is not None:  # on Windows, a shutdown need not wake the reader
+                self.handshake.cancel()
             with suppress(OSError):
                 self.socket.shutdown(socket.SHUT_RDWR)
         else:
@@ -222,6 +226,7 @@ class Listener:
         self._requests_per_s = PEERS_PER_ADDRESS * limits.requests_per_peer_per_s
         self._next_request_at: dict[str, float] = {}
         self._connections: dict[web.RequestHandler, Connection] = {}
+        self._readiness = Readiness()
 
     @asynccontextmanager
     async def serve(self, app: web.Application, listening: socket.socket) -> AsyncIterator[None]:
@@ -247,7 +252,9 @@ class Listener:
         assert runner.server is not None
         try:
             accept = self._accept(listening, runner.server)
-            async with background(accept=accept, connections=self._watch()):
+            async with background(
+                accept=accept, connections=self._watch(), readiness=self._readiness.run()
+            ):
                 yield
         finally:
             listening.close()
@@ -265,7 +272,7 @@ class Listener:
         """Accept connections until cancelled; unfinished handshakes are then closed."""
         async with asyncio.TaskGroup() as handshakes:
             while True:
-                await _readable(listening)
+                await self._readiness.wait(listening)
                 # Admit few per iteration, so that a flood cannot starve open connections. Rejecting
                 # is cheap, and keeps the kernel's backlog short.
                 admitted = 0
@@ -284,7 +291,7 @@ class Listener:
                     if not self._admit(connection):
                         accepted.close()
                         continue
-                    handshake = handshakes.create_task(
+                    connection.handshake = handshake = handshakes.create_task(
                         self._handshake(connection), name="handshake"
                     )
                     # runs even if the task is cancelled before it starts
@@ -347,8 +354,10 @@ class Listener:
         loop, handshake_s = asyncio.get_running_loop(), HANDSHAKE_S if self._context else None
         try:
             async with asyncio.timeout(HANDSHAKE_S):
-                if self._context is not None and not await _speaks_tls(connection.socket):
-                    raise WireError("spoke no TLS to a node that has a key")
+                if self._context is not None:
+                    await self._readiness.wait(connection.socket)
+                    if not _speaks_tls(connection.socket):
+                        raise WireError("spoke no TLS to a node that has a key")
                 connection.is_handed_over = True
                 connection.transport, _ = await loop.connect_accepted_socket(
                     lambda: connection.handler,
@@ -485,15 +494,15 @@ class Listener:
 
 
 def _close_unless_open(connection: Connection, _: asyncio.Task[None]) -> None:
+    connection.handshake = None
     if not connection.is_handed_over:
         connection.socket.close()
     elif connection.transport is None:
         connection.close()
 
 
-async def _speaks_tls(accepted: socket.socket) -> bool:
+def _speaks_tls(accepted: socket.socket) -> bool:
     """Check whether the first byte starts a TLS handshake; if not, reply with a plain-text hint."""
-    await _readable(accepted)
     first = accepted.recv(1, socket.MSG_PEEK)
     if first and first != _TLS_HANDSHAKE:
         with suppress(OSError):
@@ -505,21 +514,11 @@ async def _speaks_tls(accepted: socket.socket) -> bool:
     return True
 
 
-async def _readable(listening: socket.socket) -> None:
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(listening, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(listening)
-
-
 def abort(handler: web.RequestHandler) -> None:
     """Close a connection immediately, discarding unsent data."""
     transport = handler.transport
     # in this order: Python 3.11.2 cannot abort a TLS transport that was closed twice
-    if isinstance(transport, asyncio.WriteTransport):
+    if transport is not None:
         transport.abort()
     handler.force_close()
 
