@@ -32,13 +32,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 gc.disable()  # importing torch and collecting make a million objects, and hardly any garbage
 
-if sys.platform == "win32":  # which has no sweeps, no engine of real processes and no root
-    collect_ignore = [
-        "cli/test_sweep.py",
-        "lan/storage/test_owners.py",
-        "scenario/process_engine",
-        "scenario/sweep",
-    ]
+if sys.platform == "win32":
+    collect_ignore = ["lan/storage/test_owners.py"]  # Windows has no root
 
     @pytest.fixture(autouse=True)
     def _own_state_directories(monkeypatch, tmp_path_factory):

@@ -310,6 +310,7 @@ async def _run(
 
     for number in signals:
         system.on_signal(number, shut_down, number)
+    system.receive_sigterm()
     with suppress(asyncio.CancelledError):
         wrap_transport = None
         if network is not None:

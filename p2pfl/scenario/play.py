@@ -22,7 +22,6 @@ from p2pfl.scenario.own_code import is_running_code, run_code
 from p2pfl.scenario.result import Result
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
-from p2pfl.support.system import require_posix
 
 __all__ = ["Director", "Run", "Show", "expected_s", "fault", "play"]
 
@@ -67,7 +66,6 @@ def play(
                 "other processes cannot reach a task object; put it into a task file, or use the "
                 "simulator or the fixture live_swarm"
             )
-        require_posix("a run with real processes")
         from p2pfl.scenario.process_engine.state_dirs import unused_folder
 
         folder = unused_folder(folder or Path("run"))

@@ -1,8 +1,8 @@
 """What differs between operating systems: locks, file flags, signals and the event loop.
 
 Nothing else on the path of a node may use a name that exists only on POSIX or only on Windows;
-`mypy --platform win32` and `tests/support/test_system.py` check that. Experiments with real
-processes and sweeps need POSIX, and say so through `require_posix`.
+`mypy --platform win32` and `tests/support/test_system.py` check that. The calls into Windows itself
+are in `windows.py`.
 """
 
 from __future__ import annotations
@@ -18,11 +18,16 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 
-from p2pfl.errors import ConfigError
+if TYPE_CHECKING:
+    from subprocess import Popen
+
+if sys.platform == "win32":
+    from p2pfl.support import windows
 
 T = TypeVar("T")
+SignalName: TypeAlias = Literal["SIGTERM", "SIGKILL", "SIGSTOP", "SIGCONT"]
 
 HAS_MODE_BITS = sys.platform != "win32"
 """Windows protects files by the access list of their folder, and makes mode bits up."""
@@ -39,16 +44,6 @@ _SCHEDULER_STATISTICS = Path("/proc/thread-self/schedstat")
 _OPEN_FILES = 4096
 _REPLACE_TRIES = 20
 _REPLACE_PAUSE_S = 0.05
-
-
-def require_posix(what: str) -> None:
-    """Refuse what needs process groups and SIGSTOP.
-
-    Raises:
-        ConfigError: this is Windows.
-    """
-    if sys.platform == "win32":
-        raise ConfigError(f"{what} needs Linux or macOS; on Windows, run it in WSL 2")
 
 
 # --- files ---------------------------------------------------------------------------------------
@@ -228,7 +223,7 @@ def replace_file(source: Path, target: Path) -> None:
 
 
 def run(main: Coroutine[Any, Any, T]) -> T:
-    """`asyncio.run` on a selector loop: the listener needs `add_reader`, which Windows's lacks."""
+    """Run a coroutine on a selector loop, where the listener needs no thread even on Windows."""
     import asyncio
 
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
@@ -245,21 +240,48 @@ def stop_signals() -> list[signal.Signals]:
     return found
 
 
-def posix_signal(name: str) -> signal.Signals:
-    """A signal that Windows lacks, such as SIGSTOP; for code behind `require_posix`."""
-    return signal.Signals[name]
+def receive_sigterm() -> None:
+    """Let `send_signal` reach this process's handler of SIGTERM, which on Windows it would not."""
+    if sys.platform == "win32":
+        windows.receive_sigterm()
+
+
+def send_signal(process: Popen[bytes], name: SignalName) -> None:
+    """Send a child a signal, or on Windows do what the signal would; it may have exited."""
+    if sys.platform != "win32":
+        process.send_signal(signal.Signals[name])
+    elif process.poll() is None:
+        import psutil
+
+        action = {"SIGSTOP": "suspend", "SIGCONT": "resume"}.get(name, "kill")
+        # access is denied to a process that is exiting
+        with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
+            # in a virtual environment, python.exe is a launcher, and Python is its child
+            child = psutil.Process(process.pid)
+            family = [*child.children(recursive=True), child]
+            if name == "SIGTERM" and any(windows.send_sigterm(one.pid) for one in family):
+                return
+            for one in family:
+                with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
+                    getattr(one, action)()
 
 
 @contextmanager
 def interrupts_held() -> Iterator[None]:
-    """Hold Ctrl-C back within the block, also from the processes that it starts; POSIX only."""
-    if sys.platform != "win32":
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    """Keep Ctrl-C from the block and the processes that it starts; only POSIX delivers it later."""
+
+    def hold(is_held: bool) -> None:
+        if sys.platform == "win32":
+            windows.ignore_ctrl_c(is_held)
+        else:
+            how = signal.SIG_BLOCK if is_held else signal.SIG_UNBLOCK
+            signal.pthread_sigmask(how, {signal.SIGINT})
+
+    hold(True)
     try:
         yield
     finally:
-        if sys.platform != "win32":
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+        hold(False)
 
 
 def on_signal(number: signal.Signals, callback: Callable[..., object], *args: Any) -> None:
@@ -323,6 +345,19 @@ def allow_open_files(connections: int) -> None:
         if soft != resource.RLIM_INFINITY and soft < wanted:
             with suppress(OSError, ValueError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def error_text(error: OSError) -> str:
+    """Return the system's words for an error, without what Python or a library has added."""
+    code = getattr(error, "winerror", None) or error.errno or 0
+    if sys.platform == "win32" and (error.winerror or code >= errno.WSABASEERR):
+        import ctypes
+
+        # `os.strerror` calls each of Winsock's codes an unknown error
+        name = errno.errorcode.get(code, f"error {code}")
+        return f"{ctypes.FormatError(code).rstrip('.').lower()} ({name})"
+    # the errors of the resolver have negative codes of their own
+    return (os.strerror(code) if code > 0 else str(error.strerror or error)).lower()
 
 
 def local_time() -> time.struct_time:

@@ -22,6 +22,7 @@ from p2pfl.cli.sweep import sweep
 from p2pfl.scenario.load import load
 from p2pfl.scenario.play import play
 from tests.cli.commands import refusal
+from tests.platforms import needs_posix
 
 pytestmark = pytest.mark.slow
 
@@ -243,10 +244,10 @@ def test_a_sweep_that_ends_while_a_queue_frees_its_semaphores_exits_silently() -
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_an_interrupted_sweep_leaves_no_process_and_resumes(
-    workspace: Path, number: signal.Signals
-) -> None:
+@needs_posix
+@pytest.mark.parametrize("name", ["SIGINT", "SIGKILL"])
+def test_an_interrupted_sweep_leaves_no_process_and_resumes(workspace: Path, name: str) -> None:
+    number = signal.Signals[name]
     options = ("--seeds", "2", "--over", "task=averaging,stuck.py", "--jobs", "2")
     with started(workspace, *options) as process:
         until(process, "2/4")

@@ -7,7 +7,7 @@ more than `SECONDS` of processor time or more than `BYTES` of memory is a findin
 from __future__ import annotations
 
 import os
-import resource
+import sys
 import tempfile
 import time
 import traceback
@@ -99,12 +99,13 @@ def emptied(folder: Path) -> Path:
 @contextmanager
 def _bounded_memory() -> Iterator[None]:
     """No more address space than now, and `BYTES`; where the system cannot tell, no bound."""
-    limits = resource.getrlimit(resource.RLIMIT_AS)
-    try:
-        pages = int(Path("/proc/self/statm").read_text().split()[0])
-    except OSError:
+    if sys.platform != "linux":
         yield
         return
+    import resource
+
+    limits = resource.getrlimit(resource.RLIMIT_AS)
+    pages = int(Path("/proc/self/statm").read_text().split()[0])
     resource.setrlimit(resource.RLIMIT_AS, (pages * resource.getpagesize() + BYTES, limits[1]))
     try:
         yield

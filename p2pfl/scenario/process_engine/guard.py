@@ -9,6 +9,8 @@ and then its program never begins.
 
 This file runs as a script and imports only the standard library, so it starts quickly. Ctrl-C goes
 to the foreground group, hence to the parent only, which shuts the children down gracefully.
+
+On Windows a job object does the watchdog's work.
 """
 
 from __future__ import annotations
@@ -22,10 +24,11 @@ from typing import IO
 
 _READY = b"."
 _ENDING_S = 2.0
+_CREATE_SUSPENDED = 0x4
 
 
-class Guard:
-    """Starts processes that cannot outlive us; POSIX only."""
+class _Watchdog:
+    """Starts processes that cannot outlive us, on POSIX."""
 
     def __init__(self) -> None:
         """Start the guard and wait until it ignores terminating signals."""
@@ -74,6 +77,55 @@ class Guard:
         except subprocess.TimeoutExpired:
             _kill_group(self._process.pid)
             self._process.wait()
+
+
+if sys.platform == "win32":
+    import psutil
+
+    from p2pfl.support.windows import Job, add_to_job
+
+    class Guard:
+        """Starts processes that cannot outlive us, with the interface of `_Watchdog`."""
+
+        def __init__(self) -> None:
+            job = Job()
+            self.group, self.close = job.number, job.close
+
+        def start(
+            self, command: Sequence[str], *, out: IO[bytes], errors: IO[bytes] | None = None
+        ) -> subprocess.Popen[bytes]:
+            """Start a process that Ctrl-C does not reach, and that runs only within the job."""
+            process = subprocess.Popen(  # noqa: S603 (a list of arguments, no shell)
+                list(command),
+                stdin=subprocess.DEVNULL,
+                stdout=out,
+                stderr=subprocess.STDOUT if errors is None else errors,
+                env=os.environ | {"PYTHONIOENCODING": "utf-8"},  # logs are read as that
+                creationflags=subprocess.CREATE_NEW_PROCESS_GROUP | _CREATE_SUSPENDED,
+            )
+            try:
+                add_to_job(self.group, process.pid)
+            except BaseException:
+                process.kill()
+                process.wait()
+                raise
+            psutil.Process(process.pid).resume()
+            return process
+
+else:
+    Guard = _Watchdog
+
+
+def join_group(group: int) -> None:
+    """Put this process under the guard with that `group`.
+
+    Raises:
+        OSError: the guard has ended.
+    """
+    if sys.platform == "win32":
+        add_to_job(group, os.getpid())
+    else:
+        os.setpgid(0, group)
 
 
 def _kill_group(group: int) -> None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import signal
 import subprocess
 from collections import deque
 from collections.abc import Iterable, Mapping
@@ -27,6 +26,7 @@ from typing import Any
 from p2pfl.errors import NetworkError
 from p2pfl.lan.storage.identity import JOURNAL
 from p2pfl.scenario.process_engine.guard import Guard
+from p2pfl.support.system import SignalName, replace_file, send_signal
 
 STOPPING_S = 3.0
 """Grace period between SIGTERM and SIGKILL."""
@@ -115,12 +115,12 @@ class NodeProcess:
         self.condition, self.began = Condition.RUNNING, now
         self.starts += 1
 
-    def signal(self, number: signal.Signals, condition: Condition, now: float) -> None:
+    def signal(self, name: SignalName, condition: Condition, now: float) -> None:
         """Send a signal to the running process and record the resulting condition."""
         assert self._process is not None
         if condition is not Condition.RUNNING:
             self.mark_down(now - UNFLUSHED_S)
-        self._process.send_signal(number)
+        send_signal(self._process, name)
         self.condition = condition
 
     def mark_down(self, now: float) -> None:
@@ -133,7 +133,7 @@ class NodeProcess:
         """Simulate a lost disk by moving the state directory aside."""
         if self.state_dir.exists():
             aside = self.state_dir.with_name(f"{self.name}.lost-{len(self._lost) + 1}")
-            self.state_dir.rename(aside)
+            replace_file(self.state_dir, aside)
             self._lost.append(aside)
 
     def has_died(self, now: float) -> bool:
@@ -152,7 +152,7 @@ class NodeProcess:
                     await asyncio.sleep(TICK_S)
         if self._process is None or self.exit_code is not None:
             return True
-        self._process.kill()
+        send_signal(self._process, "SIGKILL")
         self._process.wait()
         return False
 

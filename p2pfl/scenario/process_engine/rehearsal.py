@@ -33,6 +33,7 @@ from p2pfl.scenario.process_engine import rewiring
 from p2pfl.scenario.process_engine.faulty_transport import on_faulty_network
 from p2pfl.scenario.process_engine.processes import TICK_S
 from p2pfl.support.spool import tell
+from p2pfl.support.system import receive_sigterm
 
 _NEVER = threading.Event()
 _STEPS_EVERY_S = 0.1
@@ -129,6 +130,7 @@ def main() -> None:
     job = json.loads(Path(sys.argv[1]).read_bytes())
     sys.argv = [job["call"]["program"].rpartition(":")[0]]
     signal.signal(signal.SIGTERM, _interrupt)
+    receive_sigterm()
     with suppress(Stopped), late_imports():
         Rehearsal(job).run()
 

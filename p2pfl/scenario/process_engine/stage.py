@@ -17,7 +17,6 @@ import asyncio
 import logging
 import sched
 import secrets
-import signal
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -64,7 +63,6 @@ from p2pfl.scenario.sim_engine.stage_sim import conditions
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.trace import Floats, Presence, Trace
 from p2pfl.sim.faults import Conditions, Link
-from p2pfl.support.system import posix_signal
 
 log = logging.getLogger(__name__)
 
@@ -323,13 +321,13 @@ class ProcessStage(Stage):
     def kill(self, index: int) -> None:
         """Send SIGKILL."""
         if self.is_alive(index):
-            self.nodes[index].signal(posix_signal("SIGKILL"), Condition.KILLED, time.monotonic())
+            self.nodes[index].signal("SIGKILL", Condition.KILLED, time.monotonic())
 
     def stop(self, index: int) -> None:
         """Send SIGTERM, even to a frozen node, and SIGKILL after the grace period."""
         if self.is_alive(index):
-            self.nodes[index].signal(posix_signal("SIGCONT"), Condition.STOPPED, time.monotonic())
-            self.nodes[index].signal(signal.SIGTERM, Condition.STOPPED, time.monotonic())
+            self.nodes[index].signal("SIGCONT", Condition.STOPPED, time.monotonic())
+            self.nodes[index].signal("SIGTERM", Condition.STOPPED, time.monotonic())
             self._tasks.create_task(self._reap(index))
 
     async def _reap(self, index: int) -> None:
@@ -347,7 +345,7 @@ class ProcessStage(Stage):
         node, incarnation = self.nodes[index], self.nodes[index].starts
         self._frozen[index] += 1
         if node.condition is Condition.RUNNING:
-            node.signal(posix_signal("SIGSTOP"), Condition.FROZEN, time.monotonic())
+            node.signal("SIGSTOP", Condition.FROZEN, time.monotonic())
         if asleep:
             others = [other for other in range(len(self.nodes)) if other != index]
             links = [self.cut([index], others), self.cut(others, [index])]
@@ -359,7 +357,7 @@ class ProcessStage(Stage):
             self._frozen[index] -= 1
             if not self._frozen[index] and node.condition is Condition.FROZEN:
                 self._wake(index)
-                node.signal(posix_signal("SIGCONT"), Condition.RUNNING, time.monotonic())
+                node.signal("SIGCONT", Condition.RUNNING, time.monotonic())
                 if node.status_at > node.began:  # otherwise it is still starting
                     node.up_since = time.monotonic()
                     self._recovering[index] = node.up_since, "has resumed"

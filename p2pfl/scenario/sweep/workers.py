@@ -30,10 +30,10 @@ from p2pfl.scenario.load import dump
 from p2pfl.scenario.output.tables import json_number, series, summary
 from p2pfl.scenario.own_code import validated
 from p2pfl.scenario.play import play
-from p2pfl.scenario.process_engine.guard import Guard
+from p2pfl.scenario.process_engine.guard import Guard, join_group
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.sweep.inputs import watcher
-from p2pfl.support.system import interrupts_held, require_posix
+from p2pfl.support.system import interrupts_held
 
 Summary: TypeAlias = Mapping[str, Any]
 """A run's result, as `output.tables.summary` returns it: figures, ok, wall_s, event_hash, ..."""
@@ -42,6 +42,7 @@ _CONNECTING_S = 5.0
 _ENVIRONMENT = {
     **dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1"),
     "VECLIB_MAXIMUM_THREADS": "1",
+    "PYTHONIOENCODING": "utf-8",
     "PYTHONUNBUFFERED": "1",  # keeps the output of a process that crashes
 }
 _FEEDER_WAIT_S = 5.0
@@ -97,9 +98,11 @@ def run_scenario(values: Mapping[str, Any], command: str, log: Path | None = Non
         log: a file to which stdout and stderr are redirected.
     """
     if log is not None:
-        with log.open("wb") as file:
-            os.dup2(file.fileno(), 1)
-            os.dup2(file.fileno(), 2)
+        _redirect_output(log)
+        try:
+            return run_scenario(values, command)
+        finally:
+            _redirect_output(Path(os.devnull))  # Windows can neither move nor delete an open log
     watching = watcher()
     scenario = validated(values, "the run", allow_code=True)  # `plan_sweep` has checked that
     inputs = watching.inputs(scenario)
@@ -107,6 +110,12 @@ def run_scenario(values: Mapping[str, Any], command: str, log: Path | None = Non
     inputs["env"] = watching.variables(without=_ENVIRONMENT)
     curves = {name: list(map(json_number, curve)) for name, curve in series(trace).items()}
     return {**summary(trace, command), "inputs": deepcopy(inputs), "curves": curves}
+
+
+def _redirect_output(path: Path) -> None:
+    with path.open("wb") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
 
 
 # --- on this machine ----------------------------------------------------------------------------
@@ -118,13 +127,13 @@ def _local_pool(jobs: int | None) -> Iterator[Workers]:
 
     Each has its own executor: a dying process breaks its executor, and must not fail other runs.
     """
-    require_posix("a sweep")
     import loky
 
     # workers must not import from the working directory, which may be untrusted
     safe_path = os.environ.get("PYTHONSAFEPATH")
     os.environ["PYTHONSAFEPATH"] = safe_path or "1"
-    resource_tracker.ensure_running()  # its start unblocks Ctrl-C, which `submit` has to hold back
+    if sys.platform != "win32":  # its start unblocks Ctrl-C, which `submit` has to hold back
+        resource_tracker.ensure_running()
     pools: dict[loky.ProcessPoolExecutor, Future[Summary]] = {}
     guard = Guard()
     earlier_threads = set(threading.enumerate())
@@ -162,9 +171,8 @@ def _is_free(last: Future[Summary]) -> bool:
 def _init_worker(group: int) -> None:
     """Join the guard's process group and detach stdin."""
     try:
-        if sys.platform != "win32":
-            os.setpgid(0, group)
-    except PermissionError:  # the group is gone: the sweep ended while this process started
+        join_group(group)
+    except OSError:  # the group is gone: the sweep ended while this process started
         os._exit(1)
     with open(os.devnull, "rb") as nothing:  # noqa: PTH123
         os.dup2(nothing.fileno(), 0)

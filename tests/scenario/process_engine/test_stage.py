@@ -35,11 +35,10 @@ from tests.lan.transport.test_http import come_true
 
 LIVE = (
     "import pathlib, signal, sys, time; signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)); "
+    "from p2pfl.support.system import receive_sigterm; receive_sigterm(); "
     "folder = pathlib.Path(sys.argv[sys.argv.index('--config') + 1]).with_suffix(''); "
-    "folder.mkdir(exist_ok=True); (folder / 'up').touch(); time.sleep(600)"
-)
-LEAVING = LIVE.replace(
-    "time.sleep(600)", "[time.sleep(0.01) for _ in iter((folder / 'end').exists, True)]"
+    "folder.mkdir(exist_ok=True); (folder / 'up').touch(); "
+    "[time.sleep(0.01) for _ in iter((folder / 'end').exists, True)]"
 )
 """Ends by itself once there is a file `end`."""
 STUCK = LIVE.replace("lambda *_: sys.exit(0)", "signal.SIG_IGN")
@@ -160,7 +159,7 @@ async def test_a_node_resumes_when_its_last_pause_ends(tmp_path: Path) -> None:
 async def test_an_exit_is_a_death_unless_a_stop_condition_is_set(
     tmp_path: Path, stop: dict[str, Any], dies: bool
 ) -> None:
-    async with running_stage(tmp_path, scenario(node=stop), LEAVING) as stage:
+    async with running_stage(tmp_path, scenario(node=stop)) as stage:
         messages: list[str] = []
         await begin(stage, messages)
         stage.nodes[1].log.write_text("that was it\n")
@@ -180,7 +179,9 @@ async def test_a_node_that_does_not_exit_in_time_is_killed_and_named(
     async with running_stage(tmp_path, scenario(1), STUCK) as stage:
         await come_true(lambda: (stage.nodes[0].state_dir / "up").exists())
     assert stage.notes == ["killed, because they did not end when asked to: n1"]
-    assert stage.nodes[0].exit_code == -signal.SIGKILL
+    assert stage.nodes[0].exit_code == (
+        signal.SIGTERM if sys.platform == "win32" else -signal.SIGKILL
+    )
 
 
 async def test_a_run_begins_when_each_has_trained_and_found_all_others(
@@ -201,7 +202,7 @@ async def test_a_run_begins_when_each_has_trained_and_found_all_others(
 @pytest.mark.slow
 def test_nothing_outlives_a_parent_that_is_killed(tmp_path: Path) -> None:
     code = f"""
-import signal, sys, time
+import sys, time
 from pathlib import Path
 from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.scenario.process_engine.processes import Condition, NodeProcess
@@ -210,7 +211,7 @@ for name in ("a", "b"):
     command = [sys.executable, "-c", {STUCK!r}, "--name", name, "--config", sys.argv[1] + "/x"]
     node = NodeProcess(name, command, Path(sys.argv[1]), guard)
     node.start(0.0)
-node.signal(signal.SIGSTOP, Condition.FROZEN, 0.0)
+node.signal('SIGSTOP', Condition.FROZEN, 0.0)
 print("ready", flush=True)
 time.sleep(600)
 """
@@ -220,7 +221,8 @@ time.sleep(600)
         assert parent.stdout.readline() == b"ready\n"
         children = psutil.Process(parent.pid).children(recursive=True)
         parent.kill()
-    assert len(children) == 3
+    # Windows needs no watchdog, but has launchers in a virtual environment
+    assert len(children) in ((2, 4) if sys.platform == "win32" else (3,))
     _, alive = psutil.wait_procs(children, timeout=TIMEOUT_S)
     assert alive == []
 
