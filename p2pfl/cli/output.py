@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfl.errors import P2pflError
-from p2pfl.support.text import one_line, printable
+from p2pfl.support.text import SPELL_OUT, one_line, printable
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -63,7 +63,7 @@ class _Stream(io.TextIOWrapper):
 
 
 def prepare_streams() -> None:
-    """Replace unencodable characters in output, and open closed standard streams on /dev/null.
+    """Spell out unencodable characters in output, and open closed standard streams on /dev/null.
 
     Call this before opening any file: the file would get the descriptor of a closed stream, and
     with it whatever libraries print.
@@ -77,7 +77,7 @@ def prepare_streams() -> None:
         if name != "stdin" and type(stream) is io.TextIOWrapper:
             is_line = stream.line_buffering
             encoding, buffer = stream.encoding, stream.detach()
-            wrapper = _Stream(buffer, encoding, errors="replace", line_buffering=is_line)
+            wrapper = _Stream(buffer, encoding, errors=SPELL_OUT, line_buffering=is_line)
             setattr(sys, name, wrapper)
             # the original stream is detached now, and textual writes to it
             setattr(sys, f"__{name}__", wrapper)

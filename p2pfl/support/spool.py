@@ -19,6 +19,8 @@ from contextlib import suppress
 from functools import cache
 from typing import TextIO
 
+from p2pfl.support.text import SPELL_OUT
+
 WAITING_BYTES_MAX = 1 << 20
 PATIENCE_S = 3.0
 """A process that ends waits so long for an output that takes nothing."""
@@ -91,7 +93,7 @@ class Spool:
         return self._changed.wait_for(lambda: self._progress != before, patience_s)
 
     def _encode(self, text: str) -> bytes:
-        return text.replace("\n", os.linesep).encode(self._encoding, "replace")
+        return text.replace("\n", os.linesep).encode(self._encoding, SPELL_OUT)
 
     def _run(self) -> None:
         while True:

@@ -5,6 +5,7 @@ Call these wherever text from a peer or a file is shown or compared.
 
 from __future__ import annotations
 
+import codecs
 import json
 import math
 import unicodedata
@@ -13,6 +14,16 @@ from typing import Any
 
 LINE_MAX = 2000
 """Characters of an error or a log line: some show what they found, which may be a whole file."""
+
+SPELL_OUT = "p2pfl.spell_out"
+"""The `errors` of an output whose encoding may lack characters, as Windows's code pages do.
+
+Signs get their usual ASCII form. Other characters become escapes, so that names stay distinct.
+"""
+_IN_ASCII = str.maketrans(
+    {"≤": "<=", "≥": ">=", "±": "+/-", "→": "->", "…": "...", "²": "^2", "✓": "ok", "✗": "X"}
+    | dict(zip("×·−–—“”‘’▁▂▃▄▅▆▇█", "x*---\"\"''_.:-=+*#", strict=True))
+)
 
 
 def printable(text: str, *, lines: bool = False) -> str:
@@ -66,3 +77,13 @@ def _finite(value: Any) -> Any:
         case list() | tuple():
             return [_finite(inner) for inner in value]
     return value
+
+
+def _spell_out(error: UnicodeError) -> tuple[str, int]:
+    if not isinstance(error, UnicodeEncodeError):
+        raise error
+    text = error.object[error.start : error.end].translate(_IN_ASCII)
+    return text.encode("ascii", "backslashreplace").decode(), error.end
+
+
+codecs.register_error(SPELL_OUT, _spell_out)

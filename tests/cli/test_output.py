@@ -58,14 +58,14 @@ def test_a_log_record_is_one_printable_line_and_its_traceback_is_printable_too()
     assert trace[-1] == f"ValueError: {SHOWN}"
 
 
-@pytest.mark.parametrize("encoding", ["latin-1", "ascii"])
-def test_unencodable_characters_are_replaced(
+@pytest.mark.parametrize("encoding", ["cp1252", "cp850", "ascii"])
+def test_unencodable_characters_are_spelt_out(
     encoding: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(out := io.BytesIO(), encoding))
     prepare_streams()
-    echo("node 🎉 →")
-    assert out.getvalue() == b"node ? ?\n"
+    echo("東 → 西: ≥ 0.9 ✓, ≤ 2 ✗")
+    assert out.getvalue().splitlines() == [rb"\u6771 -> \u897f: >= 0.9 ok, <= 2 X"]
 
 
 def test_closed_standard_streams_are_tolerated(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -49,7 +49,7 @@ def test_what_a_full_disk_refused_follows_once_it_has_room():
         output.spool.write(line)
         output.spool.drain(None)
     output.error = 0
-    assert output.lines() == ["first", "zw?lf"]
+    assert output.lines() == ["first", r"zw\xf6lf"]
     assert len(output.errors) == 1
 
 
