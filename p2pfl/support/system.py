@@ -350,14 +350,15 @@ def allow_open_files(connections: int) -> None:
 def error_text(error: OSError) -> str:
     """Return the system's words for an error, without what Python or a library has added."""
     code = getattr(error, "winerror", None) or error.errno or 0
+    if code not in errno.errorcode and not getattr(error, "winerror", None):  # as a resolver's
+        return str(error.strerror or error).lower()
     if sys.platform == "win32" and (error.winerror or code >= errno.WSABASEERR):
         import ctypes
 
         # `os.strerror` calls each of Winsock's codes an unknown error
         name = errno.errorcode.get(code, f"error {code}")
         return f"{ctypes.FormatError(code).rstrip('.').lower()} ({name})"
-    # the errors of the resolver have negative codes of their own
-    return (os.strerror(code) if code > 0 else str(error.strerror or error)).lower()
+    return os.strerror(code).lower()
 
 
 def local_time() -> time.struct_time:

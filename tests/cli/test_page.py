@@ -35,6 +35,7 @@ from p2pfl.lan.discovery.announcement import keyed_name
 from p2pfl.lan.storage.identity import JOURNAL
 from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.ports import PeerAnnouncement
+from p2pfl.support.shell import quote
 from tests.cli.commands import json_output, output, p2pfl, written
 from tests.dashboard.page_nodes import LiveNode, http_client, live_node, promtool_check
 from tests.platforms import has_mode, needs_posix
@@ -219,7 +220,9 @@ async def test_prometheus_learns_where_open_nodes_are(
 async def test_prometheus_gets_a_certificate_for_a_keyed_swarm(
     tmp_path: Path, key_file: str, announce: Callable[..., None]
 ) -> None:
-    out = tmp_path / 'a "certificate": ä.pem'
+    out = tmp_path / (
+        "a #certificate ä.pem" if sys.platform == "win32" else 'a "certificate": ä.pem'
+    )
     scraping = ("--prometheus", "--key-file", key_file, "--out", str(out))
     async with live_node("anna", swarm_key=KEY) as anna:
         announce(**{keyed_name(KEY.tag): anna})
@@ -270,8 +273,8 @@ async def test_in_a_strict_swarm_prometheus_uses_the_given_certificate(
     _, cert, _, state = scraper = admitted(tmp_path, "--read-only")
     async with live_node("anna", credentials=member(admitted(tmp_path))) as anna:
         config = (await invoke(anna.address, "--prometheus", *scraper)).stdout
-    for line in (f'cert_file: "{cert}"', f'ca_file: "{cert}"', f'key_file: "{state}/node.key"'):
-        assert f"      {line}\n" in config
+    for kind, path in {"cert": cert, "ca": cert, "key": Path(state, NODE_KEY)}.items():
+        assert f"      {kind}_file: {json.dumps(str(path))}\n" in config
     assert_valid(config, tmp_path)
 
 
@@ -399,7 +402,7 @@ def test_a_node_says_where_its_page_is_or_how_to_open_it(tmp_path: Path, key_fil
     assert line("127.0.0.1:4000", page=False) == ""
     state = tmp_path / "my state"
     assert line("[::]:4000", key_file=key_file, state_dir=str(state)) == (
-        f"page:   p2pfl page https://localhost:4000 --state-dir '{state}' --open"
+        f"page:   p2pfl page https://localhost:4000 --state-dir {quote(str(state))} --open"
     )
     cert = admitted(tmp_path)[1]
     assert line("[::]:4000", cert=cert, state_dir=str(state)) == (

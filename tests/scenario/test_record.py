@@ -297,7 +297,7 @@ def test_a_missing_or_invalid_journal_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="none of 1 journal holds the start of a node"):
         read_journals([path])
     (path / JOURNAL).write_bytes(b"this is no database, it is a text of some length" * 100)
-    with pytest.raises(StateError, match=r"a/journal.sqlite cannot be read"):
+    with pytest.raises(StateError, match=r"a[/\\]journal.sqlite cannot be read"):
         read_journals([path])
     for name, wall in {"b": math.inf, "c": -1.0}.items():
         node = FakeNode(name).runs(0, 10)

@@ -84,3 +84,9 @@ def test_the_wait_for_a_processor_is_read_where_the_system_tells_it(monkeypatch,
     assert system.queued_s() == 0
     (tmp_path / "schedstat").write_bytes(b"276897 1500000000 12\n")
     assert system.queued_s() == 1.5
+
+
+@pytest.mark.parametrize("name", ["ENETUNREACH", "EHOSTUNREACH"])
+def test_a_network_error_is_named_without_the_words_of_asyncio(name):
+    text = system.error_text(OSError(getattr(errno, name), "Connect call failed"))
+    assert "unreach" in text.lower() or text == "no route to host"

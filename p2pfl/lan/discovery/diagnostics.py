@@ -23,7 +23,7 @@ from typing import Any, Literal, TypeAlias
 
 from zeroconf import DNSQuestionType, ServiceStateChange, Zeroconf
 from zeroconf import Error as ZeroconfError
-from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
+from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo
 
 from p2pfl.core.events import Outcome
 from p2pfl.errors import NetworkError
@@ -31,7 +31,7 @@ from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.credentials.certificates import Credentials, format_utc
 from p2pfl.lan.discovery import site_diagnostics
 from p2pfl.lan.discovery.announcement import incompatibility, is_keyed, keyed_name
-from p2pfl.lan.discovery.mdns import browse
+from p2pfl.lan.discovery.mdns import browse, open_responder
 from p2pfl.lan.discovery.system_advice import advice
 from p2pfl.lan.interfaces import Interface, Verdict, multicast_addresses, scoped, survey, usable
 from p2pfl.lan.transport import status_request
@@ -363,8 +363,8 @@ async def echo_finding(interface: Interface, source: str) -> Finding:
 
     try:
         async with (
-            AsyncZeroconf(interfaces=[source]) as listener,
-            AsyncZeroconf(interfaces=[source]) as announcer,
+            open_responder([source]) as listener,
+            open_responder([source]) as announcer,
             AsyncServiceBrowser(
                 listener.zeroconf, _PROBE, handlers=[changed], question_type=DNSQuestionType.QM
             ),

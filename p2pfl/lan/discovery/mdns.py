@@ -160,7 +160,7 @@ class Mdns:
             failure = OSError(f"multicast is refused on {', '.join(sources)}")
             for family in by_family(sources):
                 try:
-                    responder = await stack.enter_async_context(AsyncZeroconf(interfaces=family))
+                    responder = await stack.enter_async_context(open_responder(family))
                 except RuntimeError as error:
                     # zeroconf raises this if an address disappeared after it was listed.
                     raise OSError(str(error)) from error
@@ -401,3 +401,16 @@ async def _cancel(announcing: Awaitable[object]) -> None:
 def _split_address(address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     return host.strip("[]").partition("%")[0], int(port)
+
+
+@asynccontextmanager
+async def open_responder(interfaces: Sequence[str | int]) -> AsyncIterator[AsyncZeroconf]:
+    """Run zeroconf on these interfaces, and leave none of its sockets open."""
+    responder = AsyncZeroconf(interfaces=interfaces)
+    try:
+        async with responder:
+            yield responder
+    finally:
+        # Windows's default loop never finishes closing a socket that has just sent a datagram.
+        for sender in responder.zeroconf.engine.senders:
+            sender.transport.abort()

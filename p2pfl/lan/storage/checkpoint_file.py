@@ -297,7 +297,10 @@ def newest(
             found = read(path, training=training, scratch=scratch)
         except FileNotFoundError:
             continue
-        except (OSError, StateError) as error:
+        except OSError as error:
+            reasons.append(f"{path} cannot be read: {error.strerror or error}")
+            continue
+        except StateError as error:
             reasons.append(str(error))
             continue
         if path.name == PREVIOUS:

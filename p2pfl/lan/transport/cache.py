@@ -25,11 +25,11 @@ class Cached(Generic[T]):
     Args:
         make: computes the value.
         fresh_s: minimum lifetime.
-        clock: monotonic seconds.
+        clock: monotonic seconds; `time.monotonic` is too coarse on Windows to see the cost.
     """
 
     def __init__(
-        self, make: Callable[[], T], fresh_s: float = 0.0, clock: Clock = time.monotonic
+        self, make: Callable[[], T], fresh_s: float = 0.0, clock: Clock = time.perf_counter
     ) -> None:
         self._make = make
         self._fresh_s = fresh_s

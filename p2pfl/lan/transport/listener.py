@@ -141,7 +141,7 @@ class Connection:
         host: the remote address.
         since: time of acceptance, monotonic seconds.
         handler: its aiohttp protocol.
-        handshake: the task that hands it to the event loop.
+        handshake: the task of its TLS handshake, while that lasts.
         is_handed_over: the event loop owns the socket, and alone may close it.
         transport: None until the handshake is complete.
         peer: the identity in its certificate; None without TLS.
@@ -291,9 +291,10 @@ class Listener:
                     if not self._admit(connection):
                         accepted.close()
                         continue
-                    connection.handshake = handshake = handshakes.create_task(
+                    handshake = handshakes.create_task(
                         self._handshake(connection), name="handshake"
                     )
+                    connection.handshake = handshake if self._context else None
                     # runs even if the task is cancelled before it starts
                     handshake.add_done_callback(partial(_close_unless_open, connection))
                     admitted += 1

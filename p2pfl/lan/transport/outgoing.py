@@ -5,7 +5,6 @@ Each failure becomes a `PeerError` whose message tells the user what to check.
 
 from __future__ import annotations
 
-import os
 import ssl
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -17,6 +16,7 @@ from aiohttp.tracing import Trace
 
 from p2pfl.errors import PeerError, PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
 from p2pfl.lan.transport.forward_proxy import ForwardProxy, ProxyConnector
+from p2pfl.support.system import error_text
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Chain, Credentials, PeerNode
@@ -120,10 +120,7 @@ def connection_error(
         return PeerForeign(handshake_failure(cause))
     if isinstance(error.os_error, ConnectionRefusedError):
         return PeerGone("nothing runs there")
-    # asyncio's message repeats the address; resolver errors have no system errno
-    code = error.os_error.errno
-    reason = os.strerror(code) if code and code > 0 else error.os_error.strerror
-    return PeerUnreachable(str(reason or error.os_error).lower())
+    return PeerUnreachable(error_text(error.os_error))  # asyncio's message repeats the address
 
 
 def handshake_failure(error: OSError) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -123,7 +124,7 @@ def test_an_invalid_key_file_is_named_in_the_error(
     if data is not None:
         file.write_bytes(data)
         file.chmod(0o600)
-    with pytest.raises(ConfigError, match=f"key file {file}.*{error}"):
+    with pytest.raises(ConfigError, match=f"key file {re.escape(str(file))}.*{error}"):
         SwarmKey.load(file)
 
 

@@ -132,7 +132,8 @@ async def test_the_node_at_the_given_port_is_checked() -> None:
         port = int(address.split(":")[1])
         findings = await diagnose(interfaces=["lo"], port=port, seconds=0.1)
     (wrong,) = [finding for finding in findings if finding.verdict == "wrong"]
-    assert wrong.text.startswith(f"no node answers at that port: {address} refuses the connection")
+    assert wrong.text.startswith("no node answers at that port: ")
+    assert f"{address} refuses the connection" in wrong.text
     assert "--bind 0.0.0.0" in wrong.fix
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import json
 import subprocess
+import sys
 import threading
 import tracemalloc
 from collections.abc import Callable, Iterator
@@ -362,6 +363,8 @@ def test_a_damaged_newest_never_pushes_the_good_previous_out(two: Path, loads: b
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
+    if sys.platform != "linux":
+        pytest.skip("needs the tmpfs of Linux")
     place = tmp_path / "disk"
     place.mkdir()
     mounted = subprocess.run(

@@ -301,6 +301,7 @@ def test_a_file_of_a_later_schema_is_moved_aside_and_one_without_a_new_field_con
     db.execute(f"PRAGMA user_version = {SCHEMA + 1}")
     with pytest.raises(StateError, match=r"a newer version .*schema 3, expected 2\); read it with"):
         read(path, "cycle")
+    db.close()  # Windows moves no open file
     written(path, cycle(3))
     assert cycles(path) == [3]
     assert f"(schema {SCHEMA + 1}, expected {SCHEMA})" in caplog.text

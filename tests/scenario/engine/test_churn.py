@@ -158,7 +158,7 @@ def test_an_invalid_trace_is_a_clear_error(tmp_path: Path, text: str, words: str
 
 
 def test_a_trace_that_is_not_there_is_a_clear_error() -> None:
-    with pytest.raises(ConfigError, match=r"none\.csv cannot be read: No such file"):
+    with pytest.raises(ConfigError, match=r"none\.csv cannot be read: .*[Ff]ile"):
         planned(scenario(mode="trace", trace="none.csv"))
 
 

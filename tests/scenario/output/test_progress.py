@@ -189,7 +189,7 @@ def result_text(
 def test_a_run_that_passed_is_shown_without_how_to_repeat_it() -> None:
     text = result_text(made(notes=("latency of [links] is ignored",)))
     assert "PASSED  6 of 6 expectations held" in text
-    assert "runs/a/report.html" in text
+    assert str(Path("runs/a/report.html")) in text
     assert "latency of [links] is ignored" in text
     assert "94.6% responder" in text
     assert "replay it with" not in text

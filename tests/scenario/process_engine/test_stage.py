@@ -75,7 +75,7 @@ async def running_stage(
     folder: Path, spec: Scenario, code: str = LIVE
 ) -> AsyncIterator[ProcessStage]:
     """A stage whose nodes run a line of Python; all are started."""
-    program = (sys.executable, "-I", "-S", "-c", code)
+    program = (sys.executable, "-c", code)
     guard, step_s = Guard(), np.ones(spec.nodes)
     try:
         async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as tasks:
