@@ -135,8 +135,8 @@ class RunningNode:
         """
         if self.node.learner.reload_every_s is None:
             raise ConfigError(
-                "this node reads its data only at its start: it has no task, its learner() has no "
-                "method use(train), or it trains on a shard or a table with privacy"
+                "this node reads its data only at its start: it has no task of yours, its "
+                "learner() has no method use(train), or it has a shard or a table with privacy"
             )
         self.node.progress.is_reload_wanted = True
 

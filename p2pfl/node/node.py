@@ -456,7 +456,6 @@ class Node:
                 scratch=self.scratch,
                 saved=saved,
             )
-            self.rpc.riders.append(self.keeper.shared.new_data)
         self.checkpointer = Checkpointer(
             config=self.config,
             store=store,

@@ -1,7 +1,7 @@
 """Keeps models besides the latest, and hands out the one that `Listing.choose` names.
 
 They are the sealed ones (`result_store.py`), the last shared one (`shared_model.py`), the best, and
-a history. Nothing here changes the model or what is sent.
+a history. Nothing here changes the model.
 """
 
 from __future__ import annotations
@@ -262,7 +262,7 @@ class Keeper:
 
     def on_new_data(self) -> None:
         """Note that this node has got training data which earlier models have not seen."""
-        self.shared.new_data.on_arrival()
+        self.shared.has_untrained_data = True
 
     def on_new_test_data(self) -> None:
         """Have the shared model scored again, and the best one chosen anew."""

@@ -5,7 +5,7 @@ nothing is sealed, as among loops that gossip, this copy is then the result.
 
 The members' counts of steps say when all have trained (`rules/contributors.py`). The copy reaches
 the disk when the swarm parts; until then the checkpoints hold a shared mean themselves. Nothing
-here changes the model or what is sent.
+here changes the model.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ from p2pfl.core.results.provenance import (
 from p2pfl.node.work import frozen_copy
 from p2pfl.ports import Checkpoint, Clock, Evaluation, Learner, ModelStore, Scratch
 from p2pfl.results.model_writer import ModelWriter
-from p2pfl.results.new_data import NewData
 from p2pfl.results.result_store import ResultStore, in_scratch
 from p2pfl.results.rules.contributors import Contributors
 
@@ -63,7 +62,7 @@ class SharedModel:
         model: None until the swarm has trained together. It has no weights if no models are kept.
         outdated: describes the shared model that this process has given up, if any.
         contributors: follows which members train.
-        new_data: knows when a member last got new training data.
+        has_untrained_data: this node has got new data, and has taken no step on them yet.
         scores: the newest of the mean and of the latest model, by those names.
         run_number: goes into the provenance of the node's models.
     """
@@ -106,9 +105,9 @@ class SharedModel:
         score = before.score and replace(before.score, is_exact=False)
         self.scores = {LATEST: before.own_score, before.present: score}
         self.run_number = saved.provenance.run
-        self.new_data = NewData(state, min(before.new_data_age, state.age))
-        if before.data_mark not in ("", self._data_mark()):  # they came while the node was off
-            self.new_data.on_arrival()
+        state.new_data_age = min(before.new_data_age, state.age)
+        self.has_untrained_data = before.data_mark not in ("", self._data_mark())
+        self._unmixed_since: int | None = None
         self._is_written = False
         self._is_together = model is not None and saved.provenance.is_shared
         self._late_updates = 0
@@ -148,11 +147,24 @@ class SharedModel:
     async def before_update(self) -> None:
         """Call once a cycle, before the node adds an update of its own."""
         self._updated_at = now = self._clock()
-        self.new_data.before_update()
+        if self.has_untrained_data or self._unmixed_since is not None:
+            self._date_new_data()
         await self._give_up_if_outdated()
         if self._learner.is_loop or now >= self._scan_due:
             self._scan_due = now + min(_SCAN_GAP_S * self.contributors.known, TICK_S)
             await self.copy_if_shared()
+
+    def _date_new_data(self) -> None:
+        """Date new data at their first update, and again once they have reached a peer.
+
+        Until then, the model of a node that was away is much younger than the swarm's.
+        """
+        state = self._state
+        exchanges = state.mixes + state.lineage
+        if self.has_untrained_data or self._unmixed_since != exchanges:
+            state.new_data_age = max(state.new_data_age, state.age)
+            self._unmixed_since = exchanges if self.has_untrained_data else None
+            self.has_untrained_data = False
 
     async def _give_up_if_outdated(self) -> None:
         """Make the latest model the result if a loop trains on a day after the others left.
@@ -194,7 +206,7 @@ class SharedModel:
             clock_at=self._results.today(),
             run=self.run_number,
             has_mean=has_mean,
-            new_data_age=self.new_data.age,
+            new_data_age=self._state.new_data_age,
             data_mark=self._data_mark(),
             own_score=self.scores[LATEST] if has_mean else None,
             is_of_gossip_loop=self._learner.is_loop

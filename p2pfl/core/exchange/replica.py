@@ -49,6 +49,8 @@ class Replica:
 
     Attributes:
         x, age, own_steps: the weights, u and h.
+        new_data_age: the age at which a member last got new training data; 0 if none has. Every
+            packet passes it on. Since it is an age, no clocks are compared.
         cycle_steps, cycle_s: K of the latest cycle, and the mean time between cycles.
         mixes: how many exchanges have changed the weights.
         cues: tell the learner of those changes, if it has some.
@@ -77,6 +79,7 @@ class Replica:
         self.age = age
         self.own_steps = own_steps
         self.cycle_steps = 1
+        self.new_data_age = 0
         self.cycle_s = 0.0
         self.mixes = 0
         self.cues: Cues | None = None

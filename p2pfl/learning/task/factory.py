@@ -70,7 +70,8 @@ def build_learner(
         raise TaskError(
             f"{task.name}: with privacy, reload_every_s cannot be combined with a shard"
         )
-    reloads = bool(task.reload_every_s) or (task.is_embedded and not is_private_shard)
+    may_be_asked = task.is_embedded and task.path is not None and not is_private_shard
+    reloads = bool(task.reload_every_s) or may_be_asked
     may_be_empty = reloads and not (task.epochs or task.swarm_scaling)  # these measure the data
     task = replace(task, is_private=mechanism is not None, may_be_empty=may_be_empty)
     parts = prepare(task, swarm, threads)

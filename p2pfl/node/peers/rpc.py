@@ -85,6 +85,8 @@ ANOTHER_NODE = "another node answered"
 
 _BANNED = "the peer is banned from this swarm"
 _NO_DATA = Capability.NO_DATA.value
+_DATA_EXTENSION = "data"
+_AGE_BYTES = 8
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _WITH_SETTINGS = Exchange, Pull, Probe, Ack
 _WHILE_MOVING_S = {ShareUpdates: 300.0, Sync: 30.0}
@@ -280,6 +282,8 @@ class Rpc:
                 found |= self.settings.extensions()
             if isinstance(body, Flow) and self.learner.budget is None:  # load may depend on records
                 found |= self.state.link_policy.meter.load.extensions()
+            if age := self.state.new_data_age:
+                found[_DATA_EXTENSION] = age.to_bytes(_AGE_BYTES)
             if given:
                 found |= given
             for rider in self.riders:
@@ -329,6 +333,9 @@ class Rpc:
         if isinstance(packet.body, Flow):
             link.load = claimed_load(packet.extensions)
         self.state.rule.on_packet(packet, now)
+        told = int.from_bytes(packet.extensions.get(_DATA_EXTENSION, b"")[:_AGE_BYTES])
+        if self.state.new_data_age < told <= self.state.age:  # a later age is told again in time
+            self.state.new_data_age = told
         for rider in self.riders:
             rider.on_packet(packet)
         if self.weights_rider is not None:
