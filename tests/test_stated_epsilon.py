@@ -88,11 +88,13 @@ async def test_every_stated_epsilon_is_that_of_the_steps_taken(seed, tmp_path, m
     backups, seals = [], set()
     for event in ["stop", *rng.choice(["stop", "kill", "rollback", "end"], 3), "end"]:
         spent = site.spent() if backups else 0
+        epsilon = round(spent * rng.choice([0.4, 1.1, 1.1]) + rng.uniform(0.3, 1.5), 3)
         status = await site.start(
-            epsilon=round(spent * rng.choice([0.4, 1.1, 1.1]) + rng.uniform(0.3, 1.5), 3),
+            epsilon=epsilon,
             steps=int(rng.choice([8, 12, 16])),
             stop_after=math.inf if event == "end" else rng.integers(3, 8),
-            next_run=bool(seals and rng.integers(4)),
+            # a next run is refused unless the budget pays for one of its steps
+            next_run=bool(seals and rng.integers(4) and epsilon > 1.1 * spent),
         )
         site.assert_is_spent(status["privacy"]["spent"])
         site.assert_is_spent(status["privacy"]["text"])
