@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pfl.core.results.provenance import Provenance
+from p2pfl.core.wire import Value
 from p2pfl.lockstep.member import Member
 from p2pfl.lockstep.relay import Relay
 from p2pfl.node.components import Components
@@ -13,6 +14,7 @@ from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.mode import Routine
 from p2pfl.node.training.privacy import Spending
 from p2pfl.node.work import Spawn
+from p2pfl.ports import Checkpoint
 from p2pfl.results.keeper import Keeper
 
 
@@ -34,6 +36,7 @@ class LockstepMode:
     def __init__(
         self, node: Components, *, keeper: Keeper, swaps: MomentSwaps, spawn: Spawn
     ) -> None:
+        keeper.shared.has_common_end = True
         relay = Relay(node, spawn)
         self.member = Member(
             me=node.id,
@@ -68,6 +71,14 @@ class LockstepMode:
     async def provenance(self) -> Provenance:
         """Tell which members' updates are in the model."""
         return self.member.provenance()
+
+    async def complete(self, saved: Checkpoint) -> Checkpoint:
+        """Return the checkpoint as it is, since the node's weights are the common model."""
+        return saved
+
+    def compared_fields(self) -> dict[str, Value]:
+        """Return none, since the members compare their settings in the rounds."""
+        return {}
 
     def describe(self) -> dict[str, Any] | None:
         """Tell the round, and for whom it waits."""

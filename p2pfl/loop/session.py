@@ -1,6 +1,6 @@
 """A joined loop's node from its start to its close, and which `Loop` trains with it.
 
-That is a `GossipLoop` until `begin_run` replaces it with a `PlannedLoop`, or a `LockstepLoop` if
+That is a `GossipLoop` until `begin_run` replaces it with an `EpochsLoop`, or a `LockstepLoop` if
 `join` was given `members`. A program has one session for each identity, and closes all at its exit.
 """
 
@@ -88,6 +88,7 @@ class Session:
         choose = start.choose if self.share is None else start.choose_for_lockstep
         ready = replace(ready, choose_start=choose)
         thread = NodeThread(self.runtime, ready, self.learner, start.check, quiet=self.quiet)
+        self._model = model
         self.loop = self._make_loop(model, thread)
         self.thread = thread
         self.state = thread.state
@@ -103,9 +104,9 @@ class Session:
                 self.learner.contract.steps.listeners.insert(0, self.learner.opacus)
 
     def _make_loop(self, model: Any, thread: NodeThread) -> Loop:
-        parts = model, thread, self.learner, self.runtime.on_steps
+        parts = model, thread, self.learner, self.runtime.on_steps, self.checked
         if self.share is None:
-            return GossipLoop(*parts, choice=self.choice)
+            return GossipLoop(*parts, choice=self.choice, quiet=self.quiet)
         leave = partial(self.close, "error", sync=False)
         return LockstepLoop(*parts, share=self.share, leave=leave, quiet=self.quiet)
 
@@ -119,7 +120,8 @@ class Session:
     ) -> Counter:
         """Replace the gossip with a run, and wait for its members."""
         from p2pfl.loop.run.counter import Counter
-        from p2pfl.loop.run.planned import PlannedLoop
+        from p2pfl.loop.run.loop import EpochsLoop
+        from p2pfl.loop.run.planned import Lifecycle
         from p2pfl.loop.run.planning import begin_run
         from p2pfl.loop.run.private_plans import follow_opacus, members_for
         from p2pfl.loop.run.step_notes import StepNotes
@@ -129,7 +131,7 @@ class Session:
 
         thread, gossip, learner = self.started(), self.loop, self.learner
         call = f"swarm.{plan.unit}"
-        if isinstance(gossip, PlannedLoop):
+        if isinstance(gossip, EpochsLoop):
             raise ConfigError(
                 f"swarm.{gossip.run.plan.unit} was called before; call p2pfl.join again for a "
                 "next run"
@@ -143,15 +145,17 @@ class Session:
         wait_for = members_for(thread.node.config, wait_for)
         gossip.settle()
         run = begin_run(thread, learner, plan, loader, 1 if self.runtime.is_alone else wait_for)
-        self.loop = loop = PlannedLoop(gossip, thread, learner, run, self.checked, quiet=self.quiet)
+        lifecycle = Lifecycle(self._model, thread, learner, run, self.checked, quiet=self.quiet)
         schedules, notes = Schedules(plan, by_step, by_epoch), StepNotes(thread, learner, run)
-        self.counter = Counter(loop, learner, schedules, notes)
+        self.counter = Counter(lifecycle, learner, schedules, notes)
+        parts = self.counter, thread, learner, self.runtime.on_steps
+        self.loop = EpochsLoop(*parts, has_unseen_weights=gossip.has_unseen_weights)
         if not run.saved_run:  # a checkpoint of this run must not have an earlier one's score
             self.counter.note("best", ())
-        loop.begin()
+        self.loop.begin()
         self.together = Together(self.counter, thread)
         self._origin.on_run(run.number, is_resumed=run.is_resumed)
-        follow_opacus(learner, loop, thread.state.own_steps)
+        follow_opacus(learner, lifecycle, thread.state.own_steps)
         return self.counter
 
     @contextmanager

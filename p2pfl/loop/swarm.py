@@ -20,13 +20,10 @@ from p2pfl.errors import ConfigError, memory_errors
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.start import LoopStart
-from p2pfl.loop.background.thread import WATCH_S
 from p2pfl.loop.failures import cause_of, new_error, standing_errors
-from p2pfl.loop.gossip.gossip import GossipLoop
-from p2pfl.loop.lockstep.lockstep import LockstepLoop, Share
+from p2pfl.loop.lockstep.lockstep import Share
 from p2pfl.loop.session import Session
 from p2pfl.ports import Evaluation
-from p2pfl.support.spool import tell
 
 if TYPE_CHECKING:
     from p2pfl.loop.gossip.private import PrivateLoop
@@ -91,10 +88,10 @@ class Swarm:
         Raises:
             ConfigError: the loop trains without either.
         """
-        session = self._session
-        if session.counter is None and self._has_stepped:
+        progress = None if self._session.thread is None else self._session.loop.progress
+        if progress is None and self._has_stepped:
             raise ConfigError("swarm.progress needs a loop over swarm.epochs or swarm.steps")
-        return 0.0 if session.counter is None else session.counter.progress
+        return progress or 0.0
 
     def epochs(
         self,
@@ -205,27 +202,14 @@ class Swarm:
             raise ConfigError(
                 "swarm.step() needs join(name, torch_module); arrays go to swarm.mix()"
             )
-        if not session.is_closed:
-            session.harmless_errors = standing_errors()
-            self._refuse_in_meeting("step")
-            if (opacus := session.learner.opacus) is not None:
-                if not opacus.has_stepped:  # only a piece of a batch
-                    is_trainer = session.counter and not session.counter.plan.most
-                    if not (session.share or is_trainer):  # whose plans count the pieces
-                        return
-                    opacus.check_whole_batch()
-                opacus.has_stepped, loss = False, None
-            elif (contract := session.learner.contract) is not None and contract.has_opacus():
-                contract.warn_of_opacus()
-                loss = None
-            if session.counter is not None:
-                session.counter.step(1, loss)
-            else:
-                with session.checked(is_step=True) as loop:
-                    cast(GossipLoop | LockstepLoop, loop).step(loss)
-            self._after_steps()
-        else:
+        if session.is_closed:
             session.runtime.on_steps(1)
+            return
+        session.harmless_errors = standing_errors()
+        self._refuse_in_meeting("step")
+        if session.learner.accept_step(may_be_partial=session.loop.counts_partial_batches):
+            session.loop.step(session.learner.loss_to_share(loss))
+            self._after_steps()
 
     def private_backward(self) -> bool:
         """Wait until a private step is due and set the model's gradients; False once all is spent.
@@ -244,25 +228,12 @@ class Swarm:
             LearnerError: the budget could not be saved.
         """
         session = self._session
-        thread = session.started()
-        spending = thread.spending
-        if spending is None:
+        if session.started().spending is None:
             raise ConfigError('swarm.private_backward() needs join(..., privacy={"epsilon": 3})')
-        if session.counter is not None:
-            self._refuse_in_meeting("private_backward")
-            if session.counter.loop.has_ended or not spending.budget.steps_left:
-                return False
+        self._refuse_in_meeting("private_backward")
+        if is_due := session.loop.await_private_step():
             cast("PrivateLoop", session.learner).set_gradients()
-            return True
-        told = ""
-        while thread.is_running and not (spending.is_over or thread.is_finished):
-            if cast("PrivateLoop", session.learner).backward(session.state, WATCH_S):
-                return True
-            if not (session.quiet or spending.is_stepping) and told != spending.activity:
-                told = spending.activity
-                tell(f"privacy: {told}")
-        thread.check_memory()
-        return False
+        return is_due
 
     @memory_errors()
     def mix(self, weights: Any, steps: int = 1, loss: Any = None) -> Any:
@@ -291,12 +262,7 @@ class Swarm:
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
         session.harmless_errors = standing_errors()
         self._refuse_in_meeting("mix")
-        loop = session.started_loop()
-        if session.counter is None:
-            has_trained = cast(GossipLoop, loop).take_arrays(weights, int(steps), loss)
-        elif has_trained := session.counter.loop.take_arrays(weights):
-            session.counter.step(int(steps), loss)
-        if has_trained:
+        if session.started_loop().mix(weights, int(steps), loss):
             self._after_steps()
         return session.weights.tree()
 
@@ -507,8 +473,5 @@ class Swarm:
     def _after_steps(self) -> None:
         session = self._session
         self._has_stepped = True
-        if self.is_running and session.started().is_finished:
-            if session.counter is None:
-                self.close()
-            else:  # the script may still meet the others, at the end of this epoch
-                session.counter.end()
+        if self.is_running and session.started().is_finished and session.loop.on_stop_condition():
+            self.close()

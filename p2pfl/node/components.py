@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class Components(Protocol):
-    """A `Node` has these attributes; they are only read."""
+    """A `Node` has these attributes; whoever gets them replaces none."""
 
     id: str
     incarnation: int

@@ -26,13 +26,26 @@ if TYPE_CHECKING:
     from p2pfl.results.keeper import Keeper
     from p2pfl.results.sealed_run import SealedRun
     from p2pfl.results.sealer import Sealer
+    from p2pfl.updates.mode import EpochsMode
     from p2pfl.updates.replication.host import Host
     from p2pfl.updates.replication.inbox import Lock
     from p2pfl.updates.run import PlannedRun
+    from p2pfl.updates.task import TaskTrainer
 
-__all__ = ["Keeper", "Lock", "LockstepMode", "Member", "PlannedRun", "SealedRun", "Sealer"]
+__all__ = [
+    "EpochsMode",
+    "Keeper",
+    "Lock",
+    "LockstepMode",
+    "Member",
+    "PlannedRun",
+    "SealedRun",
+    "Sealer",
+    "TaskTrainer",
+]
 
 _MODULES = {
+    "EpochsMode": "p2pfl.updates.mode",
     "Keeper": "p2pfl.results.keeper",
     "Lock": "p2pfl.updates.replication.inbox",
     "LockstepMode": "p2pfl.lockstep.mode",
@@ -40,6 +53,7 @@ _MODULES = {
     "PlannedRun": "p2pfl.updates.run",
     "SealedRun": "p2pfl.results.sealed_run",
     "Sealer": "p2pfl.results.sealer",
+    "TaskTrainer": "p2pfl.updates.task",
 }
 
 

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pfl.core.results.provenance import UNKNOWN, Provenance
-from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire import Value
+from p2pfl.node import mode_parts
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.hooks import Run, Service
 from p2pfl.node.training.trainer import Trainer
-from p2pfl.node.weighting import WeightingRider
 from p2pfl.node.work import Spawn
-from p2pfl.ports import Clock, Executor
+from p2pfl.ports import Checkpoint, Clock, Executor
 
 if TYPE_CHECKING:
     from p2pfl.node.mode import Routine
@@ -49,24 +49,20 @@ class GossipMode:
     ) -> None:
         self._resumed = resumed
         self._node = node
-        self._executor = executor
-        self.trainer = self._make_trainer(rng, spawn, queued_s)
+        self.trainer = Trainer(
+            **mode_parts.trainer_arguments(node, executor, rng, spawn, queued_s),
+            before_update=self._before_update,
+            is_halted=self._is_halted,
+        )
         self.spending = self.trainer.spending
-        self.capabilities = Capability.HANDS_OVER.value if node.learner.cues else 0
-        self.capabilities |= node.masses.capabilities
-        node.rpc.riders.append(WeightingRider(node))
+        self.capabilities = mode_parts.exchange_capabilities(node)
         self.handlers: Handlers = {}
-        loops: dict[str, Routine] = {"checkpoints": node.checkpointer.run}
-        if node.keeper is not None:
-            loops["keeper"] = node.keeper.run
-        if node.status is not None:
-            loops["sketches"] = node.status.sketch
-        self.loops: Mapping[str, Routine] = loops
+        self.loops: Mapping[str, Routine] = mode_parts.background_loops(node)
 
     @property
     def update_rule(self) -> list[str]:
         """See `Mode`."""
-        return ["sparse_updates"] if self._node.learner.plan else self._node.state.rule.names
+        return self._node.state.rule.names
 
     @property
     def _run(self) -> Run | None:
@@ -78,41 +74,12 @@ class GossipMode:
         self.handlers = {**self.handlers, **service.handlers}
         self.loops = {**self.loops, name: service.run}
 
-    def _make_trainer(self, rng: np.random.Generator, spawn: Spawn, queued_s: Clock) -> Trainer:
-        node, initiator = self._node, self._node.initiator
-        return Trainer(
-            config=node.config,
-            learner=node.learner,
-            state=node.state,
-            progress=node.progress,
-            peers=node.peers,
-            masses=node.masses,
-            rest=node.rest,
-            throttle=node.throttle,
-            keeper=node.keeper,
-            recorder=node.recorder,
-            clock=node.clock,
-            rng=rng,
-            executor=self._executor,
-            queued_s=queued_s,
-            scratch=node.scratch,
-            neighbours=initiator.neighbours,
-            pace=node.pace,
-            calls=node.calls,
-            after_cycle=lambda met: spawn(initiator.after_cycle(met), name="exchanges"),
-            before_update=self._before_update,
-            is_halted=self._is_halted,
-            before_pause=node.checkpointer.save_if_due,
-        )
-
     def _before_update(self) -> None:
         if self._run is not None and self._run.is_early():
             self._node.progress.cycles_of_run = 0  # or it might end before the others have trained
 
     def _is_halted(self) -> bool:
-        """A loop waits by itself, and its node must be ready for whatever it hands over."""
-        run = self._node.current_run
-        return run is not None and not self._node.learner.is_loop and run.halts_training()
+        return self._run is not None and self._run.halts_training()
 
     async def train(self) -> None:
         """Take cycles until a stop condition holds."""
@@ -140,6 +107,14 @@ class GossipMode:
                 score_history=resumed.score_history,
             )
         return provenance
+
+    async def complete(self, saved: Checkpoint) -> Checkpoint:
+        """Return the checkpoint as it is, since the node's state is all that gossip needs."""
+        return saved
+
+    def compared_fields(self) -> dict[str, Value]:
+        """State the optimizer and its peak learning rate."""
+        return mode_parts.optimizer_fields(self._node)
 
     def describe(self) -> dict[str, Any] | None:
         """Tell the state of the run; a node that does not seal has none."""

@@ -12,7 +12,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.peers.rpc import WeightsRider
-from p2pfl.ports import Checkpoint, Evaluation, Update
+from p2pfl.ports import Evaluation
 
 
 class Service(Protocol):
@@ -68,29 +68,6 @@ class Run(Service, Protocol):
 
     def describe(self) -> dict[str, Any]:
         """Return the entry `progress` of the status."""
-
-
-class CommonModel(Protocol):
-    """The model of a run by epochs, which is saved with a record of the updates in it."""
-
-    async def checkpoint(self, saved: Checkpoint) -> Checkpoint:
-        """Put both into a checkpoint."""
-
-
-class TaskByEpochs(Protocol):
-    """Keeps the weights that a task trains in a run by epochs, and shares their movement."""
-
-    def wait_s(self) -> float:
-        """Return 0 if a cycle may begin; else share what is unsent, and say when to ask again."""
-
-    def steps_left(self) -> int:
-        """Return the most steps that the next cycle may take."""
-
-    def before_steps(self) -> Vector:
-        """Return the weights that it starts from, (d,) float32 read-only."""
-
-    def after_steps(self, update: Update) -> None:
-        """Take its update."""
 
 
 class Keeping(Protocol):

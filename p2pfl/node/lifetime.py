@@ -13,7 +13,7 @@ import mmap
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from p2pfl.core import events
@@ -103,6 +103,7 @@ class Lifetime:
 
     Attributes:
         is_resumed: the node starts from a checkpoint.
+        mode_changed: is set when the node has got its second and last mode.
         is_crashing: skip the shutdown, for tests of crashes.
         is_ending_cleanly: the shutdown has begun, and no error has caused it.
     """
@@ -117,6 +118,7 @@ class Lifetime:
     monitor: DeviceMonitor | None
     revocations: RevocationList | None
     is_resumed: bool
+    mode_changed: asyncio.Event = field(default_factory=asyncio.Event)
     is_crashing: bool = False
     is_ending_cleanly: bool = False
 
@@ -143,12 +145,14 @@ class Lifetime:
             try:
                 async with asyncio.TaskGroup() as group:
                     self.tasks.group = group
-                    group.create_task(self._until_stop(node.mode.train), name="train")
+                    train = group.create_task(self._until_stop(node.mode.train), name="train")
                     group.create_task(self._discover(), name="watch")
                     group.create_task(self._upkeep(), name="upkeep")
                     group.create_task(self._until_stop(self._deadline), name="deadline")
                     for name, loop in node.mode.loops.items():
                         group.create_task(loop(), name=name)
+                    if not self.mode_changed.is_set():
+                        group.create_task(self._follow_mode(train), name="next mode")
                     if node.documents.is_active or node.learner.is_loop:
                         group.create_task(node.documents.run(), name="documents")
                     if self.monitor is not None:
@@ -186,6 +190,12 @@ class Lifetime:
         except Finished as finished:
             if not self.node.mode.stays(str(finished)):
                 raise
+
+    async def _follow_mode(self, train: asyncio.Task[None]) -> None:
+        """Train in the node's next mode in place of the first, whose other loops go on."""
+        await self.mode_changed.wait()
+        train.cancel()
+        await self._until_stop(self.node.mode.train)
 
     async def _discover(self) -> None:
         async with aclosing(self.discovery.events()) as seen:

@@ -1,7 +1,7 @@
-"""The way in which a node trains with the others: by gossip, or in lockstep.
+"""The way in which a node trains with the others: by gossip, by epochs, or in lockstep.
 
-A node chooses between them once, when it is built. A run by epochs is no `Mode`: it is attached to
-a node that gossips, and takes over its weights (`Node.begin_planned_run`).
+A node chooses when it is built. Only a script states its epochs later, so its node begins in gossip
+and changes its mode once (`Node.begin_planned_run`).
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from p2pfl.core.results.provenance import Provenance
+from p2pfl.core.wire import Value
 from p2pfl.node.exchange.responder import Handlers
+from p2pfl.ports import Checkpoint
 
 if TYPE_CHECKING:
     from p2pfl.node.training.privacy import Spending
@@ -19,7 +21,7 @@ Routine: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 
 class Mode(Protocol):
-    """Everything in which gossip and lockstep differ.
+    """Everything in which the modes differ.
 
     Attributes:
         capabilities: the bits that the node announces for this mode.
@@ -54,6 +56,12 @@ class Mode(Protocol):
 
     async def provenance(self) -> Provenance:
         """Describe the model as it is now, for a checkpoint."""
+
+    async def complete(self, saved: Checkpoint) -> Checkpoint:
+        """Add to a checkpoint what this mode needs after a restart."""
+
+    def compared_fields(self) -> dict[str, Value]:
+        """Return the fields of the status from which peers notice unequal settings."""
 
     def describe(self) -> dict[str, Any] | None:
         """Return the entry `progress` of the status, which tells how far the run is."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import operator
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -36,6 +37,7 @@ from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.gossip_mode import GossipMode
 from p2pfl.node.hooks import Run
 from p2pfl.node.lifetime import Lifetime, PeerTasks
+from p2pfl.node.mode_parts import trainer_arguments
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import OneWayLinks
@@ -50,7 +52,8 @@ from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.trainer import Trainer
-from p2pfl.node.work import Serial
+from p2pfl.node.weighting import WeightingRider
+from p2pfl.node.work import Post, Serial
 from p2pfl.ports import (
     Checkpoint,
     Clock,
@@ -104,7 +107,7 @@ class Node:
         responder: answers all requests.
         keeper: keeps earlier models, and says which is the result; None without `models`.
         checkpointer: saves what a restart needs.
-        mode: trains by gossip or in lockstep.
+        mode: trains by gossip, by epochs or in lockstep.
         trainer: takes the cycles of gossip. A lockstep has none, so there it is `progress`, from
             which `cycles` and `loss` can be read in the same way.
         current_run: gives the gossip an end; None if the node trains until it is stopped.
@@ -155,7 +158,6 @@ class Node:
     sealer: features.Sealer | None = None
     lockstep: features.Member | None = None
     puller: Puller
-    _planned: features.PlannedRun | None = None
 
     def __init__(
         self,
@@ -469,7 +471,7 @@ class Node:
             cycles=lambda: self.progress.cycles,
             peers=lambda: self.peering.remembered_peers(),
             provenance=lambda: self.mode.provenance(),
-            run_by_epochs=lambda: self._planned,
+            complete=lambda saved: self.mode.complete(saved),
         )
 
     def _choose_mode(self, saved: Checkpoint, queued_s: Clock) -> None:
@@ -480,17 +482,20 @@ class Node:
             )
             self.trainer, self.lockstep = self.progress, lockstep.member
         else:
-            can_seal = self.config.seal and self.keeps_models
-            self._build_gossip(saved, queued_s, can_seal=can_seal)
+            self._serial = Serial(self._learner_executor)
+            no_arrays = Checkpoint(np.empty(0, np.float32), None, None, 0, 0, 0)
+            self._resumed = replace(no_arrays, is_last=saved.is_last, provenance=saved.provenance)
+            self.rpc.riders.append(WeightingRider(self))
+            if self.learner.plan is None:
+                self._build_gossip(saved, queued_s)
+            else:
+                self._build_task_by_epochs(queued_s)
         self.rpc.announced |= self.mode.capabilities
 
-    def _build_gossip(self, saved: Checkpoint, queued_s: Clock, *, can_seal: bool) -> None:
-        self._serial = serial = Serial(self._learner_executor)
-        no_arrays = Checkpoint(np.empty(0, np.float32), None, None, 0, 0, 0)
-        self._resumed = replace(no_arrays, is_last=saved.is_last, provenance=saved.provenance)
+    def _build_gossip(self, saved: Checkpoint, queued_s: Clock) -> None:
         self.mode = gossip = GossipMode(
             self,
-            executor=serial,
+            executor=self._serial,
             rng=self._rng,
             spawn=self._spawn,
             queued_s=queued_s,
@@ -500,28 +505,33 @@ class Node:
         if not self.learner.has_data:  # it may be the host through which the members of a run meet
             gossip.attach("rounds", features.RelayOnDemand(self, self._spawn))
             gossip.attach("updates", features.HostOnDemand(self, lambda: self.sealer, self._spawn))
-        if self.learner.is_loop:  # `_attach` replaces this, unless the node has started by then
-            gossip.loops = {**gossip.loops, "sealer": self._run_once_planned}
-        elif can_seal and self.learner.plan is not None:
-            self._attach(planned := self._planned_run(self.config.stop))
-            gossip.trainer.by_epochs = planned.task
-        elif can_seal and self.keeper is not None:
+        can_seal = self.config.seal and self.keeps_models and not self.learner.is_loop
+        if can_seal and self.keeper is not None:
             run = features.SealedRun(
                 self,
                 keeper=self.keeper,
                 saved=saved,
-                serial=serial,
+                serial=self._serial,
                 finished=gossip.trainer.finished,
                 spawn=self._spawn,
             )
+            gossip.attach("sealer", run)
             self._attach(run)
 
+    def _build_task_by_epochs(self, queued_s: Clock) -> None:
+        run = self._planned_run(self.config.stop)
+        arguments = trainer_arguments(self, self._serial, self._rng, self._spawn, queued_s)
+        self.trainer = trainer = features.TaskTrainer(self, run, **arguments)
+        self.mode = features.EpochsMode(self, run, trainer, trainer.spending)
+
     def _planned_run(
-        self, stop: StopConfig, lock: features.Lock | None = None
+        self, stop: StopConfig, lock: features.Lock | None = None, post: Post = operator.call
     ) -> features.PlannedRun:
         assert self.keeper is not None
-        self._planned = features.PlannedRun(
+        assert self.learner.plan is not None
+        run = features.PlannedRun(
             self,
+            plan=self.learner.plan,
             stop=stop,
             keeper=self.keeper,
             saved=self._resumed,
@@ -529,17 +539,12 @@ class Node:
             spawn=self._spawn,
             rng=self._rng,
             lock=lock,
+            post=post,
         )
-        return self._planned
-
-    async def _run_once_planned(self) -> None:
-        await self.has_sealer.wait()
-        assert self.current_run is not None
-        await self.current_run.run()
+        self._attach(run)
+        return run
 
     def _attach(self, run: features.SealedRun) -> None:
-        assert isinstance(self.mode, GossipMode)
-        self.mode.attach("sealer", run)
         self.current_run, self.sealer = run, run.sealer
         self.has_sealer.set()
         self.rpc.attach(run.rider, run.keeps_apart)
@@ -553,7 +558,7 @@ class Node:
             members=self.members,
             trust=self.trust,
             incompatible=self.incompatible,
-            catch_up=self.mode.catch_up,
+            catch_up=lambda peer, age: self.mode.catch_up(peer, age),
             one_way=self.one_way,
             peers=self.peers,
             rpc=self.rpc,
@@ -605,11 +610,12 @@ class Node:
         self._lifetime.is_crashing = True
 
     def begin_planned_run(
-        self, stop: StopConfig, lock: features.Lock | None = None
+        self, stop: StopConfig, lock: features.Lock | None = None, post: Post = operator.call
     ) -> features.PlannedRun:
-        """Begin a run by epochs while the node runs, since a loop states its plan after joining."""
-        run = self._planned_run(stop, lock)
-        self._attach(run)
+        """Change from gossip to a run by epochs, since a loop states its plan after joining."""
+        run = self._planned_run(stop, lock, post)
+        self.mode = features.EpochsMode(self, run, None, self.mode.spending)
+        self._lifetime.mode_changed.set()
         self.rpc.announced |= run.capabilities
         self.responder.handlers |= run.handlers
         return run

@@ -118,16 +118,8 @@ def read_fields(node: Components) -> dict[str, Value]:
 
 
 def gossiped_fields(node: Components) -> dict[str, Value]:
-    """`read_fields`, and what only `core/mismatch.py` reads; a lockstep compares its rounds."""
-    fields, schedule = read_fields(node), node.state.rule.schedule.own
-    # scripts in a run compare their rates at the same progress, which a late status cannot
-    is_compared = node.mode.takes_exchanges and not (node.learner.is_loop and node.learner.plan)
-    if fields["learning_rate"] and not schedule.is_rising and is_compared:
-        name = "SGD" if node.learner.is_plain_sgd else node.learner.optimizer_name
-        fields["optimizer"] = schedule.kind or f"{name} {node.layout.trained_size}"
-        fields |= {"peak_rate": float(schedule.peak), "peak_steps": schedule.peak_steps}
-    if node.learner.plan is not None:
-        fields["epochs"] = node.learner.plan.epochs
+    """`read_fields`, and what only `core/mismatch.py` reads."""
+    fields = read_fields(node) | node.mode.compared_fields()
     return fields | {"has_lost_start": node.progress.has_lost_start or None}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 
@@ -17,6 +17,9 @@ T = TypeVar("T")
 
 _READINGS = 4
 """How often a request's progress is read within one `inactivity_timeout`."""
+
+Post: TypeAlias = Callable[[Callable[[], None]], None]
+"""Has the node's thread call a function, without waiting for it."""
 
 
 class Spawn(Protocol):

@@ -147,8 +147,7 @@ class Keeper:
 
     def choose(self, *, sealed: bool = True) -> Result:
         """Return the node's result; see `Node.result`."""
-        is_lockstep = self._learner.is_loop and bool(self._config.stop.members)
-        has_own_end = is_lockstep or self._learner.plan is not None
+        has_own_end = self.shared.has_common_end
         shared = self.shared.described() if self._store.is_enabled and not has_own_end else None
         stored = self._stored_seals() if sealed else Listing([])
         choice = stored.choose(Unsealed(self.latest(), shared, self._best))

@@ -91,6 +91,7 @@ class SharedModel:
         self._writer = writer
         self._state = state
         self._learner = learner
+        self.has_common_end = False  # set by a mode in which all members end with one model
         self._peers = peers
         self._clock = clock
         self._scratch = scratch
@@ -209,8 +210,7 @@ class SharedModel:
             new_data_age=self._state.new_data_age,
             data_mark=self._data_mark(),
             own_score=self.scores[LATEST] if has_mean else None,
-            is_of_gossip_loop=self._learner.is_loop
-            and not (self._config.stop.members or self._learner.plan),
+            is_of_gossip_loop=self._learner.is_loop and not self.has_common_end,
         )
 
     def _has_mean(self) -> bool:

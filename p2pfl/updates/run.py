@@ -17,21 +17,24 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from p2pfl.config import StopConfig
-from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.parameters import Vector
+from p2pfl.core.plan import Plan
 from p2pfl.core.results.seal import model_digest
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet, SharedUpdates, ShareUpdates
 from p2pfl.errors import RunError
 from p2pfl.node.components import Components
 from p2pfl.node.config_checks import idle_in_run_by_epochs, idle_warnings
+from p2pfl.node.gossip_bridge import GossipBridge
+from p2pfl.node.mode import Routine
 from p2pfl.node.training.stop import Finished
-from p2pfl.node.work import Serial, Spawn
+from p2pfl.node.work import Post, Serial, Spawn
 from p2pfl.ports import Checkpoint
 from p2pfl.results.keeper import Keeper
 from p2pfl.results.rules.phases import Phase
@@ -44,6 +47,7 @@ from p2pfl.updates.members.meetings import Meetings
 from p2pfl.updates.members.member import Member
 from p2pfl.updates.members.quota import Quota, quota_for
 from p2pfl.updates.members.start import first_replica, own_seat, starting_run
+from p2pfl.updates.replication.handoff import Cycle, Draft, ForGuests, ToNode
 from p2pfl.updates.replication.holder import BUSY_S
 from p2pfl.updates.replication.inbox import Lock, NoLock
 from p2pfl.updates.replication.last_model import LastModel
@@ -51,12 +55,12 @@ from p2pfl.updates.reporting.advice import Advice
 from p2pfl.updates.reporting.arrivals import Arrivals
 from p2pfl.updates.reporting.score_history import ScoreHistory
 from p2pfl.updates.reporting.status import RunStatus
+from p2pfl.updates.rules.model.notes import Note
 from p2pfl.updates.rules.network import lag
 from p2pfl.updates.rules.network.pace import crowding
 from p2pfl.updates.rules.plan.progress import DONE
 from p2pfl.updates.rules.plan.saved import Saved, as_text, from_text
 from p2pfl.updates.rules.plan.seats import Roster
-from p2pfl.updates.training.task import TaskWeights
 
 log = logging.getLogger(__name__)
 
@@ -68,17 +72,18 @@ class PlannedRun(SealedRun):
 
     Args:
         stop: takes the place of the node's own table.
-        lock: guards the common model, if a loop's thread does the sharing.
+        lock, post: connect a script's thread to the node's; a task needs neither.
 
     Attributes:
         member: holds the common model.
-        task: keeps the weights that a task trains; None for a loop.
+        handoff: is all that the training thread uses in a step.
         progress: that of the swarm.
         quota: limits this member's batches; None if nothing does.
         scores: the results of the script's means.
         is_resumed: the node has been in this run before.
         saved_run: the run that its checkpoint continues, even from before a first step; else 0.
         waiting: says why no step may be taken yet; empty if the node trains, or the run is over.
+        stopped: is set when the run takes no further steps.
         last_words: how the run has ended, once a loop's node may leave.
         failure: why this member has left the run to the others; empty if it has not.
     """
@@ -87,17 +92,19 @@ class PlannedRun(SealedRun):
         self,
         node: Components,
         *,
+        plan: Plan,
         stop: StopConfig,
         keeper: Keeper,
         saved: Checkpoint,
         serial: Serial,
         spawn: Spawn,
         rng: np.random.Generator,
-        lock: Lock | None = None,
+        lock: Lock | None,
+        post: Post,
     ) -> None:
-        assert node.learner.plan is not None
-        self.plan = plan = node.learner.plan
-        seat = own_seat(node)
+        self.plan, self.keeper = plan, keeper
+        keeper.shared.has_common_end = True
+        seat = own_seat(node, plan)
         earlier = from_text(saved.provenance.progress, saved.provenance.trained_by)
         result = keeper.sealed.provenance if keeper.sealed else None
         run = starting_run(node, seat, stop, earlier, result)
@@ -118,12 +125,19 @@ class PlannedRun(SealedRun):
         ended = seal if seal and seal.is_partial and seal.candidate.run == run else None
         if charged := quota_for(node, run):
             seat = seat._replace(most=charged.most)
-        _stop_mixing(node)
-        replica, roster = (
-            first_replica(node, node.state.x, earlier, ended),
+        self.bridge = bridge = GossipBridge(node, spawn)
+        _warn_of_idle_keys(node)
+        self.member = member = Member(
+            node,
+            seat,
+            first_replica(node, bridge.take_weights(), earlier, ended),
             Roster([seat, *earlier.seats]),
+            spawn,
+            bridge=bridge,
+            lock=lock or NoLock(),
+            send=lambda message: post(partial(self._take, message)),
         )
-        self.member = member = Member(node, seat, replica, roster, lock or NoLock(), spawn)
+        self.handoff, replica = member.handoff, member.gossip.replica
         member.gossip.run, member.on_change = run, self._on_change
         self.progress = member.progress
         self.quota = Quota(node, self.progress, charged) if charged else None
@@ -133,14 +147,13 @@ class PlannedRun(SealedRun):
         self.saved_run = run if earlier.seats else 0
         completes = self.progress.value() == DONE or replica.attempt > earlier.history.attempt
         self.company = Company(node, member, sealing, completes=completes)
-        self.guests = Guests(node, member, spawn)
+        self.guests = Guests(node, self.handoff, bridge)
         self.meetings = Meetings(node, member, sealing.terms.wait_s)
         self.scores = ScoreHistory(run, saved.provenance.score_history)
         keeper.results.score_history = lambda: self.scores.as_text()
-        self.advice = Advice(member)
-        self.status = RunStatus(node, member, self.company, self.sealer, self.quota)
+        self.advice = Advice(member, node.progress.warn_once)
+        self.status = RunStatus(node, plan, member, self.company, self.sealer, self.quota)
         self.rng = rng.spawn(1)[0]
-        self.task = None if lock else TaskWeights(node, member, self.guests, self.rng, self.quota)
         self.capabilities |= Capability.UPDATES.value
         self.handlers |= member.handlers
         self.waiting = "starting"
@@ -153,7 +166,7 @@ class PlannedRun(SealedRun):
         self._known: frozenset[str] = frozenset()
         self._woken = asyncio.Event()
         self._ticked = asyncio.Event()
-        self._stopped = asyncio.Event()
+        self.stopped = asyncio.Event()
         plan.position = self._position
         node.rpc.riders.append(self)
 
@@ -191,6 +204,18 @@ class PlannedRun(SealedRun):
     def _position(self, further: int) -> int:
         return self.progress.value(further) * self.plan.batches // DONE
 
+    def _take(self, message: ToNode) -> None:
+        """Handle what the training thread has sent through the `Handoff`."""
+        match message:
+            case Draft():
+                self.member.submit(message)
+            case Note():
+                self.advice.share(message)
+            case Cycle():
+                self.bridge.record_cycle(*message)
+            case ForGuests(weights):
+                self.guests.mix(weights)
+
     async def on_last_step(self, *, is_done: bool) -> None:
         """Take note that a loop has taken its last step; that ends the run for all."""
         is_done |= self.value == DONE
@@ -227,7 +252,7 @@ class PlannedRun(SealedRun):
     def keeps_apart(self, peer: str) -> bool:
         """See `Run`; only guests mix, and the hosts through which they come."""
         is_member = peer in self.company.members or peer in self._node.incompatible.outdated
-        return is_member or not self.guests.are_mixing or super().keeps_apart(peer)
+        return is_member or not self.bridge.is_mixing or super().keeps_apart(peer)
 
     def extensions_for(self, peer: str) -> dict[str, bytes]:
         """See `Rider`."""
@@ -241,7 +266,7 @@ class PlannedRun(SealedRun):
                 self.member.links.tick()
 
     async def checkpoint(self, saved: Checkpoint) -> Checkpoint:
-        """See `CommonModel`."""
+        """Put the common model into a checkpoint, with a record of the updates in it."""
         snapshot, gossip = await self.member.freeze(), self.member.gossip
         is_last = snapshot is self._last.snapshot and self._last.digest
         model = is_last or model_digest(self._node.layout.digest, snapshot.weights)
@@ -262,14 +287,18 @@ class PlannedRun(SealedRun):
 
     # --- the course of the run -------------------------------------------------------------------
 
-    async def run(self) -> None:
-        """Work until the node may leave; a loop's node stays until its program closes it."""
+    async def run(self, close_task: Routine | None = None) -> None:
+        """Work until the node may leave; a loop's node stays until its program closes it.
+
+        Args:
+            close_task: sends a task's last updates, which a script does by itself.
+        """
         self.sealer.resume()
         self._sealing.state(ending="", wants=0)  # the progress says whether it is still at its end
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(self.member.run(), name="common model")]
-            if self.task is not None:
-                tasks.append(group.create_task(self._close_task(self.task), name="last updates"))
+            if close_task is not None:
+                tasks.append(group.create_task(close_task(), name="last updates"))
             while not (reason := await self._tick()):
                 await asyncio.sleep(BUSY_S * crowding(len(self.company.members)))
                 with suppress(TimeoutError):
@@ -399,30 +428,10 @@ class PlannedRun(SealedRun):
         self._ending = self._ending or reason
         self.waiting = ""
         self._sealing.finish(self._ending)
-        self._stopped.set()
-
-    async def _close_task(self, task: TaskWeights) -> None:
-        await self._stopped.wait()
-        await self.sealer.serial(lambda: None)  # its last cycle
-        is_last = False
-        while not self.member.has_stopped:
-            await self.wait(lambda: self.member.is_settled, None)
-            if not self.member.has_stopped:
-                task.close(is_last=is_last or self.member.is_alone)
-                is_last = True
-                await asyncio.sleep(0)
+        self.stopped.set()
 
 
-def _stop_mixing(node: Components) -> None:
-    """Keep exchanges from the weights that become the common model, and drop what they need."""
-    state = node.state
-    if state.mixes or list(state.open_exchanges):  # those under way end on the old array
-        state.take_over(state.x.copy(), state.age)
-    state.mean, state.cues = SwarmMean(), None
-    state.rule.reset(state.mixes)
-    state.rule.base.weights = np.empty(0, np.float32)
-    node.calls.end_cycle()
-    node.incompatible.is_in_run_by_epochs = True
+def _warn_of_idle_keys(node: Components) -> None:
     for warning in idle_in_run_by_epochs(node.config, is_loop=node.learner.is_loop):
         log.warning("%s", warning)
     for warning in idle_warnings(node.config, [("privacy.hours", "in a run by epochs")]):

@@ -171,6 +171,23 @@ class LoopLearner(Learner):
         self._copy.load(mixed)
         self.weights.hold()
 
+    def accept_step(self, *, may_be_partial: bool) -> bool:
+        """Return whether a call of `Swarm.step` counts; Opacus may split a batch over several."""
+        if (opacus := self.opacus) is not None:
+            if not opacus.has_stepped:
+                if not may_be_partial:
+                    return False
+                opacus.check_whole_batch()
+            opacus.has_stepped = False
+        return True
+
+    def loss_to_share(self, loss: Any) -> Any:
+        """Return a step's loss, or None with Opacus, whose noise does not cover it."""
+        if self.opacus is None and self.contract is not None and self.contract.has_opacus():
+            self.contract.warn_of_opacus()
+            return None
+        return loss if self.opacus is None else None
+
     def count(self, steps: int, loss: Any) -> float:
         """Note the loop's steps, and return their rate."""
         self._steps += steps
@@ -184,7 +201,7 @@ class LoopLearner(Learner):
         """Count the loop's steps, apply the swarm's momentum, and hand over if that is due."""
         rate = self.count(steps, loss)
         if not self._is_asked and not self._requests.empty():
-            self._await_request(0)
+            self.await_request(0)
         if not self._is_asked:
             return
         if self._descend is not None and self.has_peers:
@@ -228,12 +245,12 @@ class LoopLearner(Learner):
     def flush(self, mixed: GossipState, timeout_s: float) -> bool:
         """Hand over now, and wait until the node has added the update; False on a timeout."""
         if self._steps:
-            if not self._await_request(timeout_s):
+            if not self.await_request(timeout_s):
                 return False
             # a loop with arrays gets new ones only from `Swarm.mix`, so it goes on from its own
             self._hand_over(mixed, keeps_own=isinstance(self.weights, ArrayWeights))
         self._capture(is_thorough=True)
-        return self._await_request(timeout_s)
+        return self.await_request(timeout_s)
 
     def after_round(self) -> None:
         """Note the private values, in a lockstep.
@@ -298,7 +315,8 @@ class LoopLearner(Learner):
         """Whether they are loaded, and nothing can be mixed into them."""
         return self.is_loaded(mixed) and not self.has_peers
 
-    def _await_request(self, timeout_s: float) -> bool:
+    def await_request(self, timeout_s: float) -> bool:
+        """Wait until the node asks for a cycle of gossip; False if it does not in time."""
         if not self._is_asked:
             with suppress(Empty):
                 momentum = self._requests.get(timeout=timeout_s)

@@ -15,10 +15,11 @@ from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.loop.background.thread import LOAD_S, SYNC_TIMEOUT_S, NodeThread
-from p2pfl.loop.protocol import CloseCause
+from p2pfl.loop.background.thread import LOAD_S, SYNC_TIMEOUT_S, WATCH_S, NodeThread
+from p2pfl.loop.protocol import Checked, CloseCause
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
+from p2pfl.support.spool import tell
 from p2pfl.support.text import one_line
 
 log = logging.getLogger(__name__)
@@ -37,7 +38,8 @@ class GossipLoop:
         cure: names what gives this program and its peers a common end.
     """
 
-    is_over = False
+    is_over = counts_partial_batches = False
+    progress = None
     cure = "swarm.epochs()"
 
     def __init__(
@@ -46,9 +48,13 @@ class GossipLoop:
         thread: NodeThread,
         learner: LoopLearner,
         on_steps: Callable[[int], None],
+        checked: Checked,
         *,
         choice: str | None,
+        quiet: bool,
     ) -> None:
+        self._checked = checked
+        self._quiet = quiet
         self._model = model
         self._thread = thread
         self._learner = learner
@@ -86,13 +92,31 @@ class GossipLoop:
     def step(self, loss: Any) -> None:
         """See `Loop`."""
         self._last_shown = None
-        if self._thread.is_running:
-            self.put_back()
-            self._advance(1, loss)
-        else:
-            self.on_steps(1)
+        with self._checked(is_step=True):
+            if self._thread.is_running:
+                self.put_back()
+                self._advance(1, loss)
+            else:
+                self.on_steps(1)
 
-    def take_arrays(self, arrays: Any, steps: int, loss: Any) -> bool:
+    def await_private_step(self) -> bool:
+        """Wait until the node asks for a step, and load its weights; False once all is spent."""
+        thread, spending, told = self._thread, self._thread.spending, ""
+        while spending and thread.is_running and not (spending.is_over or thread.is_finished):
+            if self._learner.await_request(WATCH_S):
+                self._learner.load(self._state)
+                return True
+            if not (self._quiet or spending.is_stepping) and told != spending.activity:
+                told = spending.activity
+                tell(f"privacy: {told}")
+        thread.check_memory()
+        return False
+
+    def on_stop_condition(self) -> bool:
+        """Have the swarm closed, after which the program trains by itself."""
+        return True
+
+    def mix(self, arrays: Any, steps: int, loss: Any) -> bool:
         """Take the place of `step` for a program that passes arrays; see `Swarm.mix`.
 
         Returns:

@@ -55,14 +55,6 @@ class PrivateLoop(LoopLearner):
         trained: list[Any] = [p for p in module.parameters() if p.requires_grad]
         self._guards = [p.register_post_accumulate_grad_hook(_refuse_backward) for p in trained]
 
-    def backward(self, mixed: GossipState, timeout_s: float) -> bool:
-        """Set the gradients at the node's weights; False if it asks for no step in this time."""
-        if not self._await_request(timeout_s):
-            return False
-        self.load(mixed)
-        self.set_gradients()
-        return True
-
     def set_gradients(self) -> None:
         """Charge one step, and set the gradients at the model's present weights."""
         if placement(self._module.parameters()) != self._placement:
@@ -76,7 +68,7 @@ class PrivateLoop(LoopLearner):
         return super().count(steps, None)
 
     def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
-        """Hand over the step that followed `backward`.
+        """Hand over the step that followed `set_gradients`.
 
         Raises:
             TaskError: none did.

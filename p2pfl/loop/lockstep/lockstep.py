@@ -32,7 +32,7 @@ from p2pfl.lockstep.rules.notes import MEMBERS_MAX, Note
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.loop.lockstep.remainder import Remainder
-from p2pfl.loop.protocol import CloseCause
+from p2pfl.loop.protocol import Checked, CloseCause
 from p2pfl.ports import Evaluation
 from p2pfl.support.spool import tell
 
@@ -139,12 +139,16 @@ class LockstepLoop:
         steps_left: of those that the loop was to take.
     """
 
+    counts_partial_batches = True
+    progress = None
+
     def __init__(
         self,
         model: Any,
         thread: NodeThread,
         learner: LoopLearner,
         on_steps: Callable[[int], None],
+        checked: Checked,
         *,
         share: Share,
         leave: Callable[[], None],
@@ -156,6 +160,7 @@ class LockstepLoop:
         self.steps_left = share.steps
         self._model = model
         self._on_steps = on_steps
+        self._checked = checked
         self._leave = leave
         self._share = share
         self._thread = thread
@@ -203,9 +208,22 @@ class LockstepLoop:
 
     def step(self, loss: Any) -> None:
         """Count a step; the last of a round waits for the others' updates."""
-        self._on_steps(1)
-        with self._leaving_on_error():
-            self._step(loss)
+        with self._checked(is_step=True):
+            self._on_steps(1)
+            with self._leaving_on_error():
+                self._step(loss)
+
+    def mix(self, arrays: Any, steps: int, loss: Any) -> bool:
+        """Return False, since `join` allows a lockstep only with a torch module."""
+        return False
+
+    def await_private_step(self) -> bool:
+        """Return False, since `join` allows no lockstep with a privacy budget."""
+        return False
+
+    def on_stop_condition(self) -> bool:
+        """Have the swarm closed."""
+        return True
 
     def sync(self) -> Any:
         """Put the common model into the loop's; steps of an unfinished round stay in its update."""

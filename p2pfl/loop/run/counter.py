@@ -1,4 +1,4 @@
-"""Counts a script's steps into its run. `Counter.step` is the whole way of one step.
+"""Counts a script's batches into the progress of its run, and keeps its schedulers there.
 
 `epochs.py`, `steps.py` and the trainers stand on it. Each decides what its script does next from
 the *position*: the swarm's progress, in batches of this member's plan. Alone, that is the script's
@@ -16,7 +16,7 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.start import OF_EPOCHS
 from p2pfl.loop.failures import consumer, is_break
 from p2pfl.loop.protocol import CloseCause
-from p2pfl.loop.run.planned import PlannedLoop
+from p2pfl.loop.run.planned import Lifecycle
 from p2pfl.loop.run.private_plans import warn_if_unlimited
 from p2pfl.loop.run.step_notes import StepNotes
 from p2pfl.loop.schedules.schedules import Schedules
@@ -53,22 +53,23 @@ class Counter:
 
     Attributes:
         steps: of the script's optimizer, in this process.
+        batches: hands the script its work, once its loop has begun.
         activity: watches a torch script.
     """
 
     def __init__(
-        self, loop: PlannedLoop, learner: LoopLearner, schedules: Schedules, notes: StepNotes
+        self, lifecycle: Lifecycle, learner: LoopLearner, schedules: Schedules, notes: StepNotes
     ) -> None:
-        self.loop = loop
-        self.plan = loop.run.plan
+        self.lifecycle = lifecycle
+        self.plan = lifecycle.run.plan
         self.schedules = schedules
         self.steps = 0
         self.activity: Activity | None = None
         self._learner = learner
-        self._run = loop.run
-        self._board = loop.run.meetings.board
+        self._run = lifecycle.run
+        self._board = lifecycle.run.meetings.board
         self._notes = notes
-        self._batches: Batches | None = None
+        self.batches: Batches | None = None
         self._value = self._shown = 0
         self._trainable_at_start: list[bool] = []
         if learner.contract is not None:
@@ -77,28 +78,17 @@ class Counter:
             self.activity = Activity(learner.contract, tells_turns=schedules.has_each_step)
             learner.contract.steps.listeners.append(self)
 
-    def step(self, steps: int, loss: Any) -> None:
-        """Take steps of the script's optimizer: count them, move the rates, and share them."""
-        loop, batches, began_at = self.loop, self._batches, self._value
-        if self.activity is not None:
-            self.activity.on_turn(is_call=True)  # before the node writes into the model
-        with loop.checked(is_step=True):
-            rate = loop.own.on_steps(steps, loss) if not loop.has_ended else 0.0
-        self.count(batches.take_trained() if batches else 0)
+    def on_steps(self, steps: int, rate: float) -> None:
+        """Add the batches behind these optimizer steps to the progress, and step the schedulers."""
+        began_at = self._value
+        self.count(self.batches.take_trained() if self.batches else 0)
         if not self.steps:  # a script may have turned to Opacus only now
-            warn_if_unlimited(self._learner, loop)
+            warn_if_unlimited(self._learner, self.lifecycle)
         self.steps += steps
-        if loop.has_ended:
-            loop.has_late_steps = True
-            loop.news.warn_once("the run is over: further steps do not enter its result")
-            return
-        self.on_turn(steps)
-        self.note_schedules()
-        self._notes.on_step(began_at, rate)
-        loop.own.share()
-        loop.news.on_step()
-        if batches is not None:
-            batches.after_shared()
+        if not self.lifecycle.has_ended:
+            self.on_turn(steps)
+            self.note_schedules()
+            self._notes.on_step(began_at, rate)
 
     def count(self, batches: int) -> None:
         """Add batches of this member to the progress; under a quota, all that it was given."""
@@ -109,10 +99,10 @@ class Counter:
 
     def take_batch(self) -> bool:
         """Call before the script gets a batch; False if its quota has none left."""
-        if self.loop.pacing is None or self.loop.has_ended:
+        if self.lifecycle.pacing is None or self.lifecycle.has_ended:
             return True
-        with self.loop.checked():
-            return self.loop.pacing.take_batch()
+        with self.lifecycle.checked():
+            return self.lifecycle.pacing.take_batch()
 
     @property
     def left(self) -> float:
@@ -145,9 +135,7 @@ class Counter:
         """See `Swarm.progress`."""
         # in whole batches, so that it is rounded as the plain script's `step / steps`
         done = (
-            self._batches.uncounted
-            if self._batches and self.is_alone and not self._run.quota
-            else 0
+            self.batches.uncounted if self.batches and self.is_alone and not self._run.quota else 0
         )
         self._shown = max(self._shown, self.position + done)  # `done` is gone once a member comes
         return min(self._shown / self.plan.batches, 1.0)
@@ -165,7 +153,7 @@ class Counter:
     @property
     def is_cut_short(self) -> bool:
         """Whether the run ends here, whatever is left of it."""
-        return self.loop.has_ended or (self.loop.is_over and self._run.value < DONE)
+        return self.lifecycle.has_ended or (self.lifecycle.is_over and self._run.value < DONE)
 
     @property
     def next_meeting(self) -> int:
@@ -182,10 +170,10 @@ class Counter:
             may_meet: all members come to this position.
         """
         point = -(-position * DONE // self.plan.batches)
-        self.loop.own.follow_load()
-        if may_meet and self.loop.place.meetings:
+        self.lifecycle.own.follow_load()
+        if may_meet and self.lifecycle.place.meetings:
             self.note("meets", True)
-        self.loop.place.reach(point, has_skipped=has_skipped, may_meet=may_meet)
+        self.lifecycle.place.reach(point, has_skipped=has_skipped, may_meet=may_meet)
 
     # --- schedules -------------------------------------------------------------------------------
 
@@ -194,8 +182,8 @@ class Counter:
         activity = self.activity
         assert activity is not None
         self._notes.before_step()
-        self.loop.own.follow_load()
-        if self._batches and not self.schedules.is_counted and not self.loop.has_ended:
+        self.lifecycle.own.follow_load()
+        if self.batches and not self.schedules.is_counted and not self.lifecycle.has_ended:
             self.schedules.before_first_step(
                 min(self.position, self.plan.batches - 1),
                 lambda one: activity.drives(optimizer, one.optimizers),
@@ -208,7 +196,7 @@ class Counter:
 
     def on_turn(self, steps: int) -> None:
         """The plain script would step its schedulers here."""
-        if self._batches and not self.loop.has_ended:
+        if self.batches and not self.lifecycle.has_ended:
             activity = self.activity
             self.schedules.on_steps(
                 steps, lambda one: activity is None or activity.is_turn_of(one.optimizers)
@@ -240,8 +228,8 @@ class Counter:
         is_resumed = self._run.is_resumed
         saved = self.saved() if is_resumed else {}
         if saved.get("meets") and not self.is_alone:  # or it would repeat meetings that are over
-            self.loop.news.wait(lambda: self._run.meetings.has_found_run, in_meeting=True)
-            self.loop.wait_while_paused()
+            self.lifecycle.news.wait(lambda: self._run.meetings.has_found_run, in_meeting=True)
+            self.lifecycle.wait_while_paused()
         self.count(0)
         self.schedules.begin(self.position, saved.get("schedules", {}) if is_resumed else None)
         self._trainable_at_start = self._find_trainable()
@@ -250,7 +238,7 @@ class Counter:
             # the script has frozen or unfrozen these at a point that it does not see again
             for parameter, trains in zip(self._learner.contract.parameters(), latest, strict=True):
                 parameter.requires_grad_(trains)
-        self._batches = batches
+        self.batches = batches
         self._notes.begin()
         return saved
 
@@ -260,21 +248,21 @@ class Counter:
         try:
             yield item
         except GeneratorExit:
-            self.loop.was_left = is_break(program)
+            self.lifecycle.was_left = is_break(program)
             raise
         if self.plan.is_by_steps and self._learner.opacus is not None:
             self._learner.opacus.check_whole_batch()
 
     def end(self, *, is_done: bool = False) -> None:
-        """See `PlannedLoop.end`."""
-        with self.loop.checked():
-            self.loop.end(is_done=is_done or self._value == DONE, keeps_loaded=True)
+        """See `Lifecycle.end`."""
+        with self.lifecycle.checked():
+            self.lifecycle.end(is_done=is_done or self._value == DONE, keeps_loaded=True)
 
     def cause_to_close(self, cause: CloseCause) -> CloseCause:
         """A script that has left its loop by `break` means to end the run, also if it exits."""
-        if self.loop.was_left and cause in ("exit", "replaced"):
+        if self.lifecycle.was_left and cause in ("exit", "replaced"):
             return "call"
-        if cause == "exit" and self._batches is not None and not self.loop.has_ended:
+        if cause == "exit" and self.batches is not None and not self.lifecycle.has_ended:
             log.warning("if this program means to end the run for all, call swarm.close()")
         return cause
 
@@ -294,7 +282,7 @@ class Counter:
 
     def note_schedules(self) -> None:
         """Note where the schedulers are."""
-        if self.schedules and self._batches:
+        if self.schedules and self.batches:
             self.note("schedules", self.schedules.note(self.position))
 
     def note_trainable(self) -> None:

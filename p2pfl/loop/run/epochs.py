@@ -89,7 +89,7 @@ class Epochs:
         self, counter: Counter, learner: LoopLearner, loader: Iterable[Any], batches: Iterable[Any]
     ) -> None:
         self._counter = counter
-        self._loop = counter.loop
+        self._lifecycle = counter.lifecycle
         self._plan = counter.plan
         self._loader = loader
         self._passes = Passes(batches, counter.plan.epoch_batches)
@@ -108,7 +108,7 @@ class Epochs:
     # --- epochs ----------------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[Epoch]:
-        counter, run, number = self._counter, self._loop.run, 0
+        counter, run, number = self._counter, self._lifecycle.run, 0
         saved = counter.begin(self)
         if run.is_resumed:
             self._passes.resume(run.progress.own.batches, saved.get("passes", []))
@@ -134,7 +134,7 @@ class Epochs:
         counter, batches = self._counter, self._plan.epoch_batches
         due = min(counter.position // batches, self._plan.epochs - 1)
         met = (counter.next_meeting - 1) // batches
-        if self._loop.place.meetings or met >= number:
+        if self._lifecycle.place.meetings or met >= number:
             due = min(due, met)
         if due > number:
             self._tell_of_missed(number, due)
@@ -170,7 +170,7 @@ class Epochs:
         if not (
             self._counter.steps or self._now.first_place
         ):  # a restart may leave too few for a step
-            self._loop.news.warn_once(
+            self._lifecycle.news.warn_once(
                 "an epoch has passed without swarm.step() or swarm.mix(), so nothing is shared"
             )
 
@@ -188,7 +188,7 @@ class Epochs:
         if self._epoch_steps:  # such an epoch is the whole of its plain script's
             self._count(self._pending.uncounted)
             self._pending = Pending()
-        self._loop.news.warn_once(
+        self._lifecycle.news.warn_once(
             "this program leaves its epochs early, so it may get ahead of the swarm and end the "
             "run for all; give swarm.epochs a shorter loader instead"
         )
@@ -209,7 +209,7 @@ class Epochs:
     def _is_idle(self) -> bool:
         """Whether this member has got ahead of the run by skipping; it must not end it for all."""
         pending, batches = self._pending, self._plan.epoch_batches
-        if self._counter.is_alone or self._loop.is_over or pending.drawn < batches:
+        if self._counter.is_alone or self._lifecycle.is_over or pending.drawn < batches:
             return False
         return self._counter.position < self._plan.batches - (
             batches if pending.unused < batches else 0
@@ -220,8 +220,10 @@ class Epochs:
         is_last = now.epoch == self._plan.epochs - 1 or self._counter.is_cut_short
         # collected batches lead to one step, or to one each; only an earlier epoch shows which
         is_trained = not now.is_collected or steps >= (now.steps_before or now.given)
-        self._loop.has_last_batch = is_last and (is_trained or steps == 1) and not self._is_idle()
-        if self._loop.has_last_batch and is_trained and not self._pending.drawn:
+        self._lifecycle.has_last_batch = (
+            is_last and (is_trained or steps == 1) and not self._is_idle()
+        )
+        if self._lifecycle.has_last_batch and is_trained and not self._pending.drawn:
             self._counter.end()
 
     # --- batches ---------------------------------------------------------------------------------
@@ -247,7 +249,7 @@ class Epochs:
             self._passes.reopen(self._now.first_place)
             self._now.given, self._now.is_exhausted, self._now.is_collected = 0, False, False
         while True:
-            self._loop.wait_while_paused()
+            self._lifecycle.wait_while_paused()
             self._counter.count(0)
             # at the end of a pass, the loader is asked once more, as a `for` loop would
             if not self._passes.is_at_end and self._is_due(epoch):
@@ -255,9 +257,9 @@ class Epochs:
             if (batch := self._draw()) is not END:
                 if not self._counter.take_batch():
                     break
-                meetings = self._loop.place.meetings
+                meetings = self._lifecycle.place.meetings
                 yield from batch if self._is_split else [batch]
-                if self._loop.place.meetings > meetings:
+                if self._lifecycle.place.meetings > meetings:
                     self._check_meeting_in_epoch()
                 self._after_batch()
         epoch._length, self._now.is_exhausted = self._now.given, True
@@ -288,14 +290,14 @@ class Epochs:
             return False
         plan, position, pending = self._plan, self._counter.position, self._pending
         end = (number + 1) * plan.epoch_batches
-        if (quota := self._loop.run.quota) is not None:
+        if (quota := self._lifecycle.run.quota) is not None:
             if quota.value * plan.batches // DONE >= end:
                 return True
         elif self._counter.is_alone and position + pending.uncounted >= end:
             return True
         if pending.drawn and self._now.drawn % plan.epoch_batches:
             return False
-        if self._loop.is_over or position >= end:
+        if self._lifecycle.is_over or position >= end:
             return True
         if self._counter.is_alone or pending.drawn < plan.epoch_batches:
             return False
@@ -306,7 +308,7 @@ class Epochs:
     def _draw(self) -> Any:
         passes, pending = self._passes, self._pending
         note, place = passes.note, passes.at
-        batch, length = passes.draw(self._loop.run.progress.own.batches + pending.uncounted)
+        batch, length = passes.draw(self._lifecycle.run.progress.own.batches + pending.uncounted)
         if batch is END:
             if self._counter.is_alone:  # the loader's length may have been an estimate
                 self._on_drawn(length)
@@ -375,7 +377,7 @@ class Epochs:
         """See `Batches`."""
         if self._now.has_plain_pass:
             self._takes_pieces |= not self._now.is_exhausted
-            self._loop.news.warn_once(
+            self._lifecycle.news.warn_once(
                 "this program has trained in a further loop over an epoch, which began the loader "
                 "anew and does not count; to take an epoch in pieces, call iter(epoch) only once"
             )
@@ -385,20 +387,20 @@ class Epochs:
             and self._now.given > 1
             and not self._counter.is_alone
         ):
-            self._loop.news.warn_once(
+            self._lifecycle.news.warn_once(
                 "this program has drawn an epoch's batches ahead of their steps, as with "
                 "list(epoch), so the schedule runs ahead of the training; give swarm.epochs the "
                 "list, and train on each batch as it comes"
             )
         pending, self._pending = self._pending, Pending()
         counted = pending.uncounted if self._counter.is_alone else pending.trained
-        self._skipped += 0 if self._loop.run.quota else pending.uncounted - counted
+        self._skipped += 0 if self._lifecycle.run.quota else pending.uncounted - counted
         return counted
 
     def after_shared(self) -> None:
         """See `Batches`."""
         if self._skipped >= self._plan.epoch_batches:
-            self._loop.news.warn_once(
+            self._lifecycle.news.warn_once(
                 "this member has skipped an epoch's worth of batches, or drawn them ahead of one "
                 "backward(); a batch counts only if a backward() of its own leads to a step, so "
                 "the run takes longer"

@@ -38,6 +38,7 @@ class LentModule:
     def __init__(self, learner: LoopLearner, common: Vector) -> None:
         assert isinstance(learner.weights, ModuleWeights)
         self._weights = learner.weights
+        self.wait = learner.weights.wait
         self._copied = LentWeights(learner, common)
         self._mirrored: Mirrored | None = None
         self._placed: object = None

@@ -29,6 +29,7 @@ class LentWeights:
     def __init__(self, learner: LoopLearner, common: Vector) -> None:
         self._learner = learner
         self._weights = learner.weights
+        self.wait = learner.weights.wait
         self._rounded_away: Vector | None = None
         if not self._weights.is_exact:
             self._keep_rest(common, self._weights.read())

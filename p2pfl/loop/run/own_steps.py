@@ -1,4 +1,4 @@
-"""Passes a program's steps on to its run by epochs, and shows it the run's common model."""
+"""The script's model during a run: it holds the local weights, or the common model to evaluate."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from p2pfl.loop.run.lent_weights import LentWeights
 from p2pfl.loop.run.met_models import MetModels
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
+from p2pfl.updates.replication.handoff import Cycle
 from p2pfl.updates.rules.model.snapshot import History, Snapshot
 from p2pfl.updates.run import PlannedRun
 from p2pfl.updates.training.guard import CURE, LASTING, WildStepsError
@@ -41,7 +42,6 @@ class OwnSteps:
 
     Args:
         checked: gives a block in which the model may be written outside a call of `Swarm`.
-        on_steps: is told of the program's steps; see `Runtime`.
     """
 
     def __init__(
@@ -50,7 +50,6 @@ class OwnSteps:
         learner: LoopLearner,
         run: PlannedRun,
         checked: Callable[[], AbstractContextManager[object]],
-        on_steps: Callable[[int], None],
     ) -> None:
         self._thread = thread
         self._node = thread.node
@@ -58,9 +57,8 @@ class OwnSteps:
         self._weights = learner.weights
         self._run = run
         self._checked = checked
-        self._on_steps = on_steps
         learner.stop_mixing()
-        common = run.member.gossip.replica.weights
+        common = run.handoff.common()
         self._module: LentModule | None = None
         if not isinstance(learner.weights, ArrayWeights):
             from p2pfl.loop.run import lent_module  # it needs torch
@@ -68,13 +66,11 @@ class OwnSteps:
             self._module = lent_module.LentModule(learner, common)
         self._sharing = Sharing(
             thread.node,
-            run.member,
-            run.guests,
+            run.handoff,
             self._module or LentWeights(learner, common),
             watch=self._module.watch if self._module else None,
             rng=run.rng,
             cpu_clock=learner.cpu_clock,
-            post=thread.post,
         )
         self._cycle_began = self._node.clock()
         self._cycle_due = 0.0
@@ -97,30 +93,19 @@ class OwnSteps:
             self._weights.write(self._weights.read() + self._owed)
             self._owed = None
 
-    def on_steps(self, steps: int, loss: Any) -> float:
-        """Take note of steps of the program's optimizer, and return their rate."""
-        self._on_steps(steps)
+    def on_step(self) -> None:
+        """Put the local weights back into the model, in case it shows others."""
         if self._retried_at is None:
             self._retried_at = self._run.progress.trained.batches
         self.put_back()
         self._last_shown = self._at_meeting = None
-        self._sharing.guard.on_steps(steps, rate := self._learner.count(steps, loss))
-        return rate
-
-    def share(self) -> None:
-        """Share what is due, once the step's batches are counted."""
-        if not self._thread.is_running:
-            return
-        is_due = self._sharing.is_due()
-        if is_due or self._node.clock() >= self._cycle_due:
-            with self._checked():
-                self._guarded(self._sharing.share if is_due else lambda: None)
 
     def close(self, *, is_last: bool) -> None:
-        """Send a larger update now; the member must be settled."""
+        """Send a larger update now; the common model must have all earlier ones."""
         self.put_back()
-        share = partial(self._sharing.share, is_closing=True, is_last=is_last)
-        self._guarded(share, at_end=True)
+        with self.dropping_divergence() as sharing:
+            sharing.send_at_end(is_last=is_last)
+            self._end_cycle(is_thorough=True)
 
     def on_edit(self) -> None:
         """Take note that the script has changed the weights on purpose, and by no step."""
@@ -139,18 +124,20 @@ class OwnSteps:
         self._sharing.reload()
         self._met.on_trained()
 
-    def _guarded(self, share: Callable[[], None], *, at_end: bool = False) -> None:
-        """Go back to the common model if the steps have diverged.
+    @contextmanager
+    def dropping_divergence(self) -> Iterator[Sharing]:
+        """Give the `Sharing` for one call; if the training has diverged, reload the common model.
+
+        Afterwards, a few times a second, the node gets the loss and what a checkpoint needs.
 
         Raises:
-            RunError: they do so again and again.
+            RunError: the training diverges again and again.
         """
-        self._weights.wait()  # before the cost is timed
         published = self._run.progress.trained.batches - self._run.progress.unsent
         try:
-            share()
-            if at_end or self._node.clock() >= self._cycle_due:
-                self._end_cycle(is_thorough=at_end)
+            yield self._sharing
+            if self._node.clock() >= self._cycle_due:
+                self._end_cycle(is_thorough=False)
         except LearnerError as error:
             self._learner.undo()
             self._sharing.reload()
@@ -177,17 +164,9 @@ class OwnSteps:
         steps, loss = self._learner.end_cycle(is_thorough=is_thorough, with_moments=with_moments)
         now = self._node.clock()
         if steps:
-            self._thread.post(partial(self._record, steps, loss, now - self._cycle_began))
+            rate = self._learner.schedule.rate
+            self._run.handoff.send(Cycle(steps, loss, now - self._cycle_began, rate))
         self._cycle_began, self._cycle_due = now, now + _CYCLE_S
-
-    def _record(self, steps: int, loss: float, seconds: float) -> None:
-        """Runs in the node's thread."""
-        node, rate = self._node, self._learner.schedule.rate
-        self._run.member.count_steps(steps)
-        node.state.rule.on_update(steps, rate)
-        node.state.on_cycle(seconds, rate, node.clock())
-        node.progress.cycles_of_run += 1
-        node.progress.record_cycle(steps, loss, seconds, node.clock())
 
     # --- showing ---------------------------------------------------------------------------------
 
@@ -253,12 +232,15 @@ class OwnSteps:
         self.put_back()
         if self._at_meeting is not None or self.has_loaded():
             return
-        self.share_between_steps(is_meeting=True)
+        with self.between_steps() as sharing:
+            sharing.send_at_barrier()
 
-    def share_between_steps(self, **options: bool) -> None:
-        """Call `Sharing.share`; a program's arrays get what has arrived with their next `mix`."""
+    @contextmanager
+    def between_steps(self) -> Iterator[Sharing]:
+        """Give the `Sharing` outside a step; arrays get what has arrived with their next `mix`."""
         before = self._weights.read() if isinstance(self._weights, ArrayWeights) else None
-        self._guarded(partial(self._sharing.share, **options))
+        with self.dropping_divergence() as sharing:
+            yield sharing
         if before is not None:
             added = self._weights.read() - before
             self._owed = added if self._owed is None else self._owed + added

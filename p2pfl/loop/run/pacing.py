@@ -47,11 +47,15 @@ class Pacing:
 
         def can_send() -> bool:
             has_news = run.progress.unsent > 0 or self.quota.taken > run.progress.own.batches
-            return has_news and not (member.is_under_way or member.gossip.is_catching_up)
+            return has_news and not (run.handoff.is_in_flight or member.gossip.is_catching_up)
 
         while not is_ready():
             self._news.wait(lambda: is_ready() or can_send())
             pause_s = max(member.pace.due - self._clock(), 0)
             is_sending = not self._news.ask(partial(run.wait, is_ready, pause_s)) and can_send()
             self.quota.count()
-            self._own.share_between_steps(may_send=False, must_send=is_sending)
+            with self._own.between_steps() as sharing:
+                if is_sending:
+                    sharing.flush()
+                else:
+                    sharing.receive()

@@ -1,4 +1,4 @@
-"""The start and the end of a script's run; `counter.py` has the steps between them.
+"""The start and the end of a script's run; `loop.py` has the steps between them.
 
 Such a run is called *planned*, since each member has a plan: the batches that it would take alone.
 """
@@ -6,21 +6,18 @@ Such a run is called *planned*, since each member has a plan: the batches that i
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.results.provenance import LATEST, SEALED, Provenance
+from p2pfl.core.results.provenance import SEALED, Provenance
 from p2pfl.core.results.seal import model_digest
-from p2pfl.errors import ConfigError, RunError
+from p2pfl.errors import RunError
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
-from p2pfl.loop.gossip.gossip import GossipLoop
-from p2pfl.loop.protocol import CloseCause
+from p2pfl.loop.protocol import Checked, CloseCause
 from p2pfl.loop.run.news import News
 from p2pfl.loop.run.own_steps import OwnSteps
 from p2pfl.loop.run.pacing import Pacing
@@ -36,11 +33,11 @@ log = logging.getLogger(__name__)
 _PARTING_S = 2.0
 
 
-class PlannedLoop:
-    """The `Loop` of a program from its call of `Swarm.epochs` or `Swarm.steps` on.
+class Lifecycle:
+    """Waits for the members at the start and in a pause, and agrees on the last model with them.
 
     Args:
-        gossip: the loop so far, which has settled.
+        model: what the script has joined with.
         checked: gives a block in which the model may be written outside a call of `Swarm`.
 
     Attributes:
@@ -52,11 +49,11 @@ class PlannedLoop:
 
     def __init__(
         self,
-        gossip: GossipLoop,
+        model: Any,
         thread: NodeThread,
         learner: LoopLearner,
         run: PlannedRun,
-        checked: Callable[..., AbstractContextManager[object]],
+        checked: Checked,
         *,
         quiet: bool,
     ) -> None:
@@ -65,29 +62,28 @@ class PlannedLoop:
         self.wait_s = run.sealer.sealing.terms.wait_s
         self.news = News(thread, run, quiet=quiet)
         self.place = Place(run.meetings.board)
-        self.own = OwnSteps(thread, learner, run, checked, gossip.on_steps)
+        self.own = OwnSteps(thread, learner, run, checked)
         self.pacing: Pacing | None = None
         if run.quota is not None:
             self.pacing = Pacing(run.quota, run, self.own, self.news, thread.node.clock)
-        self.held = gossip.held
         self.has_last_batch = self.was_left = self.has_ended = self.has_late_steps = False
-        self._gossip = gossip
+        self._joined_model = model
         self._thread = thread
         self._learner = learner
         self._weights = learner.weights
         self._model = b""  # the digest of the agreed model
         self._written = b""  # and of the program's copy, which its type may have rounded
         self._reported: dict[bytes, Evaluation] = {}
-        self._is_closed = False
+        self.is_closed = False
 
     @property
     def is_over(self) -> bool:
-        """See `Loop`."""
+        """Whether the run takes no further steps."""
         return self.has_ended or self.run.is_over
 
     @property
     def provenance(self) -> Provenance:
-        """See `Loop`."""
+        """Who has trained the model that the script holds."""
         sealed = self._thread.keeper.sealed
         if sealed and self._model:
             return sealed.provenance
@@ -95,10 +91,10 @@ class PlannedLoop:
         names = {one.seat.node: one.seat.name for one in work if one.batches}
         return replace(self._thread.keeper.latest(), contributors=names if len(names) > 1 else {})
 
-    @property
-    def has_shared_result(self) -> bool:
-        """See `Loop`."""
-        return len(self.provenance.contributors) > 1
+    def held(self) -> Any:
+        """Return the script's model, in the form in which it has joined."""
+        weights = self._weights
+        return weights.tree() if isinstance(weights, ArrayWeights) else self._joined_model
 
     # --- training --------------------------------------------------------------------------------
 
@@ -128,55 +124,11 @@ class PlannedLoop:
         if not self.has_ended:
             self.own.follow_replacement()
 
-    def take_arrays(self, arrays: Any) -> bool:
-        """Take a program's arrays; False if they give way to those of the checkpoint."""
-        if self.has_ended:
-            return True
-        is_unseen, self._gossip.has_unseen_weights = self._gossip.has_unseen_weights, False
-        if not is_unseen:
-            self.own.take_arrays(arrays)
-        return not is_unseen
-
-    def sync(self) -> Any:
-        """See `Loop`."""
-        return self.show(None if self.has_ended else LATEST)
-
-    def show(self, model: str | None) -> Any:
-        """See `Loop`."""
-        if self.has_last_batch and model != LATEST:
-            self.end()
-        if not self.has_ended:
-            shown = self.own.show(model)
-            return self.held() if shown is None else shown
-        if model not in (None, SEALED):
-            raise ConfigError(
-                f"the run has ended with one model; `p2pfl export --model {model}` gives another"
-            )
-        return self.held()
-
-    def result(self, model: str | None) -> Any:
-        """See `Loop`."""
-        if model is None and not self._is_closed:
-            self.end()
-        return self.show(model)
-
-    def put_back(self) -> None:
-        """See `Loop`."""
-        if not self.has_ended:
-            self.own.put_back()
-
-    def discard_changes(self) -> None:
-        """See `Loop`."""
-        if self.has_ended:
-            self._load_agreed()
-        else:
-            self.own.reload()
-
     def report(self, found: Evaluation) -> None:
         """Record an evaluation; the seal gets it if the program holds the agreed model."""
         if not self._model:
             self.own.report(found)
-        elif self._is_closed:
+        elif self.is_closed:
             self.news.warn_once(
                 "this evaluation comes after the seal, so `p2pfl report` lacks it; evaluate "
                 "before the swarm is closed"
@@ -221,7 +173,7 @@ class PlannedLoop:
                 is_last = True
             self.has_ended = True
             self.news.wait(lambda: run.agreed_model() or run.last_words)
-            self._load_agreed()
+            self.load_agreed()
 
     def settle(self) -> None:
         """Wait until the common model has this member's updates.
@@ -242,7 +194,9 @@ class PlannedLoop:
     def _is_alone(self) -> bool:
         return self.run.member.is_alone
 
-    def _load_agreed(self) -> None:
+    def load_agreed(self) -> None:
+        """Put the model that the run has ended with into the script's."""
+
         async def agreed() -> tuple[bytes, Vector]:
             # a swarm that is too large to seal ends with its common model all the same
             return self.run.agreed_model() or (b"", (await self.run.member.freeze()).weights)
@@ -260,8 +214,8 @@ class PlannedLoop:
         return self._weights.digest()
 
     def close(self, cause: CloseCause, *, sync: bool) -> None:
-        """See `Loop`. A `break` ends the run for all, while a failure is an absence."""
-        self._is_closed = True
+        """Stop the node. A `break` ends the run for all, while a failure is an absence."""
+        self.is_closed = True
         wants_end = cause == "call" or (cause != "error" and self.has_ended)
         try:
             if wants_end and self.run.has_begun and self._thread.is_running:
@@ -290,9 +244,9 @@ class PlannedLoop:
                 "the sealed model replaces what this program has changed after its last epoch; "
                 "make such changes after the swarm is closed"
             )
-            self._load_agreed()
+            self.load_agreed()
         elif sync and final is not None and final.candidate.model != self._model:
-            self._load_agreed()
+            self.load_agreed()
         if final and final.is_complete and self._thread.node.id not in final.trainers:
             raise RunError(
                 f"this member has come too late, so {wording.model_of(final)} has none of its "
@@ -318,7 +272,7 @@ class PlannedLoop:
             if not member.gossip.is_catching_up and self._settle(SYNC_TIMEOUT_S):
                 with self.own.without_loaded(puts_back=False):
                     self.own.close(is_last=False)
-                self.news.wait(lambda: not member.is_under_way, _PARTING_S)
+                self.news.wait(lambda: not member.handoff.is_in_flight, _PARTING_S)
             if not self._is_alone:
                 self.own.reload()
         if self.run.has_begun:

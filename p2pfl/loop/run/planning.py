@@ -44,7 +44,7 @@ def begin_run(
 
     async def begin() -> PlannedRun:
         learner.plan, learner.samples = plan, rows
-        return node.begin_planned_run(stop, threading.Lock())
+        return node.begin_planned_run(stop, threading.Lock(), thread.post)
 
     if (run := thread.call(begin)) is None:
         raise RunError(f"swarm.{unit}: the node has stopped; call p2pfl.join again")

@@ -9,7 +9,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.plan import Plan, private_plan
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.loop.run.planned import PlannedLoop
+from p2pfl.loop.run.planned import Lifecycle
 from p2pfl.loop.run.planning import limited, plan_of_epochs
 
 
@@ -81,36 +81,36 @@ def _has_opacus(learner: LoopLearner) -> bool:
     return bool(learner.opacus or (learner.contract and learner.contract.has_opacus()))
 
 
-def warn_if_unlimited(learner: LoopLearner, loop: PlannedLoop) -> None:
+def warn_if_unlimited(learner: LoopLearner, lifecycle: Lifecycle) -> None:
     """Warn a trainer with Opacus, or a script that has turned to it after the run began."""
-    if loop.run.quota is None and _has_opacus(learner):
-        loop.news.alert(
+    if lifecycle.run.quota is None and _has_opacus(learner):
+        lifecycle.news.alert(
             "Opacus trains this model, but nothing limits this member's steps, so if it is faster "
             "than the others, it spends more epsilon than planned; give a trainer members= in "
             "place of wait_for=, and in your own loop call make_private before p2pfl.join"
         )
 
 
-def follow_opacus(learner: LoopLearner, loop: PlannedLoop, own_steps: int) -> None:
+def follow_opacus(learner: LoopLearner, lifecycle: Lifecycle, own_steps: int) -> None:
     """Have the quota remember steps without noise, and say what a new accountant does not know."""
-    quota = loop.run.quota
+    quota = lifecycle.run.quota
     if learner.opacus is None:
         if _has_opacus(learner) and (own_steps or (quota and quota.taken)):
-            loop.news.alert(
+            lifecycle.news.alert(
                 "this member has trained before, so a new accountant of Opacus reports too low an "
                 "epsilon, and the same seed repeats the noise, which others can then cancel; give "
                 "p2pfl.join the optimizer that make_private has returned"
             )
         return
-    if (own_steps and not loop.run.is_resumed) or loop.run.number > 1:
-        loop.news.alert(
+    if (own_steps and not lifecycle.run.is_resumed) or lifecycle.run.number > 1:
+        lifecycle.news.alert(
             "this member has trained before this run; that adds to the epsilon which Opacus "
             "reports, unless your script restores its accountant, and voids it if those steps had "
             "no noise"
         )
-    if quota.has_plain_steps if quota else loop.run.is_resumed:
+    if quota.has_plain_steps if quota else lifecycle.run.is_resumed:
         learner.has_plain_steps = True
-        loop.news.alert(
+        lifecycle.news.alert(
             "this member has trained in this run without Opacus, or has no record of its noise; "
             "steps without noise void the epsilon which Opacus reports"
         )
@@ -121,7 +121,7 @@ def follow_opacus(learner: LoopLearner, loop: PlannedLoop, own_steps: int) -> No
     if learner.has_plain_steps:
         quota.record_plain_steps()
     if quota.taken:
-        loop.news.alert(
+        lifecycle.news.alert(
             f"this member has used {quota.taken:,} of its {quota.most:,} steps before this start, "
             "and takes only the rest; Opacus's accountant lacks them unless your script restores it"
         )

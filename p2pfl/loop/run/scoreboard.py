@@ -31,13 +31,13 @@ class Scoreboard:
     """
 
     def __init__(self, counter: Counter, clock: Clock) -> None:
-        run = counter.loop.run
+        run = counter.lifecycle.run
         saved = counter.saved() if run.saved_run == run.number else {}
         self.best = BestScores(*saved.get("best", ()))
         self.lacking: tuple[str, ...] = ()
         self.is_heeded = self.is_lacking_read = False
         self._counter = counter
-        self._loop = counter.loop
+        self._lifecycle = counter.lifecycle
         self._clock = clock
         self._modes: list[str] | None = None  # of this meeting's `is_best`; None before a mean
         self._has_new_best = self._has_lacked = False
@@ -48,9 +48,9 @@ class Scoreboard:
 
     def standing(self) -> Standing:
         """Return what this member sends with its part of a mean."""
-        limit = self._clock() - self._loop.wait_s
+        limit = self._clock() - self._lifecycle.wait_s
         overdue = {key for key, since in self._away_since.items() if since <= limit}
-        seats = self._loop.run.member.gossip.roster.seats
+        seats = self._lifecycle.run.member.gossip.roster.seats
         return self.best.standing(overdue | {key for key in seats if seats[key].successor})
 
     def on_mean(self, parts: Sequence[Part], names: dict[str, str], share: float) -> None:
@@ -83,7 +83,7 @@ class Scoreboard:
         if self._modes is None:
             raise ConfigError("swarm.is_best() needs the swarm's score; call swarm.mean() first")
         if score in self._unpooled and not score.is_integer():  # counts may agree by chance
-            self._loop.news.warn_once(
+            self._lifecycle.news.warn_once(
                 "swarm.is_best() seems to have got this member's own score, so the members may "
                 "keep different files; give it what swarm.mean() returns"
             )
@@ -105,7 +105,7 @@ class Scoreboard:
 
     def tell_of_doubts(self) -> None:
         """Warn at the end if the best model may be poor; warnings in mid-run are easily missed."""
-        work, cure = self._loop.run.progress.work, "choose it with swarm.is_best, or"
+        work, cure = self._lifecycle.run.progress.work, "choose it with swarm.is_best, or"
         scored = {key for key in self.best.members if self._has_scored.get(key, True)}
         unscored = sorted(work[key].seat.name for key in work.keys() - scored)
         if self.is_heeded and unscored:
@@ -121,4 +121,6 @@ class Scoreboard:
             text = f"the score lacked a member at times, so the best model may be poor; {cure}"
         else:
             return
-        self._loop.news.alert(printable(f"{text} compare it with the last, from `p2pfl export`"))
+        self._lifecycle.news.alert(
+            printable(f"{text} compare it with the last, from `p2pfl export`")
+        )

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import numpy as np
 
 from p2pfl.core.parameters import Vector
@@ -70,4 +68,4 @@ class StepNotes:
 
     def _share(self, note: Note) -> None:
         if self._thread.is_running:
-            self._thread.post(partial(self._run.advice.share, note))
+            self._run.handoff.send(note)

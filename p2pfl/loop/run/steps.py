@@ -59,7 +59,7 @@ class Steps:
         counter.begin(self)
         step = self._first()
         if 0 < counter.left <= marks.count_after(step):
-            counter.loop.news.warn_once(
+            counter.lifecycle.news.warn_once(
                 f"this member may take only {counter.left} more steps, too few to get each "
                 "multiple of every= and the last step; give a larger every"
             )
@@ -69,22 +69,22 @@ class Steps:
             if not counter.take_batch():
                 break
             yield from counter.give(step)
-            if counter.is_alone or counter.loop.run.quota:  # no skipped turn is made up for
+            if counter.is_alone or counter.lifecycle.run.quota:  # no skipped turn is made up for
                 counter.count(self.take_trained())
             counter.take_silent_turn()
-            counter.loop.wait_while_paused()
+            counter.lifecycle.wait_while_paused()
             # a script that skips a number would skip it again
             step = marks.following(step, max(self._position(step), step + bool(self._idle)))
             if step == marks.steps or counter.is_cut_short:
                 break
-            if counter.loop.place.was_left_out and counter.next_meeting > step:
+            if counter.lifecycle.place.was_left_out and counter.next_meeting > step:
                 step = min(counter.next_meeting, marks.steps - 1)
                 counter.reach(step, has_skipped=True)
         self._check_trained()
         counter.schedules.check()
         counter.move_schedules(is_in_turn=True, is_at_end=True)
         is_ahead = counter.position < marks.steps - 1
-        plans = {one.plan for one in counter.loop.run.progress.work.values()}
+        plans = {one.plan for one in counter.lifecycle.run.progress.work.values()}
         counter.end(is_done=step == marks.steps and not (is_ahead and len(plans) > 1))
 
     def _position(self, step: int) -> int:
@@ -92,8 +92,10 @@ class Steps:
         counter = self._counter
         if counter.left <= self._marks.count_after(step):
             return self._marks.steps
-        slowest = counter.loop.run.progress.held_back_by
-        if slowest and slowest.most and not counter.loop.run.quota:  # it may be at a mark already
+        slowest = counter.lifecycle.run.progress.held_back_by
+        if (
+            slowest and slowest.most and not counter.lifecycle.run.quota
+        ):  # it may be at a mark already
             return max(counter.position, counter.next_meeting)
         return counter.position
 
@@ -110,7 +112,7 @@ class Steps:
         if is_mark:
             counter.note_trainable()
         if self._marks.every < 3 and step > counter.position + 1 + NOTABLE * self._marks.steps:
-            counter.loop.news.warn_once(
+            counter.lifecycle.news.warn_once(
                 "this member is ahead of the swarm, and will end the run before the others have "
                 "done their part; give swarm.steps an every= of 3 or more"
             )
@@ -123,7 +125,7 @@ class Steps:
         turns, self._turns = self._turns, 0
         self._accumulations += turns > 1
         if self._accumulations > _ACCUMULATIONS_MAX:
-            self._counter.loop.news.warn_once(
+            self._counter.lifecycle.news.warn_once(
                 "steps of swarm.steps often pass without swarm.step(); if gradients accumulate "
                 "over them, do that within one step instead, since their numbers repeat and skip"
             )
@@ -148,4 +150,4 @@ class Steps:
                 f"swarm.steps: {text}, so this member leaves the run to the others; make that "
                 "call after training, and start it again"
             )
-        counter.loop.news.warn_once(f"{text}, so they would not be shared")
+        counter.lifecycle.news.warn_once(f"{text}, so they would not be shared")

@@ -59,12 +59,12 @@ class Together:
         self.has_same_model = True
         self.scoreboard = Scoreboard(counter, thread.node.clock)
         self._counter = counter
-        self._loop = loop = counter.loop
+        self._lifecycle = lifecycle = counter.lifecycle
         self._thread = thread
-        self._run = loop.run
-        self._place = loop.place
-        self._meetings = loop.run.meetings
-        self._me = loop.run.member.seat.key
+        self._run = lifecycle.run
+        self._place = lifecycle.place
+        self._meetings = lifecycle.run.meetings
+        self._me = lifecycle.run.member.seat.key
         self._members: Collection[str] | None = None  # of the open meeting
         self._is_ending = False  # the open meeting moves to after the last step
 
@@ -76,24 +76,24 @@ class Together:
     @contextmanager
     def meeting(self) -> Iterator[Any]:
         """See `Swarm.together`."""
-        loop, place = self._loop, self._place
+        lifecycle, place = self._lifecycle, self._place
         self._check_place()
         place.meetings += 1
         first, self.has_same_model = place.call, True
         try:
-            with loop.checked():
-                if loop.has_last_batch or loop.was_left:
-                    loop.end(keeps_loaded=True)
+            with lifecycle.checked():
+                if lifecycle.has_last_batch or lifecycle.was_left:
+                    lifecycle.end(keeps_loaded=True)
                 arrival = self._arrive()
                 self._is_ending = self._is_awaited_at_end(arrival)
-                shown = None if loop.has_ended else self._show_same_model()
-                if self._is_ending and not loop.has_ended:
-                    loop.end()
+                shown = None if lifecycle.has_ended else self._show_same_model()
+                if self._is_ending and not lifecycle.has_ended:
+                    lifecycle.end()
                     arrival = self._arrive()
                 first = arrival.call
                 if len(arrival.parts) > 1:
-                    loop.own.show_norm_batches(max(one.norm_batches for one in arrival.parts))
-            self.model = loop.held() if shown is None else shown
+                    lifecycle.own.show_norm_batches(max(one.norm_batches for one in arrival.parts))
+            self.model = lifecycle.held() if shown is None else shown
             yield self.model
         except BaseException:
             place.on_absence()
@@ -106,35 +106,35 @@ class Together:
                 self._thread.post(self._run.save_soon)
             if self._thread.is_running:
                 self._thread.post(self._meetings.release)
-                with loop.checked():
-                    loop.own.after_meeting()
+                with lifecycle.checked():
+                    lifecycle.own.after_meeting()
 
     def _check_place(self) -> None:
         if self.is_open:
             raise ConfigError("swarm.together() is open already; leave out the inner one")
-        if not (self._place.may_meet or self._loop.was_left or self._run.member.is_alone):
+        if not (self._place.may_meet or self._lifecycle.was_left or self._run.member.is_alone):
             raise ConfigError(
                 "swarm.together() at a step that the other members may skip; give swarm.steps "
                 "every=n, and meet only if step % n == 0, or at the last step"
             )
 
     def _arrive(self) -> Gathering:
-        loop, run = self._loop, self._run
-        if not (loop.has_ended or run.member.is_alone):
-            loop.settle()
-            loop.own.share_for_meeting()
-        elif loop.has_late_steps and not run.member.is_alone:
-            loop.discard_changes()
-        kept = loop.digest() if loop.has_ended or loop.own.has_loaded() else b""
-        own = Part(self._me, run.value, self._place.meetings, loop.own.norm_batches, kept)
+        lifecycle, run = self._lifecycle, self._run
+        if not (lifecycle.has_ended or run.member.is_alone):
+            lifecycle.settle()
+            lifecycle.own.share_for_meeting()
+        elif lifecycle.has_late_steps and not run.member.is_alone:
+            lifecycle.load_agreed()
+        kept = lifecycle.digest() if lifecycle.has_ended or lifecycle.own.has_loaded() else b""
+        own = Part(self._me, run.value, self._place.meetings, lifecycle.own.norm_batches, kept)
         arrival = self._call(None, own)
         if len({part.origin for part in arrival.parts}) > 1:
-            loop.news.warn_once(
+            lifecycle.news.warn_once(
                 "the members hold different weights in this meeting, since they have loaded "
                 "different files; save them inside swarm.together(), by the score of swarm.mean()"
             )
         if any(part.meetings > own.meetings for part in arrival.parts):
-            loop.news.warn_once(_MISSED)
+            lifecycle.news.warn_once(_MISSED)
         return arrival
 
     def _is_awaited_at_end(self, arrival: Gathering) -> bool:
@@ -149,18 +149,18 @@ class Together:
         )
 
     def _show_same_model(self) -> Any:
-        loop, place = self._loop, self._place
+        lifecycle, place = self._lifecycle, self._place
         # however many calls follow here, a member that turns up finds the means in their place
         first_mean = place.call.number + 2 * _HOLDS
         snapshot = None if self._run.member.is_alone else self._agree_on_model()
         while place.call.number < first_mean:
             place.after_call()
         if snapshot is None:
-            loop.own.put_back()
+            lifecycle.own.put_back()
             return None
         if not self.has_same_model:
-            loop.news.warn_once(_MISSED)
-        return loop.own.show_met(snapshot)
+            lifecycle.news.warn_once(_MISSED)
+        return lifecycle.own.show_met(snapshot)
 
     def _agree_on_model(self) -> Snapshot | None:
         for _ in range(_HOLDS):
@@ -171,13 +171,13 @@ class Together:
             parts = self._call(self._members, own).parts
             if len({(part.origin, part.held) for part in parts}) == 1:
                 break
-            self._loop.settle()
+            self._lifecycle.settle()
         return snapshot
 
     def _hold(self) -> Snapshot | None:
         """Return the model with the updates of all members here; None if the run ends first."""
-        loop, meetings = self._loop, self._meetings
-        own = loop.news.ask(meetings.hold)._replace(is_ending=self._is_ending)
+        lifecycle, meetings = self._lifecycle, self._meetings
+        own = lifecycle.news.ask(meetings.hold)._replace(is_ending=self._is_ending)
         parts = self._call(self._members, own).parts
         self._is_ending |= any(part.is_ending for part in parts)
         if self._is_ending:
@@ -190,8 +190,10 @@ class Together:
         if can_be_same:
             self._thread.post(partial(meetings.add_up_to, counts))
             holders = [part.member for part in parts]
-            loop.news.wait(lambda: not meetings.is_adding(holders), loop.wait_s, in_meeting=True)
-        snapshot = loop.news.ask(self._run.member.freeze)
+            lifecycle.news.wait(
+                lambda: not meetings.is_adding(holders), lifecycle.wait_s, in_meeting=True
+            )
+        snapshot = lifecycle.news.ask(self._run.member.freeze)
         self._thread.post(meetings.release)
         self.has_same_model = parts == (own,) or (can_be_same and snapshot.history.counts == counts)
         return snapshot
@@ -209,17 +211,17 @@ class Together:
         names = {key: one.seat.name for key, one in self._run.progress.work.items()}
         published = mean_of(parts)
         if is_withheld:
-            self._loop.news.warn_once(_WITHHELD)
+            self._lifecycle.news.warn_once(_WITHHELD)
         if is_withheld and not any(part.rows for part in parts):
             if not self._thread.node.config.privacy.is_on:  # a script with Opacus
-                self._loop.news.warn_once(_OWN_SCORE)
+                self._lifecycle.news.warn_once(_OWN_SCORE)
                 others = (part for part in parts if part.member != self._me)
                 parts = (*others, local._replace(standing=standing))
             elif len(parts) == len(names):  # deciding by its own score would void our guarantee
                 raise ConfigError(_WITHHELD)
         is_idle = self._run.plan.meets_every and not own.rows  # a trainer that does not validate
         for fault in faults_of(parts, names) if len(names) > 1 and not is_idle else ():
-            self._loop.news.warn_once(f"swarm.mean: {fault}")
+            self._lifecycle.news.warn_once(f"swarm.mean: {fault}")
         share, means = min(point if point <= DONE else self._run.value, DONE) / DONE, mean_of(parts)
         if self._place.was_left_out:
             parts = (*(part for part in parts if part.member != self._me), Part(self._me))
@@ -231,7 +233,7 @@ class Together:
 
     def _call(self, members: Collection[str] | None, own: Part) -> Gathering:
         """Bring a part to the script's next call, and wait for those of the others."""
-        news, run = self._loop.news, self._run
+        news, run = self._lifecycle.news, self._run
         gathering = news.ask(partial(self._meetings.call, self._place.call, members, own))
         news.wait(lambda: gathering.parts or run.last_words, in_meeting=True)
         gathering.parts = gathering.parts or (own,)

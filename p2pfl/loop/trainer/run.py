@@ -81,12 +81,12 @@ class TrainerRun:
         except BaseException as error:  # no trainer would close the swarm now
             swarm.__exit__(type(error), error, error.__traceback__)
             raise
-        self._loop = counter.loop
+        self._lifecycle = counter.lifecycle
         self._together = cast(Together, swarm._session.together)
         self._weights = cast("ModuleWeights", swarm._session.weights)
         self._shown: Vector | None = None
         self._meeting = ExitStack()
-        me, config = self._loop.run.member.seat.key, swarm._session.started().node.config
+        me, config = self._lifecycle.run.member.seat.key, swarm._session.started().node.config
         self.scores = TrainerScores(self._together, me, tells_rows=config.tells_samples)
         self.has_company, self.timetable, self.passed = False, plan.timetable, range(0)
         self._is_behind = not counter.has_waited
@@ -94,7 +94,7 @@ class TrainerRun:
         if self._is_behind:
             self._point = min(max(self._point, counter.value), DONE - 1)
         self._follow_members()
-        self._loop.place.reach(self._point, has_skipped=True)
+        self._lifecycle.place.reach(self._point, has_skipped=True)
 
     def _begin(self, wait_for: int, at_least: float) -> Counter:
         plan, node = self.plan, self.swarm._session.started().node
@@ -114,7 +114,7 @@ class TrainerRun:
             _, stated.pass_batches, stated.meets_every = plan.timetable
         counter = self.swarm._session.begin_run(stated, wait_for)
         # a run that neither the node nor its peers know begins where the trainers' checkpoints are
-        if not counter.loop.run.is_resumed and counter.position < plan.position:
+        if not counter.lifecycle.run.is_resumed and counter.position < plan.position:
             counter.count(plan.position)
         counter.begin(self)
         counter.note("meets", bool(stated.meets_every))
@@ -125,7 +125,7 @@ class TrainerRun:
     @property
     def is_over(self) -> bool:
         """Whether the model is the run's result, and the trainer must stop."""
-        return self._loop.has_ended
+        return self._lifecycle.has_ended
 
     @property
     def meets(self) -> bool:
@@ -150,21 +150,25 @@ class TrainerRun:
     @property
     def common_position(self) -> int:
         """The position in steps of the largest plan, which are the same for all members."""
-        return self._point * max(one.plan for one in self._loop.run.progress.work.values()) // DONE
+        return (
+            self._point
+            * max(one.plan for one in self._lifecycle.run.progress.work.values())
+            // DONE
+        )
 
     # --- steps -----------------------------------------------------------------------------------
 
     def step(self, loss: Any) -> None:
         """Call after each step of the optimizer; it waits at a mark, a pause and the end."""
-        counter, loop = self._counter, self._loop
+        counter, lifecycle = self._counter, self._lifecycle
         self.swarm.step(loss)
-        loop.wait_while_paused()
+        lifecycle.wait_while_paused()
         self._follow_members()
         before, point = self.reached, max(counter.value, self._point)
         mark = None if counter.is_cut_short else self._next_mark(point)
         self._point = point if mark is None else mark
         self.passed = range(before + 1, self.reached + 1)
-        loop.place.reach(self._point, has_skipped=self._is_behind)
+        lifecycle.place.reach(self._point, has_skipped=self._is_behind)
         if self._point == DONE or counter.is_cut_short:
             counter.end(is_done=self._point == DONE)
         if self.meets and (mark is not None or self.is_over):
@@ -181,7 +185,7 @@ class TrainerRun:
 
     def _follow_members(self) -> None:
         self.has_company = not self._counter.is_alone
-        seats = (one.seat for one in self._loop.run.progress.work.values())
+        seats = (one.seat for one in self._lifecycle.run.progress.work.values())
         self.timetable = largest_timetable(seats) if self.meets else self.plan.timetable
 
     def _next_mark(self, progress: int) -> int | None:
@@ -191,7 +195,7 @@ class TrainerRun:
             return None
         steps = range(self.reached + 1, min(table.step_at(progress) + 1, table.steps))
         due = [table.point_of(step) for step in steps if decides_at(table, step)]
-        board = self._loop.run.meetings.board
+        board = self._lifecycle.run.meetings.board
         latest = max(board.latest_point, board.missed_point + 1)
         if self._is_behind and latest not in due:
             due = due[-1:]
@@ -202,14 +206,14 @@ class TrainerRun:
         if self.is_in_meeting:  # a hook may have loaded the best weights, which then stay
             self._shown = None
         self.put_back()
-        with self._loop.checked():
-            self._loop.end(keeps_loaded=True)
+        with self._lifecycle.checked():
+            self._lifecycle.end(keeps_loaded=True)
 
     # --- the model to evaluate and save ----------------------------------------------------------
 
     def _meet(self) -> None:
         self._meeting.enter_context(self._together.meeting())
-        self._is_behind = not self._together.has_same_model or self._loop.place.was_left_out
+        self._is_behind = not self._together.has_same_model or self._lifecycle.place.was_left_out
         self._shown = None if self.is_over else self._weights.read()
 
     def show(self) -> None:
@@ -217,8 +221,8 @@ class TrainerRun:
         if self._shown is not None or self.is_in_meeting or not self.swarm.is_running:
             return
         if not self.is_over:
-            with self._loop.checked():
-                self._loop.show(None)
+            with self.swarm._session.checked() as loop:
+                loop.show(None)
             self._shown = self._weights.read()
         elif self.meets:
             self._meet()
@@ -229,13 +233,13 @@ class TrainerRun:
         if shown is None or self.is_over or not self.swarm.is_running:
             self._meeting.close()
             return
-        with self._loop.checked():
+        with self._lifecycle.checked():
             edits = self._weights.edits(shown)
             edited = self._weights.read(shown) if edits else None
-            self._loop.put_back()
+            self._lifecycle.own.put_back()
             if edited is not None and not np.array_equal(edited, self._weights.read()):
                 self._weights.redo(edits)
-                self._loop.own.on_edit()
+                self._lifecycle.own.on_edit()
         self._meeting.close()
 
     @contextmanager
@@ -244,8 +248,8 @@ class TrainerRun:
         if self._shown is not None or self.is_over or not self.has_company:
             yield
             return
-        snapshot = self._loop.news.ask(self._loop.run.member.freeze)
-        with self._loop.checked(), self._weights.undoing():
+        snapshot = self._lifecycle.news.ask(self._lifecycle.run.member.freeze)
+        with self._lifecycle.checked(), self._weights.undoing():
             self._weights.write(snapshot.weights)
             yield
 

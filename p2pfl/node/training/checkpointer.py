@@ -14,7 +14,6 @@ from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.update.rest import Rest
 from p2pfl.errors import OutOfMemoryError, memory_errors
-from p2pfl.node.hooks import CommonModel
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Checkpoint, Clock, Executor, Learner, State, Store
 
@@ -30,7 +29,7 @@ class Checkpointer:
         cycles: returns the number of completed training cycles.
         peers: returns the addresses to try after a restart, by node id.
         provenance: describes the model.
-        run_by_epochs: returns the node's, if it is in one.
+        complete: adds what the node's mode needs after a restart.
     """
 
     config: NodeConfig
@@ -45,7 +44,7 @@ class Checkpointer:
     cycles: Callable[[], int]
     peers: Callable[[], Mapping[str, str]]
     provenance: Callable[[], Awaitable[Provenance]]
-    run_by_epochs: Callable[[], CommonModel | None] = lambda: None
+    complete: Callable[[Checkpoint], Awaitable[Checkpoint]]
     _is_saving: bool = False
     _is_wanted: bool = False
     _has_large_moments: bool = False
@@ -100,9 +99,7 @@ class Checkpointer:
         if x.size <= PART_VALUES:
             x, mean = x.copy(), None if mean is None else mean.copy()
         saved = Checkpoint(x, None, None, state.age, state.own_steps, self.cycles(), peers, is_last)
-        saved = replace(saved, provenance=provenance, mean=mean, **terms)
-        if (run := self.run_by_epochs()) is not None:
-            saved = await run.checkpoint(saved)
+        saved = await self.complete(replace(saved, provenance=provenance, mean=mean, **terms))
         try:
             return await self.executor(self._write, self.store, saved)
         except OSError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from dataclasses import dataclass, field
 
@@ -12,6 +13,9 @@ from p2pfl.core.generations import steps_of
 from p2pfl.core.results.provenance import LATEST
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, Evaluation, Learner
+from p2pfl.support.text import printable
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(kw_only=True)
@@ -103,3 +107,9 @@ class Progress:
         figures = found.loss, found.accuracy, found.samples, found.metrics
         self.evaluation = events.Evaluated(self.clock(), self.cycles, steps_of(age), *figures)
         self.recorder.record(self.evaluation)
+
+    def warn_once(self, text: str) -> None:
+        """Log a warning and show it in the status, unless it is there already."""
+        if (text := printable(text)) not in self.warnings:
+            self.warnings.append(text)
+            log.warning("%s", text)

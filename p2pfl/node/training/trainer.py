@@ -37,7 +37,7 @@ from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.stage import SwarmView
 from p2pfl.errors import LearnerError
 from p2pfl.node.exchange.calls import Calls
-from p2pfl.node.hooks import Keeping, TaskByEpochs
+from p2pfl.node.hooks import Keeping
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.between_cycles import BetweenCycles
@@ -66,7 +66,6 @@ class Trainer:
         after_cycle: starts exchanges; it gets the peers that are mixing with the node already.
         queued_s: returns how long the calling thread has waited for a processor so far.
         before_update: called before each update is added.
-        by_epochs: takes a task's updates in place of the node's model, if it has a plan.
         is_halted: returns whether the node is to mix without training, as at the end of a run.
         before_pause: awaited before training pauses, to write a checkpoint.
         progress: where cycles and evaluations are recorded.
@@ -90,11 +89,10 @@ class Trainer:
     calls: Calls
     after_cycle: Callable[[frozenset[str]], None]
     queued_s: Clock
-    before_update: Callable[[], None]
+    before_update: Callable[[], None] = lambda: None
     is_halted: Callable[[], bool]
     before_pause: Callable[[], Awaitable[None]]
     progress: Progress
-    by_epochs: TaskByEpochs | None = None
     keeper: Keeping | None = None
     spending: Spending | None = None
     scratch: Scratch = in_memory
@@ -151,8 +149,7 @@ class Trainer:
                 await self._idle(wait_s, between)
             elif self.progress.cycles_of_run != stop.cycles:
                 await self._cycle()
-            is_spent = bool(self.spending and self.spending.is_over and not self.learner.plan)
-            over = stop_reason(stop, cycles=self.progress.cycles_of_run, is_spent=is_spent)
+            over = stop_reason(stop, cycles=self.progress.cycles_of_run, is_spent=self._is_spent)
             if not self.is_halted():
                 await between.evaluate_if_due(self.pace.step_s, is_last=bool(over))
             await between.reload_if_due()
@@ -169,10 +166,7 @@ class Trainer:
         steps = self.pace.begin_cycle(self.clock(), was_called=bool(self._callers))
         self.calls.begin_cycle()
         try:
-            if self.by_epochs is None:
-                await self._train(1 if self.spending else steps)
-            else:
-                await self._train_by_epochs(self.by_epochs, steps)
+            await self._train(steps)
         except LearnerError as error:
             self._callers = self.calls.end_cycle()
             await self._rollback.recover(error)
@@ -183,7 +177,7 @@ class Trainer:
 
     async def _train(self, steps: int) -> None:
         """Take up to so many steps, add their update to the model, and record that."""
-        state = self.state
+        state, steps = self.state, 1 if self.spending else steps
         lineage, push = state.lineage, cast("Vector | None", state.drift())  # in 16 bits if lean
         weights, snapshot = await self._starting_weights()
         with snapshot or nullcontext():
@@ -198,20 +192,6 @@ class Trainer:
         if self._aggregator is not None:
             await self._aggregator.aggregate()
         self._record(update, seconds, now)
-
-    async def _train_by_epochs(self, task: TaskByEpochs, steps: int) -> None:
-        """The same, for weights that the run keeps; the others' updates reach them in between."""
-        weights, began = task.before_steps(), self.clock()
-        if self.learner.cues is not None:
-            self.learner.cues.follow = lambda at: np.zeros_like(weights[at])
-        steps = min(steps, task.steps_left())
-        update, queued_s = await self.executor(self._step, self.learner, weights, steps, None)
-        now = self.clock()
-        self.state.rule.on_update(update.steps, update.learning_rate)
-        with self.pace.work:
-            task.after_steps(update)
-        self.pace.end_cycle(update.steps, now - began, queued_s)
-        self._record(update, now - began, now)
 
     def _record(self, update: Update, seconds: float, now: float) -> None:
         self.state.on_cycle(now - self.progress.last_cycle_at, update.learning_rate, now)
@@ -291,9 +271,19 @@ class Trainer:
             return math.inf
         if self.is_halted():
             return math.inf
-        if self.by_epochs is not None:
-            return self.by_epochs.wait_s()
-        if self.spending is None or self.learner.plan:
+        return self._until_next_step_s()
+
+    @property
+    def _is_spent(self) -> bool:
+        return self.spending is not None and self.spending.is_over
+
+    @property
+    def _must_keep_up(self) -> bool:
+        """Whether the swarm's steps are limited, so that a late start would lose some."""
+        return self.spending is not None
+
+    def _until_next_step_s(self) -> float:
+        if self.spending is None:
             return 0.0
         others = [claim.budget_left for claim in self.peers.trainers().values()]
         members, state = 1 + len(others), self.state
@@ -306,7 +296,7 @@ class Trainer:
         least_s = max(self.config.train.cycle_min_s, _IDLE_MIN_S)
         pause_s = max(min((self.clock() - self.progress.last_cycle_at) / 2, _IDLE_MAX_S), least_s)
         pause_s *= self.rng.uniform(0.5, 1.5)  # nodes in lockstep would find each other busy
-        while (self.spending or self.learner.plan) and self.is_halted() and pause_s > _WAKE_S:
+        while self._must_keep_up and self.is_halted() and pause_s > _WAKE_S:
             await asyncio.sleep(_WAKE_S)
             pause_s -= _WAKE_S
             if not self.is_halted():  # or the others would spend their budgets or epochs first

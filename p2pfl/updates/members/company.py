@@ -94,7 +94,7 @@ class Company:
         self.apart.observe(self.members.keys(), self.present, self.restarted())
         here = [seat for seat in seats if self._is_present(seat)]
         self.present = frozenset(seat.node for seat in here)
-        member.present = frozenset(seat.key for seat in here)
+        member.handoff.present = frozenset(seat.key for seat in here)
         now = self._node.clock()
         is_heard = any(link.said.run for link in member.gossip.links.values())
         self._is_searching &= not is_heard and now - self._began_at < VOUCHING_S

@@ -1,19 +1,19 @@
 """Mixes with *guests*: members that train without epochs, and so know nothing of updates.
 
-While there is one, the node's exchanges work on a copy of the weights that train. What they mix in
-goes back to those, and for the run it is movement like any other. Without a guest, the node's model
-is the common model itself, and no exchange may touch it.
+While there is one, the node's exchanges work on a copy of the local weights. What they mix in goes
+back to those, and enters the common model as if this member had trained it.
 """
 
 from __future__ import annotations
 
 import logging
+from itertools import count
 
 from p2pfl.core.parameters import Vector
 from p2pfl.node.components import Components
-from p2pfl.node.work import Spawn
+from p2pfl.node.gossip_bridge import GossipBridge
 from p2pfl.support.text import printable
-from p2pfl.updates.members.member import Member
+from p2pfl.updates.replication.handoff import Handoff
 
 log = logging.getLogger(__name__)
 
@@ -22,25 +22,15 @@ _UNPLANNED_S = 30.0
 
 
 class Guests:
-    """Call `observe` regularly.
+    """Finds the guests among the peers; call `observe` regularly."""
 
-    Attributes:
-        wants_weights: the thread that trains is to clear this, and have `meet` called.
-    """
-
-    def __init__(self, node: Components, member: Member, spawn: Spawn) -> None:
-        self.wants_weights = False
+    def __init__(self, node: Components, handoff: Handoff, bridge: GossipBridge) -> None:
         self._node = node
-        self._member = member
-        self._spawn = spawn
+        self._handoff = handoff
+        self._bridge = bridge
         self._first_seen: dict[str, tuple[float, int]] = {}
         self._guests: set[str] = set()
-        self._before_mixing: Vector | None = None
-
-    @property
-    def are_mixing(self) -> bool:
-        """Whether exchanges may change the node's model."""
-        return self._before_mixing is not None
+        self._requests = count(1)
 
     def observe(self, unplanned: set[str]) -> None:
         """Take the ids of the trainers that have no seat in the run, and could mix."""
@@ -58,27 +48,16 @@ class Guests:
                     printable(node.peers.peer(peer).name),
                     "trains" if steps[peer] else "may still be starting. Otherwise it trains",
                 )
-        self.wants_weights = bool(self._guests)
-        if not self._guests and node.state.x is not (common := self._member.gossip.replica.weights):
-            self._before_mixing = None
-            node.state.take_over(common, node.state.age)
+        self._handoff.guest_request = next(self._requests) if self._guests else 0
+        if not self._guests:
+            self._bridge.stop_mixing(self._handoff.common())
 
-    def meet(self, weights: Vector) -> None:
-        """Take a copy of the weights that train, (d,) float32, and pass on what was mixed in."""
-        node, inbox = self._node, self._member.inbox
-        if not (self._guests and inbox.lock.acquire(blocking=False)):
-            return
-        try:
-            if self._before_mixing is None:
-                node.state.x = weights.copy()
-            else:
-                flows = node.state.x - self._before_mixing
-                weights += flows
-                node.state.x[:] = weights
-                if flows.any():
+    def mix(self, weights: Vector) -> None:
+        """Offer the guests a copy of the local weights, and queue what they have mixed in."""
+        inbox = self._handoff.inbox
+        if self._guests and inbox.lock.acquire(blocking=False):
+            try:
+                if (flows := self._bridge.mix(weights)) is not None:
                     inbox.put_dense(flows)
-        finally:
-            inbox.lock.release()
-        self._before_mixing = weights
-        node.state.on_written()
-        self._spawn(node.initiator.after_cycle(), name="exchanges")
+            finally:
+                inbox.lock.release()

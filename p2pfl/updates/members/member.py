@@ -9,18 +9,17 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from typing import NamedTuple
 
 from p2pfl.core.parameters import Vector, squared
 from p2pfl.core.parameters.initial import UNRELATED
-from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.node.components import Components
+from p2pfl.node.gossip_bridge import GossipBridge
 from p2pfl.node.work import Spawn
+from p2pfl.updates.replication.handoff import Draft, Handoff, ToNode
 from p2pfl.updates.replication.holder import Holder
 from p2pfl.updates.replication.inbox import Inbox, Lock
 from p2pfl.updates.replication.links import RETRY_S
-from p2pfl.updates.rules.model.common import Move
-from p2pfl.updates.rules.model.notes import Counting, Note
+from p2pfl.updates.rules.model.notes import Note
 from p2pfl.updates.rules.model.products import matrices_of
 from p2pfl.updates.rules.model.replica import Replica
 from p2pfl.updates.rules.model.snapshot import History
@@ -42,41 +41,14 @@ _HELD_BACK_MAX_S = 2.0
 """A neighbour whose data plan is used up must not keep all others from sharing."""
 
 
-class Draft(NamedTuple):
-    """What the thread that trains hands over.
-
-    Attributes:
-        generation: of the `Inbox`, when it was made.
-        counted: `Trained.batches` at that time.
-        work: the member's, with `batches` those that this draft adds.
-        change: its entry is yet to be filled in.
-        weights: all of them, in place of an update, from a member alone.
-    """
-
-    generation: int
-    counted: int
-    work: Work
-    is_last: bool
-    content: Content = Content()
-    change: tuple[Move, Vector] | None = None
-    weights: Vector | None = None
-
-
 class Member(Holder):
-    """The thread that trains may read the attributes, and has the node's thread call `submit`.
+    """Publishes the training thread's drafts, and keeps its `Handoff` up to date.
+
+    Args:
+        lock, send: see `Inbox` and `Handoff`.
 
     Attributes:
-        inbox: passes the others' updates on to the weights that train.
-        is_under_way: set with each draft, and cleared when the next may be made.
-        is_alone: the run has no other member.
-        is_far: it does not wait for most of its neighbours, since they are far away.
-        present: the keys of the members that are here; the run sets them.
         has_stopped: its last update is published.
-        received: how many updates of others it has added.
-        unconfirmed: see `lag.unconfirmed`; as of when the next update became possible.
-        staleness: by key, that of each other member's latest update; see `lag.staleness`.
-        cpu_s: for how long the node's thread has computed.
-        countings: by key, how each member's updates have counted.
         next_note: goes with its next update.
         on_note: are called with the author and the note, for each that another member sends.
         on_turn: is called whenever it has looked at everything.
@@ -88,8 +60,11 @@ class Member(Holder):
         seat: Seat,
         replica: Replica,
         roster: Roster,
-        lock: Lock,
         spawn: Spawn,
+        *,
+        bridge: GossipBridge,
+        lock: Lock,
+        send: Callable[[ToNode], None],
     ) -> None:
         super().__init__(node, replica, roster, spawn)
         least_s = 1 / (_REQUEST_SHARE * node.config.limits.requests_per_peer_per_s)
@@ -97,26 +72,42 @@ class Member(Holder):
         self.inbox = Inbox(node.layout.size, lock)
         self.pace = UpdatePace(node.layout.trained_size, least_s, matrices_of(node.layout))
         self.progress = SwarmProgress(seat.key, self._work())
-        self.is_under_way = self.is_far = self.has_stopped = self._has_submitted = False
-        self.present = frozenset([seat.key])
-        self.is_alone = len(roster.members) == 1
-        self.received = self.unconfirmed = 0
-        self.cpu_s = node.cpu_clock()
-        self.staleness: dict[str, int] = {}
-        self.countings: dict[str, Counting] = {}
+        self.handoff = Handoff(
+            me=seat.key,
+            send=send,
+            common=lambda: self.gossip.replica.weights,
+            inbox=self.inbox,
+            progress=self.progress,
+            pace=self.pace,
+            is_alone=len(roster.members) == 1,
+            present=frozenset([seat.key]),
+            node_cpu_s=node.cpu_clock(),
+        )
+        self.has_stopped = False
         self.next_note: Note | None = None
         self.on_note: list[Callable[[str, Note], None]] = []
         self.on_turn: Callable[[], None] = lambda: None
         self._draft: Draft | None = None
         self._own: Change | None = None
         self._entry = Entry(*self.gossip.stream, 0)
-        self._published = 0
+        self._bridge = bridge
+        self._published = self._submitted = 0
         self._sent_at = math.inf
         self._followed: object = None
 
     def _work(self) -> dict[str, Work]:
         seats = self.gossip.roster.seats | {self.seat.key: self.seat}
         return work_of(seats, self.gossip.replica.entries.values())
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other member has joined the run."""
+        return self.handoff.is_alone
+
+    @property
+    def present(self) -> frozenset[str]:
+        """The keys of the members that can be reached now, this one included."""
+        return self.handoff.present
 
     @property
     def is_settled(self) -> bool:
@@ -126,7 +117,7 @@ class Member(Holder):
     @property
     def _lag(self) -> int:
         """See `Content.lag`; those who hear this member through a relay cannot measure it."""
-        return self.unconfirmed if self.is_far else 0
+        return self.handoff.unconfirmed if self.handoff.has_high_latency else 0
 
     def begin_anew(self, replica: Replica) -> None:
         """Go on with the same weights in another run."""
@@ -151,12 +142,6 @@ class Member(Holder):
 
     # --- own updates -----------------------------------------------------------------------------
 
-    def count_steps(self, steps: int) -> None:
-        """Add steps of the optimizer to the node's counts."""
-        state = self._node.state
-        state.count_steps(steps, state.cycle_s)
-        state.adopt_age(min(state.age + steps, AGE_MAX))
-
     def submit(self, draft: Draft) -> None:
         """Take the next own update; one from a model that has been replaced since is dropped."""
         if draft.generation == self.inbox.generation:
@@ -167,7 +152,7 @@ class Member(Holder):
                 self.next_note = None
                 self._sent_at = self._node.clock()
                 self.links.announce()
-        self._has_submitted = True
+        self._submitted = draft.number
         self.wake()
 
     def publish_note(self, note: Note) -> None:
@@ -202,7 +187,7 @@ class Member(Holder):
     def _greet(self) -> None:
         """Open a stream with an empty update, by which all see that this member has their model."""
         work = self._work()[self.seat.key]._replace(batches=0)
-        entry = self._next_entry(Draft(self.inbox.generation, 0, work, is_last=False))
+        entry = self._next_entry(Draft(0, self.inbox.generation, 0, work))
         self._publish(self.gossip.replica.decode(Update(entry, Content())), Content())
 
     # --- the holder's hooks ----------------------------------------------------------------------
@@ -233,13 +218,17 @@ class Member(Holder):
         elif change.move.size or change.statistics.size or change.moments:
             self.inbox.put(change)
             author, both_lags = change.entry.author, change.lag + self._lag
-            self.staleness[author] = lag.staleness(self.gossip, author, if_relayed=both_lags)
-            self.received += 1
+            self.handoff.staleness[author] = lag.staleness(
+                self.gossip, author, if_relayed=both_lags
+            )
+            self.handoff.received += 1
 
     def _on_note(self, author: str, note: Note) -> None:
         if author != self.seat.key and author in self.gossip.roster.seats:
             if note.counting is not None:
-                self.countings[author] = note.counting
+                self.handoff.peer_countings[author] = note.counting
+            if note.wild is not None:
+                self.handoff.divergences.append((author, note.wild))
             for listener in self.on_note:
                 listener(author, note)
 
@@ -247,7 +236,7 @@ class Member(Holder):
         self.inbox.on_replaced()
         self._draft = self._own = None
         if distance > UNRELATED * math.sqrt(squared(self.gossip.replica.weights)):
-            self._node.state.lineage += 1  # a program is told if it had loaded those weights
+            self._bridge.on_replaced()
 
     def _after_message(self, message: Message) -> None:
         replica = self.gossip.replica
@@ -257,7 +246,7 @@ class Member(Holder):
 
     def _follow(self) -> float:
         gossip, node = self.gossip, self._node
-        self.is_alone = len(members := gossip.roster.members) == 1
+        self.handoff.is_alone = len(members := gossip.roster.members) == 1
         self.pace.on_members(len(members), sum(one.node < node.id for one in members))
         is_open = gossip.stream in gossip.replica.log.counts
         if not (is_open or self.is_alone or gossip.is_catching_up):
@@ -265,12 +254,11 @@ class Member(Holder):
             self.wake()
         if self._followed is not gossip.roster.seats:
             self._follow_work()
-        node.state.adopt_age(max(node.state.age, gossip.replica.age))
-        gossip.replica.age = node.state.age
+        gossip.replica.age = self._bridge.raise_age(gossip.replica.age)
         self._follow_delivery(node.clock())
         self.on_turn()
-        self.cpu_s = node.cpu_clock()
-        return _WATCH_S if self.is_under_way else RETRY_S
+        self.handoff.node_cpu_s = node.cpu_clock()
+        return _WATCH_S if self.handoff.is_in_flight else RETRY_S
 
     def _follow_work(self) -> None:
         self._followed = self.gossip.roster.seats
@@ -278,7 +266,7 @@ class Member(Holder):
 
     def _follow_delivery(self, now: float) -> None:
         gossip = self.gossip
-        if not self._has_submitted or self._draft is not None:
+        if self._submitted == self.handoff.delivered or self._draft is not None:
             return
         if (seconds := now - self._sent_at) >= 0:
             delivery = lag.delivery(gossip, now)
@@ -286,12 +274,12 @@ class Member(Holder):
             if delivery is Delivery.UNDER_WAY or (is_held_back and seconds < _HELD_BACK_MAX_S):
                 return
             round_trip_s = self.links.awaited_round_trip_s
-            self.is_far = delivery is Delivery.TO_FEW
-            if self.is_far:
+            self.handoff.has_high_latency = delivery is Delivery.TO_FEW
+            if self.handoff.has_high_latency:
                 round_trip_s = self.links.round_trip_s
                 if seconds < FAR_PERIOD * round_trip_s:
                     return
             self.pace.on_delivered(seconds, round_trip_s, may_grow=delivery is not Delivery.TO_SOME)
-        self._sent_at, self._has_submitted, self.is_under_way = math.inf, False, False
-        self.unconfirmed = lag.unconfirmed(gossip)
+        self._sent_at, self.handoff.delivered = math.inf, self._submitted
+        self.handoff.unconfirmed = lag.unconfirmed(gossip)
         self.on_change()

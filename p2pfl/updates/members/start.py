@@ -15,7 +15,7 @@ from p2pfl.config import StopConfig
 from p2pfl.core.generations import generation_of
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.initial import trained_arrays
-from p2pfl.core.plan import check_size
+from p2pfl.core.plan import Plan, check_size
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.seal import Seal, model_digest
 from p2pfl.errors import ConfigError
@@ -38,10 +38,9 @@ def next_run_option(node: Components) -> str:
     return "join(next_run=True)" if node.learner.is_loop else "--next-run"
 
 
-def own_seat(node: Components) -> Seat:
-    """Return that of a node whose learner has a plan."""
-    plan, name = node.learner.plan, printable(node.config.name)
-    assert plan is not None
+def own_seat(node: Components, plan: Plan) -> Seat:
+    """Return the entry with which this node announces itself and its plan to the run."""
+    name = printable(node.config.name)
     check_size(node.layout.size)
     rows = node.learner.samples if node.config.tells_samples else 0
     terms = plan.epochs, plan.epoch_batches, rows, plan.at_least

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Protocol
 
 import numpy as np
@@ -59,6 +61,15 @@ class Inbox:
     def is_empty(self) -> bool:
         """Whether there is nothing to add; this needs no lock."""
         return not self.changes and self.dense is None
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Wait for the lock and hold it, in the training thread."""
+        self.lock.acquire()
+        try:
+            yield
+        finally:
+            self.lock.release()
 
     def put(self, change: Change) -> None:
         """Add an update. While a program validates, they take no more memory than two models."""

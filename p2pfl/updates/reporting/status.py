@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from p2pfl.core.plan import Plan
 from p2pfl.core.results.seal import BYTES_SENT, COUNTED, LIMITED_BY, MISSED, SHORT, STEPS, Fact
 from p2pfl.node.components import Components
 from p2pfl.results.rules.phases import TRAINS
@@ -31,12 +32,14 @@ class RunStatus:
     def __init__(
         self,
         node: Components,
+        plan: Plan,
         member: Member,
         company: Company,
         sealer: Sealer,
         quota: Quota | None,
     ) -> None:
         self._node = node
+        self._plan = plan
         self._member = member
         self._company = company
         self._sealer = sealer
@@ -63,7 +66,7 @@ class RunStatus:
         return self._quota.lost if self._quota else 0
 
     def _counting(self, work: Work) -> dict[str, float | None]:
-        if (found := self._member.countings.get(work.seat.key)) is None:
+        if (found := self._member.handoff.countings.get(work.seat.key)) is None:
             return {"staleness": None, "weight": None}
         return {"staleness": round(found.staleness, 1), "weight": round(found.weight, 4)}
 
@@ -105,7 +108,7 @@ class RunStatus:
     def facts(self) -> tuple[Fact, ...]:
         """Return what this member's receipt says of its part."""
         own, traffic = self._member.progress.own, self._node.transport.traffic
-        counting = self._member.countings.get(own.seat.key, Counting())
+        counting = self._member.handoff.countings.get(own.seat.key, Counting())
         lost = f"{own.seat.name} lost {self._lost:,} of its {own.batches:,} steps"
         return (
             # only this member knows of them; one such receipt makes the end partial for all
@@ -171,8 +174,8 @@ class RunStatus:
             other = "" if company.has_begun else other_run_text(self._sealer)
             return found | {"state": "waiting", "text": waiting + other}
         sites = count_text(len(company.present), "site")
-        plan = self._node.learner.plan
-        unit, count = ("step", plan.batches) if plan and plan.is_by_steps else ("epoch", epochs)
+        plan = self._plan
+        unit, count = ("step", plan.batches) if plan.is_by_steps else ("epoch", epochs)
         text = f"training at {sites} for {count_text(count, unit)}{other_run_text(self._sealer)}"
         outlook = self._outlook(f"{unit} {min(value * count // DONE + 1, count)} of {count}")
         return found | {"state": "training", "text": text, "outlook": outlook}
@@ -192,7 +195,9 @@ class RunStatus:
         elif self._member.pace.is_far:
             outlook += ", and the distance to the others sets the pace"
         stalest = max(self._by_name(), key=lambda one: self._counting(one)["staleness"] or 0)
-        if (found := self._member.countings.get(stalest.seat.key)) and found.staleness >= STALE:
+        if (
+            found := self._member.handoff.countings.get(stalest.seat.key)
+        ) and found.staleness >= STALE:
             outlook += (
                 f"; the updates of {stalest.seat.name} are {found.staleness:.0f} steps stale, and "
                 f"have a weight of {found.weight:.2g}"

@@ -13,11 +13,9 @@ a run, and later if it keeps coming back.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from functools import partial
 
 from p2pfl.errors import LearnerError
-from p2pfl.updates.members.member import Member
+from p2pfl.updates.replication.handoff import Handoff
 from p2pfl.updates.rules.model.notes import Note, Wild
 
 CURE = (
@@ -36,22 +34,11 @@ class Guard:
     """Runs in the thread that trains.
 
     Args:
-        post: has the node's thread call a function.
-        warn: tells the user once; any thread may call it.
         is_on: if not, only movement that is not finite is dropped.
     """
 
-    def __init__(
-        self,
-        member: Member,
-        post: Callable[[Callable[[], None]], None],
-        warn: Callable[[str], None],
-        *,
-        is_on: bool,
-    ) -> None:
-        self._member = member
-        self._post = post
-        self._warn = warn
+    def __init__(self, handoff: Handoff, *, is_on: bool) -> None:
+        self._handoff = handoff
         self._is_on = is_on
         self._wild_members: set[str] = set()
         self._keeping: set[str] = set()  # these go on with wild steps, and announce no more
@@ -59,7 +46,6 @@ class Guard:
         self._rates = self._previous_rates = 0.0  # summed over the steps of a movement
         self._drops = 0
         self._has_just_dropped = False
-        member.on_note.append(self._on_note)
 
     def on_steps(self, steps: int, rate: float) -> None:
         """Take note of steps at this learning rate."""
@@ -75,6 +61,8 @@ class Guard:
         Raises:
             LearnerError: the movement must be dropped; a `WildStepsError` if it is finite.
         """
+        while self._handoff.divergences:
+            self._record(*self._handoff.divergences.popleft())
         if not math.isfinite(movement):
             raise LearnerError("the weights are not finite")
         growth = self._rates / self._previous_rates if self._previous_rates else 1
@@ -98,10 +86,10 @@ class Guard:
 
     def _is_intended(self, *, is_blank: bool) -> bool | None:
         """Whether the script seems to want its wild movement; None until others have trained."""
-        member, progress = self._member, self._member.progress
-        if member.seat.key not in self._wild_members:
+        present, progress = self._handoff.present, self._handoff.progress
+        if self._handoff.me not in self._wild_members:
             self._announce(Wild())
-        is_common = 2 * len(member.present & self._wild_members) > len(member.present)
+        is_common = 2 * len(present & self._wild_members) > len(present)
         if progress.own.batches == progress.unsent:  # its first update
             if is_common or is_blank:
                 return True
@@ -113,20 +101,10 @@ class Guard:
         return is_kept
 
     def _announce(self, wild: Wild) -> None:
-        self._on_note(self._member.seat.key, note := Note(wild=wild))
-        self._post(partial(self._member.publish_note, note))
+        self._record(self._handoff.me, wild)
+        self._handoff.send(Note(wild=wild))
 
-    def _on_note(self, author: str, note: Note) -> None:
-        """For the others' notes, this runs in the node's thread."""
-        if note.wild is None:
-            return
+    def _record(self, author: str, wild: Wild) -> None:
         self._wild_members.add(author)
-        name = self._member.gossip.roster.seats[author].name
-        if note.wild.is_dropped:
-            self._warn(f"{name} has taken wild steps, and has dropped them; at that member, {CURE}")
-        if note.wild.is_kept:
+        if wild.is_kept:
             self._keeping.add(author)
-            self._warn(
-                f"{name} goes on taking wild steps, as do most members that are present, so they "
-                "count as intended, and the model has them now; check its score"
-            )

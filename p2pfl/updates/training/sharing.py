@@ -1,35 +1,33 @@
-"""What the thread that trains does between two steps: it adds the others' updates, and makes one.
+"""A step of a run by epochs, after the optimizer has moved the weights: see `Sharing.step`.
 
-z is the weights that this thread trains. An update is made of z minus the common model
-(`rules/local/author.py`), and goes to the node's thread as a `Draft`. *Statistics* are the running
-ones of norm layers, and *moments* are Adam's second moments; both travel with some updates, which
-is called *measuring*. Updates that have arrived wait in the *inbox*, or as one *dense* sum if many.
+Each member has two models. The *common model* is the first weights plus everybody's updates, and
+only the node's thread writes it. The *local weights* z are those that the optimizer trains. They
+get the others' updates too, so z minus the common model is the training that this member has not
+sent yet. An update is that difference, weighted and compressed. What compression leaves out stays
+in z for a later update, which is error feedback.
 
-It waits for no peer. A member alone makes no updates, so its weights stay those of the plain
-script; it only gives the node a copy now and then.
+Some updates also carry *measures*: Adam's second moments, and the running statistics of norm
+layers. Nothing here waits for a peer. A member alone makes no updates, so its weights stay those of
+the plain script.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
 from p2pfl.core.cycle.pace import SHARE
 from p2pfl.core.exchange.shares import POWERS, Rule
 from p2pfl.core.parameters import Vector, is_finite
-from p2pfl.core.update.moments import SharedMoments
 from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.errors import LearnerError
 from p2pfl.node.components import Components
 from p2pfl.ports import Clock
-from p2pfl.support.text import printable
-from p2pfl.updates.members.guests import Guests
-from p2pfl.updates.members.member import Draft, Member
+from p2pfl.updates.replication.handoff import Draft, ForGuests, Handoff
 from p2pfl.updates.rules.local.author import Author, statistics_of
 from p2pfl.updates.rules.local.deferral import STALE, Deferral
 from p2pfl.updates.rules.local.pieces import Trained
@@ -43,10 +41,8 @@ from p2pfl.updates.rules.plan.progress import Work, shares_of
 from p2pfl.updates.training.guard import Guard, WildStepsError
 from p2pfl.updates.training.weighing import Weighing
 
-log = logging.getLogger(__name__)
-
 _POWERS = POWERS | {Rule.SQRT: 0.5}
-"""Of a member's rows, in its share. "linear" has 1, and with "equal" all plans are the same."""
+"""A member's share of the data is its rows to this power; other rules have the power 1."""
 _MEASURES_EVERY = 50
 """Adam's second moments and running statistics travel every so many batches, and sooner at first:
 whenever the member's batches have grown by a quarter. Checkpoints need recent statistics."""
@@ -55,330 +51,385 @@ _PRIVATE_STEP_S = 0.25
 
 
 class Weights(Protocol):
-    """The weights z that a learner trains."""
+    """The local weights z, wherever the learner keeps them."""
 
     @property
     def is_direct(self) -> bool:
-        """Whether `lend` needs no copy of them."""
-        ...
+        """Whether `lend` gives them in place, without copying the model."""
+
+    def wait(self) -> None:
+        """Wait until an accelerator has finished the steps that are queued on it."""
 
     def lend(self, *, with_statistics: bool) -> AbstractContextManager[tuple[Trained, Vector]]:
-        """Give the trained values and, if asked, the running statistics; changes to both stay."""
-        ...
+        """Give the parameters and, if asked, the running statistics; changes to both stay."""
 
     def read(self) -> Vector:
         """Return a copy, (d,) float32."""
-        ...
 
     def load(self, weights: Vector) -> None:
-        """Set all from (d,) float32."""
-        ...
+        """Set all of them from (d,) float32."""
 
     def merge_moments(self) -> None:
-        """Have `SharedMoments.merge` called, now or with the next steps."""
-        ...
+        """Average the peers' second moments into the optimizer's, now or with the next steps."""
+
+
+class _Locked(NamedTuple):
+    """What the stages of a step work on, while the node cannot change the common model.
+
+    Attributes:
+        z, statistics: the local parameters and running statistics.
+        arrivals, dense: what the inbox held: the others' updates, and a vector to add besides.
+        work, shares: each member's batches so far, and its share of the data.
+        sends_measures: this member's update is to carry its statistics and moments.
+    """
+
+    z: Trained
+    statistics: Vector
+    arrivals: list[Change]
+    dense: Vector | None
+    work: dict[str, Work]
+    shares: dict[str, float]
+    sends_measures: bool
 
 
 class Sharing:
-    """Call `share` after a step if `is_due`; all methods run in the thread that trains.
+    """Exchanges updates between the local weights and the node, in the training thread.
+
+    Each method that sends raises a `LearnerError` if the training has diverged, after which the
+    caller must `reload`. It raises a `TaskError` if a weight is too large for exact sums.
 
     Args:
-        cpu_clock: for how long that thread has computed.
-        post: has the node's thread call a function.
+        watch: tells what kind of optimizer trains, if that is known.
+        cpu_clock: returns for how long the training thread has computed.
     """
 
     def __init__(
         self,
         node: Components,
-        member: Member,
-        guests: Guests,
+        handoff: Handoff,
         weights: Weights,
         *,
         watch: OptimizerWatch | None,
         rng: np.random.Generator,
         cpu_clock: Clock,
-        post: Callable[[Callable[[], None]], None],
     ) -> None:
         self._node = node
-        self._member = member
-        self._guests = guests
+        self._handoff = handoff
         self._weights = weights
+        self._watch = watch
         self._cpu_clock = cpu_clock
-        self._post = post
+        self._warn = node.progress.warn_once
         self._author = Author(rng, matrices_of(node.layout))
         self._deferral = Deferral(node.layout.size)
         self._moments = node.learner.moments if node.config.shares_moments else None
-        self._watch = watch
         # clipping bounds a private step, and its noise may well exceed the first weights
         is_guarded = node.config.train.guard and not node.config.is_private
         if is_guarded != node.config.train.guard and "guard" in node.config.train.model_fields_set:
             self._warn("train.guard does nothing with privacy, where clipping bounds each step")
-        self.guard = Guard(member, post, self._warn, is_on=is_guarded)
-        self._weighing = Weighing(member, watch, self._warn)
-        self._generation = member.inbox.generation
-        self._is_torn = self._is_meeting = False
+        self.guard = Guard(handoff, is_on=is_guarded)
+        self._weighing = Weighing(handoff, watch, self._warn)
+        self._generation = handoff.inbox.generation
+        self._is_half_written = False
         self._stepped_at = self._sent_at = node.clock()
-        self._steps = self._updates = 0
+        self._steps = self._updates = self._measures_due = self._guests_served = 0
         self._unsent = self._nothing_unsent()
-        self._step_s = self._cost_s = 0.0
-        self._measures_due = 0
-        self._node_before = member.cpu_s, member.received
+        self._step_s = self._cost_s = self._cpu_at_start = 0.0
+        self._node_before = handoff.node_cpu_s, handoff.received
 
-    @property
-    def is_outdated(self) -> bool:
-        """Whether z must be set to the common model before further steps are of any use."""
-        return self._is_torn or self._generation != self._member.inbox.generation
+    # --- entry points ----------------------------------------------------------------------------
 
-    def is_due(self) -> bool:
-        """Take note of a step, and return whether `share` has anything to do."""
-        member, now = self._member, self._node.clock()
-        self._step_s, self._stepped_at = now - self._stepped_at, now
-        if self._node.config.is_private:
-            self._step_s = _PRIVATE_STEP_S
-        self._steps += not member.is_alone
-        has_time = now >= member.pace.due
-        if self.is_outdated or (has_time and not member.is_under_way):
-            return True
-        is_cheap = self._weights.is_direct or self._cost_s <= SHARE * (now - self._sent_at)
-        return not member.inbox.is_empty and (has_time or is_cheap)
+    def step(self, steps: int, rate: float) -> None:
+        """Share steps that the optimizer has just taken at this learning rate.
 
-    def share(
-        self,
-        *,
-        may_send: bool = True,
-        must_send: bool = False,
-        is_meeting: bool = False,
-        is_closing: bool = False,
-        is_last: bool = False,
-    ) -> None:
-        """Add what has arrived, and hand a draft over if one is due.
-
-        Args:
-            must_send: make one now; none may be under way.
-            is_meeting: make one now, with the statistics; the member must be settled.
-            is_closing: make one now, and a larger one; the member must be settled.
-
-        Raises:
-            LearnerError: z is not finite, or its steps were wild; `reload` must follow.
-            TaskError: it is too large.
+        The caller has added their batches to the run's progress. The pace decides whether an
+        update is due, so one update may cover many steps.
         """
-        member, began = self._member, self._cpu_clock()
-        if self.is_outdated:
-            self.reload()
-        self._is_meeting = is_meeting
-        must_send |= is_meeting or is_closing
-        is_sending = must_send or (
-            may_send and self._node.clock() >= member.pace.due and not member.is_under_way
-        )
+        self._count(steps, rate)
+        if not self.is_update_due:
+            if self._is_receiving_due():
+                self.receive()
+            return
+        self._prepare()
+        if self._handoff.is_alone:
+            self._hand_over(self._whole_model())
+            return
         draft = None
-        if not (member.is_alone and member.inbox.is_empty):
-            is_updating = is_sending and not member.is_alone
-            draft = self._add_and_draft(
-                is_updating, can_wait=not must_send, is_closing=is_closing, is_last=is_last
-            )
-        if is_sending and draft is None and member.is_alone:
-            draft = self._copy(is_last=is_last)
-        if is_sending and self._guests.wants_weights:
-            self._guests.wants_weights = False
-            self._post(partial(self._guests.meet, self._weights.read()))
-        self._cost_s += self._cpu_clock() - began
-        if draft is not None:
-            self._pace(draft)
-            member.is_under_way = True
-            self._post(partial(member.submit, draft))
+        with self._locked(sends_measures=self._are_measures_due()) as model:
+            self._add_arrivals(model)
+            if self._check_divergence(model, can_wait=True):
+                weight = self._weighing.next_weight(model.work, model.shares)
+                draft = self._compress(model, weight, self._handoff.pace.count)
+        self._hand_over(self._with_moments(draft, model))
+
+    def receive(self) -> None:
+        """Add the updates that have arrived to the local weights, and send nothing."""
+        self._prepare()
+        self._receive()
+        self._cost_s += self._cpu_clock() - self._cpu_at_start
+
+    def flush(self) -> None:
+        """Send an update without a step, for a member that waits; none may be in flight."""
+        self._prepare()
+        self._send_now(sends_measures=self._are_measures_due())
+
+    def send_at_barrier(self) -> None:
+        """Send an update with measures; the common model must have all earlier ones."""
+        self._prepare()
+        self._send_now(sends_measures=True)
+
+    def send_at_end(self, *, is_last: bool) -> None:
+        """Send a larger update, without moments; the common model must have all earlier ones."""
+        self._prepare()
+        if self._handoff.is_alone:
+            self._hand_over(self._whole_model()._replace(is_last=is_last))
+            return
+        with self._locked(sends_measures=is_last or self._are_measures_due()) as model:
+            self._add_arrivals(model, defers=False)
+            self._check_divergence(model, can_wait=False)
+            weight = self._weighing.next_weight(model.work, model.shares)
+            if is_last:
+                self._warn_if_much_is_unsent(model, weight)
+            draft = self._compress(model, weight, self._handoff.pace.closing_count)
+        self._hand_over(draft._replace(is_last=is_last))
+
+    def reload(self) -> None:
+        """Set the local weights to the common model; steps that no update has are lost."""
+        with self._handoff.inbox.locked():
+            self._reload()
 
     def moves_up_to(self, counts: Mapping[Stream, int]) -> list[Move]:
-        """Return what a common model with so many updates has gained since z was last lent."""
-        changes = list(self._member.inbox.changes)
+        """Return what a common model with so many updates has gained since z was last changed."""
+        changes = list(self._handoff.inbox.changes)
         held = (one for one in changes if one.entry.number <= counts.get(one.entry.stream, 0))
         return [self._author.last_move, *self._deferral.moves, *(one.move for one in held)]
 
-    def reload(self) -> None:
-        """Set z to the common model; the steps that no update has are lost."""
-        member = self._member
-        member.inbox.lock.acquire()
-        try:
-            member.inbox.take()
-            self._weights.load(member.gossip.replica.weights)
-            if not self._updates:  # the run begins from another member's weights
-                self._unsent = self._nothing_unsent()
-            self._generation, self._is_torn = member.inbox.generation, False
-        finally:
-            member.inbox.lock.release()
-        self._author.forget()
-        self._deferral.release()
-        member.progress.drop()
-        if self._moments is not None:
-            self._moments.take_means()  # they may be those of the lost steps
+    def _receive(self) -> None:
+        if not (self._handoff.is_alone and self._handoff.inbox.is_empty):
+            with self._locked(sends_measures=False) as model:
+                model.z.add(*self._admit(model.arrivals))
+                _add_dense_and_statistics(model)
+            self._merge_moments(model)
 
-    def _warn(self, text: str) -> None:
-        if (text := printable(text)) not in (warnings := self._node.progress.warnings):
-            warnings.append(text)
-            log.warning("%s", text)
+    def _send_now(self, *, sends_measures: bool) -> None:
+        if self._handoff.is_alone:
+            self._hand_over(self._whole_model())
+            return
+        with self._locked(sends_measures=sends_measures) as model:
+            self._add_arrivals(model)
+            self._check_divergence(model, can_wait=False)
+            weight = self._weighing.next_weight(model.work, model.shares)
+            draft = self._compress(model, weight, self._handoff.pace.count)
+        self._hand_over(self._with_moments(draft, model))
 
-    def _note(self) -> None:
-        """Runs in the node's thread, just before the update that carries it."""
-        member = self._member
-        counting = member.countings.get(member.seat.key)
-        member.next_note = (member.next_note or Note())._replace(counting=counting)
+    # --- what is due -----------------------------------------------------------------------------
 
-    def _nothing_unsent(self) -> Unsent:
-        return Unsent(self._member.gossip.replica.weights[: self._node.layout.trained_size])
+    @property
+    def is_outdated(self) -> bool:
+        """Whether z needs a `reload`: the common model was replaced, or a write was interrupted."""
+        return self._is_half_written or self._generation != self._handoff.inbox.generation
 
-    def _draft(self, *, is_last: bool) -> Draft:
-        progress = self._member.progress
-        work = progress.own._replace(batches=progress.unsent)
-        return Draft(self._generation, progress.trained.batches, work, is_last)
+    @property
+    def is_update_due(self) -> bool:
+        """Whether the pause after the last update is over, and that update has been delivered."""
+        return self._node.clock() >= self._handoff.pace.due and not self._handoff.is_in_flight
 
-    def _copy(self, *, is_last: bool) -> Draft:
-        if not is_finite(weights := self._weights.read()):
-            raise LearnerError("the weights are not finite")
-        return self._draft(is_last=is_last)._replace(weights=weights)
+    def _is_receiving_due(self) -> bool:
+        """Whether to add arrivals now; a model that must be copied for that gets them later."""
+        handoff, now = self._handoff, self._node.clock()
+        is_cheap = self._weights.is_direct or self._cost_s <= SHARE * (now - self._sent_at)
+        has_time = is_cheap or now >= handoff.pace.due
+        return self.is_outdated or (has_time and not handoff.inbox.is_empty)
 
-    def _add_and_draft(
-        self, is_updating: bool, *, can_wait: bool, is_closing: bool, is_last: bool
-    ) -> Draft | None:
-        """Add the others' updates to z, and return this member's next one if `is_updating`."""
-        member, inbox, draft = self._member, self._member.inbox, None
-        work = member.progress.work
-        shares = shares_of(work, _POWERS.get(self._node.masses.rule, 1.0))
-        batches = work[member.seat.key].batches
-        is_due = batches >= self._measures_due and member.pace.can_measure
-        is_measuring = is_updating and (is_last or is_due or self._is_meeting)
-        inbox.lock.acquire()
-        try:
-            if self.is_outdated:
-                return None
-            self._is_torn = True  # in case Ctrl-C comes before the end
-            changes, dense = inbox.take()
-            for change in changes:
-                self._weighing.record(change.entry.author, change.move)
-            has_statistics = dense is not None or any(one.entry.is_last for one in changes)
-            is_needed = (is_measuring or has_statistics) and self._statistics_size > 0
+    def _are_measures_due(self) -> bool:
+        handoff = self._handoff
+        return handoff.progress.own.batches >= self._measures_due and handoff.pace.can_measure
+
+    # --- the stages, in their order --------------------------------------------------------------
+
+    def _count(self, steps: int, rate: float) -> None:
+        """Record the steps: the guard expects movement by their rate, and the pace times them."""
+        self.guard.on_steps(steps, rate)
+        now = self._node.clock()
+        self._step_s = _PRIVATE_STEP_S if self._node.config.is_private else now - self._stepped_at
+        self._stepped_at = now
+        self._steps += not self._handoff.is_alone
+
+    def _prepare(self) -> None:
+        """Start timing the cost of sharing, and reload z if it is outdated."""
+        self._weights.wait()
+        self._cpu_at_start = self._cpu_clock()
+        if self.is_outdated:
+            self.reload()
+
+    @contextmanager
+    def _locked(self, *, sends_measures: bool) -> Iterator[_Locked]:
+        """Keep the node from changing the common model, empty the inbox, and lend out z."""
+        handoff, layout = self._handoff, self._node.layout
+        with handoff.inbox.locked():
+            if self.is_outdated:  # the node may have replaced the model just now
+                self._reload()
+            work = handoff.progress.work
+            shares = shares_of(work, _POWERS.get(self._node.masses.rule, 1.0))
+            self._is_half_written = True  # stays so if Ctrl-C comes before the end
+            arrivals, dense = handoff.inbox.take()
+            gets_statistics = dense is not None or any(one.entry.is_last for one in arrivals)
+            is_needed = (sends_measures or gets_statistics) and layout.size > layout.trained_size
             with self._weights.lend(with_statistics=is_needed) as (z, statistics):
-                self._add_others(changes, z, is_updating=is_updating, is_closing=is_closing)
-                _add_rest(changes, dense, z, statistics)
-                if is_updating and self._may_send(z, can_wait=can_wait):
-                    measured = statistics if is_measuring else statistics[:0]
-                    draft = self._update(z, measured, work, shares, is_closing, is_last)
-            self._is_torn = False
-        finally:
-            inbox.lock.release()
-        if is_measuring:
-            self._post(self._note)
+                yield _Locked(z, statistics, arrivals, dense, work, shares, sends_measures)
+            self._is_half_written = False
+        if sends_measures:
+            handoff.send(Note(counting=handoff.own_counting))
+            batches = work[handoff.me].batches
             self._measures_due = batches + min(_MEASURES_EVERY, batches // 4 + 1)
-        if self._moments is None or is_closing:
+
+    def _add_arrivals(self, model: _Locked, *, defers: bool = True) -> None:
+        """Add the others' updates to z, and scale this member's previous one down to its weight.
+
+        Until now z has held that one in full, as a stand-in for the updates that were on their
+        way. From here on, z differs from the common model only by unsent training.
+        """
+        moves = self._admit(model.arrivals)
+        self._author.weigh_last(model.z, *moves, *(() if defers else self._deferral.release()))
+        _add_dense_and_statistics(model)
+
+    def _admit(self, arrivals: list[Change]) -> list[Move]:
+        """Return what z gets now; a part of each stale update is deferred, to damp oscillation."""
+        handoff = self._handoff
+        for one in arrivals:
+            self._weighing.record(one.entry.author, one.move)
+        aged = ((one.move, handoff.staleness.get(one.entry.author, 0)) for one in arrivals)
+        return self._deferral.admit(aged, handoff.progress.trained.batches)
+
+    def _check_divergence(self, model: _Locked, *, can_wait: bool) -> bool:
+        """Raise if the unsent training would destroy the model, and return whether to send it.
+
+        With `can_wait`, a very large first update is held back until the others have trained,
+        since it is intended if theirs are as large.
+        """
+        with self._deferral.left_out_of(self._handoff.common()) as common:
+            try:
+                may_send = self.guard.clears(*model.z.norms(common), can_wait=can_wait)
+            except WildStepsError:
+                if self._watch is not None:  # or the optimizer's momentum would repeat the steps
+                    self._watch.reset()
+                raise
+            self._weighing.inspect(partial(self._author.sample, model.z, common))
+        return may_send
+
+    def _compress(self, model: _Locked, weight: float, nbytes: int) -> Draft:
+        """Encode the unsent training times `weight` in about `nbytes`, by low rank or top-k."""
+        handoff = self._handoff
+        with self._deferral.left_out_of(handoff.common()) as common:
+            content, move = self._author.take(model.z, common, nbytes, weight)
+        if handoff.has_high_latency and handoff.unconfirmed >= STALE:
+            self._author.weigh_half(model.z)
+        self._weighing.record(handoff.me, move)
+        statistics = self._statistics_change(model)
+        content = content._replace(statistics=statistics.astype("<f4").tobytes())
+        return self._empty_draft()._replace(content=content, change=(move, statistics))
+
+    def _statistics_change(self, model: _Locked) -> Vector:
+        """Return what moves the common running statistics towards this member's, by its share."""
+        handoff, shares, common = self._handoff, model.shares, self._handoff.common()
+        own = model.statistics if model.sends_measures else model.statistics[:0]
+        # the statistics of an absent member would be those of an earlier model
+        present = sum(shares[key] for key in shares if key == handoff.me or key in handoff.present)
+        return statistics_of(own, common[common.size - own.size :], shares[handoff.me] / present)
+
+    def _with_moments(self, draft: Draft | None, model: _Locked) -> Draft | None:
+        """Merge the second moments that have arrived, and add this member's to its update."""
+        self._merge_moments(model)
+        self._updates += draft is not None
+        if draft is None or self._moments is None:
             return draft
-        self._swap_moments(self._moments, changes, shares, is_asked=is_measuring)
-        if draft is None:
-            return None
         moments = pack_moments(self._moments.take_means())
         return draft._replace(content=draft.content._replace(moments=moments))
 
-    def _add_others(
-        self, changes: list[Change], z: Trained, *, is_updating: bool, is_closing: bool
-    ) -> None:
-        """Add the others' updates to z; a part of a stale one comes later (`deferral.py`)."""
-        member = self._member
-        arrivals = ((one.move, member.staleness.get(one.entry.author, 0)) for one in changes)
-        moves = self._deferral.admit(arrivals, member.progress.trained.batches)
-        if is_closing:
-            moves += self._deferral.release()
-        if is_updating:  # its own last update has stood in for these, at its full size
-            self._author.weigh_last(z, *moves)
-        else:
-            z.add(*moves)
-
-    def _may_send(self, z: Trained, *, can_wait: bool) -> bool:
-        """Have the guard judge the movement; raises as `Guard.clears`."""
-        with self._deferral.left_out_of(self._member.gossip.replica.weights) as base:
-            try:
-                is_cleared = self.guard.clears(*z.norms(base), can_wait=can_wait)
-            except WildStepsError:
-                if self._watch is not None:  # or their momentum would repeat the steps
-                    self._watch.reset()
-                raise
-            self._weighing.inspect(partial(self._author.sample, z, base))
-        return is_cleared
-
-    @property
-    def _statistics_size(self) -> int:
-        return self._node.layout.size - self._node.layout.trained_size
-
-    def _update(
-        self,
-        z: Trained,
-        statistics: Vector,
-        work: dict[str, Work],
-        shares: dict[str, float],
-        is_closing: bool,
-        is_last: bool,
-    ) -> Draft:
-        member, me = self._member, self._member.seat.key
-        common, pace = member.gossip.replica.weights, member.pace
-        weight = self._weighing.next_weight(work, shares)
-        count = pace.closing_count if is_closing else pace.count
-        self._updates += not is_closing
-        if is_last:
-            self._warn_if_too_little(self._unsent.share(z, common, weight), work[me].batches)
-        with self._deferral.left_out_of(common) as base:
-            content, move = self._author.take(z, base, count, weight)
-        if member.is_far and member.unconfirmed >= STALE:
-            self._author.weigh_half(z)
-        self._weighing.record(me, move)
-        # the statistics of an absent member would be those of an earlier model
-        present = sum(shares[key] for key in shares if key == me or key in member.present)
-        of_common = common[common.size - statistics.size :]
-        moved = statistics_of(statistics, of_common, shares[me] / present)
-        content = content._replace(statistics=moved.astype("<f4").tobytes())
-        return self._draft(is_last=is_last)._replace(content=content, change=(move, moved))
-
-    def _warn_if_too_little(self, unsent: float, batches: int) -> None:
-        """After a late restart, this process has seen too little of the run to judge it."""
-        member, counts = self._member, (unsent, self._updates, self._steps)
-        text = too_little(*counts, is_cut_by_line=member.pace.is_cut_by_line)
-        if text and 4 * member.progress.trained.batches > batches:
-            self._warn(text)
-
-    def _swap_moments(
-        self,
-        moments: SharedMoments,
-        changes: list[Change],
-        shares: dict[str, float],
-        *,
-        is_asked: bool,
-    ) -> None:
-        own = shares[self._member.seat.key]
-        news = [one for one in changes if one.moments and one.entry.author in shares]
-        if news or is_asked:
+    def _merge_moments(self, model: _Locked) -> None:
+        shares, own = model.shares, model.shares[self._handoff.me]
+        news = [one for one in model.arrivals if one.moments and one.entry.author in shares]
+        if self._moments is not None and (news or model.sends_measures):
             for one in news:
                 theirs = shares[one.entry.author]
-                moments.receive_means(one.moments, theirs / (theirs + own))
-            moments.wants_means |= is_asked
+                self._moments.receive_means(one.moments, theirs / (theirs + own))
+            self._moments.wants_means |= model.sends_measures
             self._weights.merge_moments()
 
-    def _pace(self, draft: Draft) -> None:
-        member, now = self._member, self._node.clock()
-        (cpu_s, received), self._node_before = self._node_before, (member.cpu_s, member.received)
+    def _hand_over(self, draft: Draft | None) -> None:
+        """Pass the update to the node's thread, which sends it; guests get a copy of z."""
+        handoff = self._handoff
+        if (request := handoff.guest_request) > self._guests_served:
+            self._guests_served = request
+            handoff.send(ForGuests(self._weights.read()))
+        self._cost_s += self._cpu_clock() - self._cpu_at_start
+        if draft is not None:
+            self._schedule_next(draft)
+            handoff.drafted = draft.number
+            handoff.send(draft)
+
+    def _schedule_next(self, draft: Draft) -> None:
+        """Tell the pace what this update has cost both threads, which sets when the next is due."""
+        handoff, pace, now = self._handoff, self._handoff.pace, self._node.clock()
+        cpu_s, received = self._node_before
+        self._node_before = handoff.node_cpu_s, handoff.received
         cost_s, self._cost_s, self._sent_at = self._cost_s, 0.0, now
         if draft.weights is not None:
-            member.pace.on_copy(now, cost_s)
+            pace.on_copy(now, cost_s)
             return
         # Faster members send several updates for each of this one's. If those lengthened its
         # period, there would be room for ever more of them.
-        peers = max(len(member.present) - 1, 1)
-        rounds = (1 + max((member.received - received) / peers, 1)) / 2
+        peers = max(len(handoff.present) - 1, 1)
+        rounds = (1 + max((handoff.received - received) / peers, 1)) / 2
         nbytes = sum(len(part) for part in draft.content if isinstance(part, bytes))
-        member.pace.on_measures(len(draft.content.statistics) + len(draft.content.moments), nbytes)
-        member.pace.on_update(now, (cost_s + member.cpu_s - cpu_s) / rounds, self._step_s, nbytes)
+        pace.on_measures(len(draft.content.statistics) + len(draft.content.moments), nbytes)
+        pace.on_update(now, (cost_s + handoff.node_cpu_s - cpu_s) / rounds, self._step_s, nbytes)
+
+    # --- rarer cases -----------------------------------------------------------------------------
+
+    def _whole_model(self) -> Draft:
+        """Return a copy of z, which the node of a member alone saves and gives to newcomers."""
+        self._receive()
+        if not is_finite(weights := self._weights.read()):
+            raise LearnerError("the weights are not finite")
+        return self._empty_draft()._replace(weights=weights)
+
+    def _empty_draft(self) -> Draft:
+        progress = self._handoff.progress
+        work = progress.own._replace(batches=progress.unsent)
+        return Draft(self._handoff.drafted + 1, self._generation, progress.trained.batches, work)
+
+    def _reload(self) -> None:
+        handoff = self._handoff
+        handoff.inbox.take()
+        self._weights.load(handoff.common())
+        if not self._updates:  # the run begins from another member's weights
+            self._unsent = self._nothing_unsent()
+        self._generation, self._is_half_written = handoff.inbox.generation, False
+        self._author.forget()
+        self._deferral.release()
+        handoff.progress.drop()
+        if self._moments is not None:
+            self._moments.take_means()  # they may be those of the lost steps
+
+    def _nothing_unsent(self) -> Unsent:
+        return Unsent(self._handoff.common()[: self._node.layout.trained_size])
+
+    def _warn_if_much_is_unsent(self, model: _Locked, weight: float) -> None:
+        handoff = self._handoff
+        counts = self._unsent.share(model.z, handoff.common(), weight), self._updates, self._steps
+        text = too_little(*counts, is_cut_by_line=handoff.pace.is_cut_by_line)
+        # after a late restart, this process has seen too little of the run to judge it
+        if text and 4 * handoff.progress.trained.batches > model.work[handoff.me].batches:
+            self._warn(text)
 
 
-def _add_rest(changes: list[Change], dense: Vector | None, z: Trained, statistics: Vector) -> None:
-    """Add what the `Inbox` held besides moves."""
-    for change in changes:
+def _add_dense_and_statistics(model: _Locked) -> None:
+    """Add the inbox's dense vector, and the running statistics of members that have finished."""
+    statistics = model.statistics
+    for change in model.arrivals:
         # All last updates must lead from the same statistics, so that their sum is the mean.
         if change.entry.is_last and change.statistics.size == statistics.size:
             statistics += change.statistics
-    if dense is not None:
-        z.add_dense(dense)
+    if (dense := model.dense) is not None:
+        model.z.add_dense(dense)
         statistics += dense[dense.size - statistics.size :]

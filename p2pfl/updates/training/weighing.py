@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from p2pfl.core.parameters import Vector
 from p2pfl.core.update.optimizer_watch import OptimizerWatch
-from p2pfl.updates.members.member import Member
+from p2pfl.updates.replication.handoff import Handoff
 from p2pfl.updates.rules.local.gain import AdamGain, looks_adaptive, weight_of
 from p2pfl.updates.rules.model.common import Move
 from p2pfl.updates.rules.model.notes import Counting
@@ -21,9 +21,9 @@ class Weighing:
     """
 
     def __init__(
-        self, member: Member, watch: OptimizerWatch | None, warn: Callable[[str], None]
+        self, handoff: Handoff, watch: OptimizerWatch | None, warn: Callable[[str], None]
     ) -> None:
-        self._member = member
+        self._handoff = handoff
         self._watch = watch
         self._looks_adaptive: bool | None = None
         self._warn = warn
@@ -35,7 +35,7 @@ class Weighing:
         """A member that cannot tell, as after a restart with arrays, goes by the others."""
         if self._watch is not None and self._watch.is_adaptive is not None:
             return self._watch.is_adaptive
-        others = self._member.countings.copy().values()
+        others = self._handoff.countings.values()
         return self._looks_adaptive or any(one.is_adaptive for one in others)
 
     def inspect(self, sample: Callable[[], Vector]) -> None:
@@ -50,8 +50,8 @@ class Weighing:
             self._gain.record(author, move)
 
     def next_weight(self, work: Mapping[str, Work], shares: Mapping[str, float]) -> float:
-        """Return that of the member's next update."""
-        me, batches = self._member.seat.key, {key: one.batches for key, one in work.items()}
+        """Return the aggregation weight: the factor by which the next update is multiplied."""
+        me, batches = self._handoff.me, {key: one.batches for key, one in work.items()}
         gain = self._gain.next_gain(shares) if self._is_adaptive else 1.0
         weight = weight_of(me, shares, batches, gain)
         if (watch := self._watch) is not None:
@@ -63,15 +63,15 @@ class Weighing:
                     "own gradients. If the members' data differ much, as with separate classes, "
                     "the run ends far below pooled training; then use AdamW or SGD"
                 )
-        self._count(weight, self._member.unconfirmed)
+        self._count(weight, self._handoff.unconfirmed)
         return weight
 
     def _count(self, weight: float, staleness: float) -> None:
-        member, batches = self._member, self._member.progress.unsent
+        batches = self._handoff.progress.unsent
         self._batches += batches
         part = batches / self._batches if self._batches else 1.0
-        old = member.countings.get(member.seat.key, Counting())
-        member.countings[member.seat.key] = Counting(
+        old = self._handoff.own_counting or Counting()
+        self._handoff.own_counting = Counting(
             old.weight + part * (weight - old.weight),
             old.staleness + part * (staleness - old.staleness),
             self._is_adaptive,

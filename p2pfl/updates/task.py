@@ -1,0 +1,139 @@
+"""Trains a task file in a run by epochs; a script has `loop/run/` in its place."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from p2pfl.core.parameters import Vector, read_only
+from p2pfl.errors import LearnerError
+from p2pfl.node.components import Components
+from p2pfl.node.training.trainer import Trainer
+from p2pfl.ports import Update
+from p2pfl.updates.replication.links import RETRY_S
+from p2pfl.updates.rules.local.pieces import Pieces
+from p2pfl.updates.run import PlannedRun
+from p2pfl.updates.training.sharing import Sharing
+
+
+class TaskTrainer(Trainer):
+    """A `Trainer` whose cycles train the run's local weights, and share them by updates.
+
+    Args:
+        arguments: those of `Trainer`.
+    """
+
+    _is_spent = False  # the run ends the training, also of a private member
+    _must_keep_up = True
+
+    def __init__(self, node: Components, run: PlannedRun, **arguments: Any) -> None:
+        super().__init__(**arguments, is_halted=run.halts_training)
+        self._run = run
+        self._local = _VectorWeights(run.handoff.common().copy(), node.layout.trained_size)
+        self._sharing = Sharing(
+            node,
+            run.handoff,
+            self._local,
+            watch=node.learner.optimizer_watch,
+            rng=run.rng,
+            cpu_clock=lambda: 0.0,  # the node's own clock has this thread's time already
+        )
+
+    async def follow_run(self) -> None:
+        """Take part in the run until it has ended."""
+        await self._run.run(self._send_last_updates)
+
+    async def _train(self, steps: int) -> None:
+        """Add what has arrived, take up to so many steps, and share them."""
+        run = self._run
+        if self._sharing.is_outdated or not run.handoff.inbox.is_empty:
+            self._sharing.receive()
+        if run.quota is not None:
+            run.quota.charge(run.member.gossip.run)
+        weights, began = read_only(self._local.z), self.clock()
+        if self.learner.cues is not None:
+            self.learner.cues.follow = lambda at: np.zeros_like(weights[at])
+        steps = min(steps, 1 if run.quota else run.progress.batches_left)
+        update, queued_s = await self.executor(self._step, self.learner, weights, steps, None)
+        now = self.clock()
+        with self.pace.work:
+            self._share(update)
+        self.pace.end_cycle(update.steps, now - began, queued_s)
+        self._record(update, now - began, now)
+
+    def _share(self, update: Update) -> None:
+        run = self._run
+        self._local.z += update.delta
+        run.bridge.count_steps(update.steps, update.learning_rate)
+        run.progress.count(update.steps)
+        if run.handoff.is_alone:  # each cycle, so that a checkpoint has all steps
+            run.handoff.pace.due = 0.0
+        try:
+            self._sharing.step(update.steps, update.learning_rate)
+        except LearnerError:
+            self._sharing.reload()
+            raise
+
+    def _until_next_step_s(self) -> float:
+        """Hold a member with a quota to the run's pace; the others may wait for its last steps."""
+        quota, progress = self._run.quota, self._run.progress
+        if quota is None:
+            return 0.0
+        quota.count()
+        if quota.allows(progress.value()):
+            return 0.0
+        if progress.unsent > 0 and self._sharing.is_update_due:
+            with self._dropping_divergence():
+                self._sharing.flush()
+        return RETRY_S / 10
+
+    async def _send_last_updates(self) -> None:
+        run, member = self._run, self._run.member
+        await run.stopped.wait()
+        await self.executor(lambda: None)  # waits for the last cycle
+        is_last = False
+        while not member.has_stopped:
+            await run.wait(lambda: member.is_settled, None)
+            if not member.has_stopped:
+                with self._dropping_divergence():
+                    self._sharing.send_at_end(is_last=is_last or member.is_alone)
+                is_last = True
+                await asyncio.sleep(0)
+
+    @contextmanager
+    def _dropping_divergence(self) -> Iterator[None]:
+        try:
+            yield
+        except LearnerError as error:
+            self._sharing.reload()
+            self.recorder.fault("training", f"{error}; the update was dropped")
+
+
+@dataclass
+class _VectorWeights:
+    """The `sharing.Weights` of a task: one vector, which ends with the running statistics."""
+
+    z: Vector
+    trained_size: int
+    is_direct = True
+
+    def wait(self) -> None:
+        """Return at once, since the learner has handed its update over."""
+
+    @contextmanager
+    def lend(self, *, with_statistics: bool) -> Iterator[tuple[Pieces, Vector]]:
+        yield Pieces([self.z[: self.trained_size]]), self.z[self.trained_size :]
+
+    def read(self) -> Vector:
+        return self.z.copy()
+
+    def load(self, weights: Vector) -> None:
+        self.z[:] = weights
+
+    def merge_moments(self) -> None:
+        """Do nothing, since the learner merges them at the end of each cycle."""
