@@ -102,7 +102,10 @@ def restore_moments(optimizer: Any, state: State) -> None:
     if not arrays:
         return
     signature, moments = unpack_json(arrays["index"])
-    if signature != _signature(optimizer) or not all(np.isfinite(a).all() for a in arrays.values()):
+    name, groups = _signature(optimizer)
+    # release 0.12 named only the wrapper of Opacus
+    fits = signature in ([name, groups], [name.partition(" of ")[0], groups])
+    if not fits or not all(np.isfinite(a).all() for a in arrays.values()):
         log.warning("the saved moments do not fit %s: it starts anew", describe(optimizer))
         return
     # bfloat16 is stored as float32 and must be cast back, which newer torch wants to be told
@@ -118,7 +121,11 @@ def _signature(optimizer: Any) -> list[Any]:
         + [list(parameter.shape) for parameter in group["params"]]
         for group in optimizer.param_groups
     ]
-    return [type(getattr(optimizer, "optimizer", optimizer)).__name__, groups]
+    optimizer = getattr(optimizer, "optimizer", optimizer)
+    name = type(optimizer).__name__
+    if hasattr(optimizer, "original_optimizer"):
+        name += f" of {type(optimizer.original_optimizer).__name__}"
+    return [name, groups]
 
 
 def encode(value: Any, tensors: list[Tensor] | None) -> Any:

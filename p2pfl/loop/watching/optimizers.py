@@ -56,7 +56,9 @@ def _restore_again_if_moved(optimizer: Any, saved: State) -> None:
 
     A program's first start works without this, since that step makes the moments.
     """
-    if not (hasattr(optimizer, "register_step_pre_hook") and optimizer.state):
+    # the wrapper of Opacus inherits the method for hooks, but cannot keep any
+    inner = unwrapped(getattr(optimizer, "original_optimizer", optimizer))
+    if not (hasattr(inner, "register_step_pre_hook") and optimizer.state):
         return
     parameters = [one for group in optimizer.param_groups for one in group["params"]]
     placed = placement(parameters)
@@ -70,10 +72,10 @@ def _restore_again_if_moved(optimizer: Any, saved: State) -> None:
         if restored and stepping.state is restored and placement(parameters) != placed:
             groups = stepping.param_groups
             restored.clear()
-            restore_moments(stepping, arrays)
+            restore_moments(optimizer, arrays)
             stepping.param_groups = groups  # loading copies them, and the program may hold one
 
-    optimizer.register_step_pre_hook(before_step)
+    inner.register_step_pre_hook(before_step)
 
 
 def _prefix(number: int) -> str:
