@@ -95,8 +95,9 @@ def _exposure(ready: Prepared, readers: str, *, verbose: bool) -> str:
         return (
             "Opacus adds the noise and does the accounting; no loss is sent\n"
             "leaves without noise: the number of rows and of steps; the first weights and the "
-            "model's shape; classes and preprocessing; the learning rate; this node's name and "
-            "settings; timing, and so roughly the size of each batch"
+            "model's shape; the classes and preprocessing that join was given; the optimizer and "
+            "its learning rate; this node's name and settings; timing, and so roughly the size of "
+            "each batch"
             + ("" if ready.config.hides_test_results else "; test results")
             + "\nnot covered: whatever else the script does to the model, or decides by its records"
         )

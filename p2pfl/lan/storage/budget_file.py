@@ -315,7 +315,8 @@ class BudgetFile:
         self._about["overlaps"] = sorted({*self._about["overlaps"], label})
 
     def _without_noise(self, facts: list[str]) -> str:
-        items = [*facts, "the model's shape", "this node's name, settings and budget"]
+        items = [*facts, "the model's shape", "its first weights", "the learning rate"]
+        items.append("this node's name, settings and budget")
         items.append("timing, and so roughly how many records there are and when they change")
         if self.budget.ledger.ids().size:
             items.append("that records with new ids have arrived")

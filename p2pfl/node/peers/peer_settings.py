@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters.settings import Settings, Verdict, compare
+from p2pfl.core.parameters.settings import Kind, Settings, Verdict, compare
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import WireError
@@ -56,7 +56,7 @@ class PeerSettings:
         self._adopted = Settings()
         self._recorder = recorder
         self._limit = limit
-        self._has_told = False
+        self._has_told = self._has_warned_of_names = False
         self._peers: dict[str, _Peer] = {}
         self._reported: dict[str, str] = {}
 
@@ -68,6 +68,7 @@ class PeerSettings:
 
     def on_packet(self, packet: Packet) -> None:
         """Note the sender's settings; without any, the last ones hold until it restarts."""
+        self._warn_of_withheld_names()
         known = self._peers.get(packet.sender)
         if known is not None and known.incarnation != packet.incarnation:
             del self._peers[packet.sender]
@@ -79,6 +80,22 @@ class PeerSettings:
             self._note(packet, encoded)
         elif self.differs(packet.sender):
             self._adopt(packet.sender)
+
+    def _warn_of_withheld_names(self) -> None:
+        """Say once that nobody compares a private member's labels, unless they are stated."""
+        learner = self._learner
+        is_private = learner.budget or learner.has_own_noise
+        if self._has_warned_of_names or not is_private or "classes" in learner.layout.facts:
+            return
+        if names := [one.text for one in learner.settings.items if one.kind is Kind.NAMES]:
+            self._has_warned_of_names = True
+            log.warning(
+                "this private member does not send its classes (%s), since they may come from its "
+                "records, so it also trains with members that number theirs differently, which "
+                "spoils the model; have them compared by listing them in this order at each "
+                "member, as classes=[...] in join or in the task file",
+                printable(names[0]),
+            )
 
     def _note(self, packet: Packet, encoded: bytes) -> None:
         try:
