@@ -228,6 +228,7 @@ class Learner(Protocol):
         budget: what its steps are charged to, if they are differentially private.
         has_own_noise: its script makes the steps differentially private, with Opacus.
         has_plain_steps: something in this run has bypassed that noise, so it claims no guarantee.
+        starts_anew: its script has asked for a new model, with `resume=False`.
         has_data: False for a member that only mixes; its `initial` weights are never used.
         awaits_data: it has no training samples yet, and takes no step until a `reload` finds some.
         awaits_batch: its data are a stream that has no batch at present.
@@ -263,6 +264,7 @@ class Learner(Protocol):
     budget: Budget | None = None
     has_own_noise: bool = False
     has_plain_steps: bool = False
+    starts_anew: bool = False
     has_data: bool = True
     awaits_data: bool = False
     awaits_batch: bool = False

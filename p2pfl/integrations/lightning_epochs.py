@@ -118,7 +118,7 @@ class LightningEpochs:
     # --- steps -----------------------------------------------------------------------------------
 
     def on_batch_start(self) -> None:
-        self.run.put_back()
+        self.run.before_batch()
         if self.scores:
             self.scores.after_meeting()
 

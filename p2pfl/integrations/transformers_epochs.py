@@ -76,7 +76,7 @@ class TransformersEpochs:
         self._overrides.undo()
 
     def on_step_begin(self, state: Any) -> None:
-        self.run.put_back()
+        self.run.before_batch()
         position = self.run.position
         self._schedule(position)
         # so that a request to stop is another callback's, and not the trainer's own count

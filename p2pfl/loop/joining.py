@@ -6,6 +6,7 @@ The node is the same as that of `p2pfl node`, but runs in a background thread;
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -32,6 +33,8 @@ from p2pfl.loop.background.start import IF_JOINT_RUN, LoopStart
 from p2pfl.loop.gossip.gossip import GossipLoop
 from p2pfl.loop.lockstep.lockstep import lockstep_config, share_of
 from p2pfl.loop.swarm import Swarm
+
+log = logging.getLogger(__name__)
 
 _DEFAULTS = {"task": "a training loop", "train": {"cycle_min_s": 0.04}}
 _FOR_TASKS = (*TASK_OPTIONS, "step_s", "nice")
@@ -207,6 +210,7 @@ def join(
         else:
             train = as_data(data, tuple, schema, "join: data")
             learner = PrivateLoop(weights, optimizer, given, train, loss, mechanism, timing)
+            learner.compare_classes(Schema.of(data, None).classes)
         learner.describe = lambda: Blueprint(given, names, processor).entries()
         return learner
 
@@ -216,6 +220,14 @@ def join(
             learner = cast(LoopLearner, ready.learner)
             learner.opacus = opacus.OpacusWatch(noisy, given, learner, config)
             learner.has_own_noise = True
+        ready.learner.starts_anew = resume is False
+        if resume is False and (budget := ready.learner.budget) and budget.share_left < 1:
+            log.warning(
+                "resume=False does not renew the privacy budget, so the new model gets at most %d "
+                "of its %d steps; only a larger epsilon gives it more",
+                budget.steps_left,
+                budget.config.steps,
+            )
         is_own_start = resume is False or (share is not None and not resume)
         return replace(ready, replaces_model=is_own_start)
 

@@ -100,7 +100,7 @@ class Session:
         if self.learner.contract is not None:
             self.learner.contract.begin()
             if self.learner.opacus is not None:
-                self.learner.opacus.begin(thread.node.incarnation)
+                self.learner.opacus.begin(thread.node.incarnation, thread.state.own_steps)
                 self.learner.contract.steps.listeners.insert(0, self.learner.opacus)
 
     def _make_loop(self, model: Any, thread: NodeThread) -> Loop:

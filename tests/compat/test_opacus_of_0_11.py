@@ -163,7 +163,7 @@ def claims(script):
         (a_step_without_noise, STEPS, NO_GUARANTEE, "lacks the noise"),
         (running_statistics, STEPS, NO_GUARANTEE, "neither running statistics"),
         (one_piece_a_step, None, NO_GUARANTEE, "only a piece"),
-        (with_lightning, None, "Opacus", "more epsilon than planned"),
+        (with_lightning, STEPS, "Opacus", None),
         (partial(with_lightning, mode="members"), STEPS, "Opacus", None),
         (partial(with_lightning, in_pieces=True), None, NO_GUARANTEE, "only a piece"),
     ],

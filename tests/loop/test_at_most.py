@@ -156,15 +156,20 @@ def with_faults(name, nans=(), fails_at=None, wait_for=2, **options):
     return swarm.provenance.sealed.seal
 
 
-def test_a_restart_that_discards_most_steps_ends_partial_until_a_next_run():
+def test_a_restart_that_has_lost_most_steps_ends_partial_until_a_next_run():
+    loops = Loops()
+    disk = loops.host("a").disk
+
     def program():
         alone = partial(with_faults, "a", wait_for=1)
         for fails_at in 30, 3:
             with pytest.raises(KeyError):
-                alone(fails_at=fails_at, resume=False)
-        return alone(resume=False), alone(), alone(next_run=True)
+                alone(fails_at=fails_at)
+            disk.newest = disk.previous = None
+            disk.models.clear()
+        return alone(), alone(), alone(next_run=True)
 
-    ((first, again, following),) = Loops().together(a=program)
+    ((first, again, following),) = loops.together(a=program)
     assert first.shortfall == again.shortfall == "a lost 35 of its 40 steps"
     assert first.receipts[0].fact(STEPS).startswith("5 40 ")
     assert following.is_complete

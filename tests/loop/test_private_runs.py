@@ -11,6 +11,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.sim.network import Network
+from tests.compat.test_opacus_of_0_11 import Script
 from tests.loop.programs import Loops, join
 from tests.loop.test_at_most import killed_after, unequal
 
@@ -284,3 +285,31 @@ def test_what_would_send_or_spend_more_is_refused(kind, script, error, message, 
 
     Loops().together(a=program)
     assert len(member.steps) <= STEPS
+
+
+@pytest.mark.parametrize("seed", [None, 42, 2**40 + 42])
+def test_noise_from_any_seed_gets_a_warning(seed, caplog):
+    script, generator = Script("a").make_private(), torch.Generator()
+    script.optimizer.generator = generator.manual_seed(seed) if seed else generator
+    Loops().together(a=lambda: script.join().close())
+    assert caplog.text.count("secure_mode=True") == 1
+
+
+@pytest.mark.parametrize("kind", ["own", "hooks"])
+@pytest.mark.parametrize("listed", [[], list("0123456789")])
+def test_unlisted_classes_stay_here_and_are_warned_of(kind, listed, tmp_path, monkeypatch, caplog):
+    rows, sent, receive, plain_join = torch.utils.data.TensorDataset, [], Network._receive, join
+
+    def tap(network, packet, source):
+        sent.append(repr(packet.extensions))
+        return receive(network, packet, source)
+
+    def join_with_classes(*parts, data=None, **options):
+        return plain_join(*parts, classes=listed, data=data and rows(*data), **options)
+
+    monkeypatch.setattr(Network, "_receive", tap)
+    monkeypatch.setattr(rows, "classes", ["healthy", "measles"], raising=False)
+    monkeypatch.setitem(globals(), "join", join_with_classes)
+    Loops().together(a=Member("a", kind, tmp_path), b=Member("b", kind, tmp_path))
+    assert caplog.text.count("does not send its classes (healthy, measles)") == (0 if listed else 2)
+    assert sent and "measles" not in "".join(sent)

@@ -31,7 +31,7 @@ class EpochsLoop:
         has_unseen_weights: bool,
     ) -> None:
         self.run = counter.lifecycle.run
-        self.counts_partial_batches = not counter.plan.most
+        self.counts_partial_batches = False  # a trainer sets it
         self.begin, self.report = counter.lifecycle.begin, counter.lifecycle.report
         self._counter = counter
         self._lifecycle = counter.lifecycle

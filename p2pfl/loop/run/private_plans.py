@@ -52,6 +52,11 @@ def steps_of(learner: LoopLearner, plan: Plan, at_most: Any) -> Plan:
     return _capped(learner, plan, at_most)
 
 
+def trainer_plan(learner: LoopLearner, plan: Plan) -> Plan:
+    """Return a trainer's plan, which with Opacus has the same limit as that of a loop."""
+    return _capped(learner, plan, None)
+
+
 def _capped(learner: LoopLearner, plan: Plan, at_most: Any) -> Plan:
     if learner.budget is None and not _has_opacus(learner):
         return plan if at_most is None else limited(plan, at_most)
@@ -82,12 +87,12 @@ def _has_opacus(learner: LoopLearner) -> bool:
 
 
 def warn_if_unlimited(learner: LoopLearner, lifecycle: Lifecycle) -> None:
-    """Warn a trainer with Opacus, or a script that has turned to it after the run began."""
+    """Warn a script that has turned to Opacus after the run began."""
     if lifecycle.run.quota is None and _has_opacus(learner):
         lifecycle.news.alert(
             "Opacus trains this model, but nothing limits this member's steps, so if it is faster "
-            "than the others, it spends more epsilon than planned; give a trainer members= in "
-            "place of wait_for=, and in your own loop call make_private before p2pfl.join"
+            "than the others, it spends more epsilon than planned; call make_private before "
+            "p2pfl.join"
         )
 
 
@@ -95,7 +100,7 @@ def follow_opacus(learner: LoopLearner, lifecycle: Lifecycle, own_steps: int) ->
     """Have the quota remember steps without noise, and say what a new accountant does not know."""
     quota = lifecycle.run.quota
     if learner.opacus is None:
-        if _has_opacus(learner) and (own_steps or (quota and quota.taken)):
+        if _has_opacus(learner) and (own_steps or (quota and quota.taken_ever)):
             lifecycle.news.alert(
                 "this member has trained before, so a new accountant of Opacus reports too low an "
                 "epsilon, and the same seed repeats the noise, which others can then cancel; give "
@@ -104,9 +109,8 @@ def follow_opacus(learner: LoopLearner, lifecycle: Lifecycle, own_steps: int) ->
         return
     if (own_steps and not lifecycle.run.is_resumed) or lifecycle.run.number > 1:
         lifecycle.news.alert(
-            "this member has trained before this run; that adds to the epsilon which Opacus "
-            "reports, unless your script restores its accountant, and voids it if those steps had "
-            "no noise"
+            "this member has trained before this run; that adds to the epsilon which this run "
+            "spends, and voids it if those steps had no noise"
         )
     if quota.has_plain_steps if quota else lifecycle.run.is_resumed:
         learner.has_plain_steps = True
@@ -116,6 +120,7 @@ def follow_opacus(learner: LoopLearner, lifecycle: Lifecycle, own_steps: int) ->
         )
     if quota is None:
         return
+    learner.opacus.earlier_steps = max(own_steps, quota.taken_ever)
     learner.opacus.steps_left = quota.left
     learner.opacus.on_bypass = quota.record_plain_steps
     if learner.has_plain_steps:
@@ -123,5 +128,5 @@ def follow_opacus(learner: LoopLearner, lifecycle: Lifecycle, own_steps: int) ->
     if quota.taken:
         lifecycle.news.alert(
             f"this member has used {quota.taken:,} of its {quota.most:,} steps before this start, "
-            "and takes only the rest; Opacus's accountant lacks them unless your script restores it"
+            "and takes only the rest"
         )

@@ -24,6 +24,7 @@ from p2pfl.loop.background.start import IF_JOINT_RUN
 from p2pfl.loop.joining import join
 from p2pfl.loop.run.counter import Counter
 from p2pfl.loop.run.planning import classes_of, plan_of_epochs
+from p2pfl.loop.run.private_plans import trainer_plan
 from p2pfl.loop.run.together import Together
 from p2pfl.loop.trainer.plan import Timetable, TrainerPlan, largest_timetable
 from p2pfl.loop.trainer.scores import TrainerScores
@@ -86,6 +87,7 @@ class TrainerRun:
         self._weights = cast("ModuleWeights", swarm._session.weights)
         self._shown: Vector | None = None
         self._meeting = ExitStack()
+        self._is_in_step = self._is_beyond_limit = False
         me, config = self._lifecycle.run.member.seat.key, swarm._session.started().node.config
         self.scores = TrainerScores(self._together, me, tells_rows=config.tells_samples)
         self.has_company, self.timetable, self.passed = False, plan.timetable, range(0)
@@ -112,10 +114,12 @@ class TrainerRun:
             )
         elif plan.decides_at:
             _, stated.pass_batches, stated.meets_every = plan.timetable
+        stated = trainer_plan(self.swarm._session.learner, stated)
         counter = self.swarm._session.begin_run(stated, wait_for)
+        self.swarm._session.loop.counts_partial_batches = True
         # a run that neither the node nor its peers know begins where the trainers' checkpoints are
         if not counter.lifecycle.run.is_resumed and counter.position < plan.position:
-            counter.count(plan.position)
+            counter.lifecycle.run.progress.count(plan.position)
         counter.begin(self)
         counter.note("meets", bool(stated.meets_every))
         return counter
@@ -158,14 +162,26 @@ class TrainerRun:
 
     # --- steps -----------------------------------------------------------------------------------
 
+    def before_batch(self) -> None:
+        """Go back to the own model; with a limit on steps, wait for the next one and charge it."""
+        self.put_back()
+        if self._is_in_step:  # gradients accumulate
+            return
+        self._is_in_step = True
+        self._is_beyond_limit = not self._counter.take_batch()
+        if self._is_beyond_limit and (opacus := self.swarm._session.learner.opacus):
+            opacus.skip_next_step()  # a restarted trainer cannot be stopped before its first step
+
     def step(self, loss: Any) -> None:
         """Call after each step of the optimizer; it waits at a mark, a pause and the end."""
         counter, lifecycle = self._counter, self._lifecycle
-        self.swarm.step(loss)
+        self._is_in_step = False
+        if not self._is_beyond_limit:
+            self.swarm.step(loss)
         lifecycle.wait_while_paused()
         self._follow_members()
-        before, point = self.reached, max(counter.value, self._point)
-        mark = None if counter.is_cut_short else self._next_mark(point)
+        before, point = self.reached, max(counter.value, self._point) if counter.left else DONE
+        mark = None if counter.is_cut_short or not counter.left else self._next_mark(point)
         self._point = point if mark is None else mark
         self.passed = range(before + 1, self.reached + 1)
         lifecycle.place.reach(self._point, has_skipped=self._is_behind)

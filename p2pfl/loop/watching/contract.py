@@ -153,7 +153,8 @@ class Contract:
         """Say once what is sent although Opacus trains the model, since `join` was not told."""
         self._warn(
             "Opacus trains this model, so the loss of its steps is not sent; but reported scores "
-            "are, without noise, unless p2pfl.join gets the optimizer from make_private"
+            "are, without noise, and nothing checks the seed of the noise or the accountant after "
+            "a restart, unless p2pfl.join gets the optimizer from make_private"
         )
 
     def _is_ours(self, optimizer: Any) -> bool:

@@ -10,6 +10,7 @@ node warns and claims no guarantee.
 
 from __future__ import annotations
 
+import inspect
 import logging
 import math
 from collections import deque
@@ -32,6 +33,13 @@ def private_optimizers(optimizers: Iterable[Any]) -> list[Any]:
     """Return those of Opacus that add noise."""
     found = (one for one in map(unwrapped, optimizers) if hasattr(one, "original_optimizer"))
     return [one for one in found if getattr(one, "noise_multiplier", 0)]
+
+
+def _accounted_steps(optimizer: Any) -> int:
+    """Return the steps that the accountant knows of; only the optimizer's hook refers to it."""
+    hook = optimizer.step_hook
+    owner = inspect.getclosurevars(hook).nonlocals.get("self") if inspect.isfunction(hook) else None
+    return sum(steps for *_, steps in getattr(owner, "history", ()))
 
 
 class OpacusConfig(DeviceConfig):
@@ -60,6 +68,7 @@ class OpacusWatch:
     Attributes:
         has_stepped: set by each step that changes the weights; the caller clears it.
         steps_left: of the member's plan, if it has one.
+        earlier_steps: those that the node is known to have taken before this start.
         on_bypass: is called before anything is sent that the noise does not cover.
     """
 
@@ -68,13 +77,16 @@ class OpacusWatch:
     ) -> None:
         self.has_stepped = self._has_noise = False
         self.steps_left = math.inf
+        self.earlier_steps = 0
         self.on_bypass: Callable[[], None] = lambda: None
         self._learner = learner
         self._bypasses: set[str] = set()
         self._optimizer = optimizer
         self._starts = 0
         self._seed: int | None = None
-        self._has_warned = False
+        self._is_first_step = True
+        # without the generator that `PrivacyEngine` adds, this mode still draws from a seed
+        self._is_secure = optimizer.secure_mode and optimizer.generator is not None
         self._add_noise = optimizer.add_noise
         has_max_norm = any(getattr(one, "max_norm", None) for one in module.modules())
         if has_max_norm or learner.layout.size > learner.layout.trained_size:
@@ -95,23 +107,46 @@ class OpacusWatch:
             self._bypasses.add(why)
             log.warning("%s, so this member claims no privacy guarantee; %s", why, fix)
 
-    def begin(self, starts: int) -> None:
-        """Start watching, in a node that has been started so many times."""
-        optimizer, self._starts = self._optimizer, starts
+    def begin(self, starts: int, steps: int) -> None:
+        """Start watching, in a node with so many starts, and so many steps in its checkpoint."""
+        optimizer, self._starts, self.earlier_steps = self._optimizer, starts, steps
         self._add_noise, optimizer.add_noise = optimizer.add_noise, self._noise
-        self._follow_seed()
-
-    def _follow_seed(self) -> None:
-        """Check each new seed, since a script may also set or restore one after `join`."""
-        optimizer, source = self._optimizer, self._optimizer.generator or torch
-        if optimizer.secure_mode or source.initial_seed() == self._seed:
-            return
-        if source.initial_seed() < 2**32 and not self._has_warned:
-            self._has_warned = True
+        if not self._is_secure:  # no seed shows whether it is secret, so each gets this warning
             log.warning(
                 "Opacus draws its noise from a seed that others can guess, and with it they can "
-                "take the noise out; outside experiments, seed with torch.seed() only"
+                "take the noise out: a fixed seed and that of a new torch.Generator() are known, "
+                "and on a CPU even a random one has only 32 bits; outside experiments, use "
+                "PrivacyEngine(secure_mode=True), or join(privacy=) in place of Opacus"
             )
+        self._follow_seed()
+
+    def _check_accountant(self) -> None:
+        """Warn of steps that it lacks; a script may restore it at any time before its first."""
+        known = _accounted_steps(self._optimizer)
+        if known < self.earlier_steps:
+            log.warning(
+                "this member has taken about %d steps before this start, but Opacus's accountant "
+                "knows of %d, so it reports less epsilon than is spent; save and restore "
+                "engine.accountant.state_dict() in your script",
+                self.earlier_steps,
+                known,
+            )
+        elif self._starts > 1 and self.steps_left == math.inf:  # only a quota survives any crash
+            log.warning(
+                "this member was started before, and Opacus's accountant knows of %d earlier "
+                "steps; if a crash has lost others, it reports less epsilon than is spent",
+                known,
+            )
+
+    def skip_next_step(self) -> None:
+        """Keep the optimizer's next step from changing the model, and from spending epsilon."""
+        self._optimizer._step_skip_queue.insert(0, True)
+
+    def _follow_seed(self) -> None:
+        """Vary each new seed, since a script may also set or restore one after `join`."""
+        optimizer, source = self._optimizer, self._optimizer.generator or torch
+        if self._is_secure or source.initial_seed() == self._seed:
+            return
         self._reseed(torch, optimizer.generator)
         self._seed = source.initial_seed()
 
@@ -129,7 +164,7 @@ class OpacusWatch:
 
     def _reseed(self, *generators: Any) -> None:
         """Keep a restart from repeating its draws: equal noise in two steps would cancel."""
-        if self._starts > 1 and not self._optimizer.secure_mode:
+        if self._starts > 1 and not self._is_secure:
             for one in filter(None, generators):
                 one.manual_seed(hash((one.initial_seed(), self._starts)))
 
@@ -138,6 +173,9 @@ class OpacusWatch:
         self._optimizer.add_noise = self._add_noise
 
     def _noise(self) -> None:
+        if self._is_first_step:
+            self._is_first_step = False
+            self._check_accountant()
         self._follow_seed()
         self._add_noise()
         self._has_noise = self._optimizer.noise_multiplier > 0

@@ -10,7 +10,7 @@ import logging
 import math
 from typing import Literal
 
-from pydantic import BaseModel, NonNegativeInt, ValidationError
+from pydantic import BaseModel, Field, NonNegativeInt, ValidationError
 
 from p2pfl.core.privacy.budget import WRITES
 from p2pfl.errors import ConfigError, StateError
@@ -38,6 +38,8 @@ class Charged(BaseModel):
         budget: the private steps that were left when the run began.
         lost: the ranges of charged batches that are not in the model.
         has_plain_steps: some were taken without Opacus.
+        earlier: the batches of earlier runs, and of attempts at this one that were abandoned.
+        abandoned: the attempt that this start has left by `resume=False`; it is not stored.
     """
 
     format: Literal[1] = 1
@@ -48,10 +50,12 @@ class Charged(BaseModel):
     budget: NonNegativeInt = 0
     lost: tuple[tuple[NonNegativeInt, NonNegativeInt], ...] = ()
     has_plain_steps: bool = False
+    earlier: NonNegativeInt = 0
+    abandoned: Charged | None = Field(None, exclude=True)
 
 
 def _load(node: Components) -> Charged | None:
-    """Return that of the latest run of this model that had one.
+    """Return that of the latest run that had one.
 
     Raises:
         StateError: it cannot be read.
@@ -59,13 +63,24 @@ def _load(node: Components) -> Charged | None:
     store: object = node.checkpointer.store
     try:
         data = store.load_quota() if isinstance(store, QuotaStore) else None
-        found = None if data is None else Charged.model_validate_json(data)
+        return None if data is None else Charged.model_validate_json(data)
     except (OSError, ValidationError):
         raise StateError(
             "quota.json in the state directory cannot be read, so it is unknown how many steps "
             "this member has left; if you delete it, steps that a crash has lost are taken again"
         ) from None
-    return found if found and found.layout == node.layout.digest else None
+
+
+def _store(node: Components, charged: Charged) -> None:
+    store: object = node.checkpointer.store
+    try:
+        if isinstance(store, QuotaStore):
+            store.save_quota(charged.model_dump_json().encode())
+    except OSError as error:
+        raise StateError(
+            f"this member's count of steps cannot be saved: {error.strerror}; mend that, and "
+            "start it again"
+        ) from None
 
 
 def quota_for(node: Components, run: int) -> Charged | None:
@@ -77,8 +92,14 @@ def quota_for(node: Components, run: int) -> Charged | None:
     """
     plan, budget, quota = node.learner.plan, node.learner.budget, _load(node)
     assert plan is not None
-    if quota is None or quota.run < run:
-        quota = Charged(layout=node.layout.digest, run=run, most=plan.most)
+    earlier = quota.earlier + quota.taken if quota else 0
+    new = Charged(layout=node.layout.digest, run=run, most=plan.most, earlier=earlier)
+    if quota is None or quota.layout != new.layout or quota.run < run or not quota.most:
+        quota = new
+    elif node.learner.starts_anew and (budget is None or budget.steps_left >= plan.most):
+        quota, new.abandoned = new, quota
+        if not new.most:  # or a later restart would find the abandoned limit
+            _store(node, new)
     elif not plan.most:
         log.warning("run %d began with at_most, so its limit of %d batches holds", run, quota.most)
     elif node.config.is_private and plan.most > quota.most:
@@ -116,7 +137,20 @@ class Quota:
         """The batches so far. The others know most of them, even if the state directory is lost."""
         budget = self._node.learner.budget
         spent = 0 if budget is None else self._stored.budget - budget.steps_left
-        return max(self._taken, spent, self._progress.own.batches)
+        rejoined = self._rejoined
+        charged = rejoined.taken + self.given if rejoined else self._taken
+        return max(charged, spent, self._progress.own.batches)
+
+    @property
+    def _rejoined(self) -> Charged | None:
+        """The abandoned attempt, if the other members have gone on with it, so that it counts."""
+        abandoned = self._stored.abandoned
+        return abandoned if self._progress.own.batches > self.given else None
+
+    @property
+    def taken_ever(self) -> int:
+        """The batches of this run and of all earlier ones that had a limit."""
+        return (self._rejoined or self._stored).earlier + self.taken
 
     @property
     def left(self) -> int:
@@ -137,7 +171,9 @@ class Quota:
     @property
     def has_plain_steps(self) -> bool:
         """Whether this member has taken steps in the run that Opacus is not known to cover."""
-        return self._stored.has_plain_steps or (self.taken > 0 and not self._stored.taken)
+        record = self._rejoined or self._stored
+        is_recorded = record.has_plain_steps or self._stored.has_plain_steps
+        return is_recorded or (self.taken > 0 and not record.taken)
 
     def record_plain_steps(self) -> None:
         """Make `has_plain_steps` true, also after a restart; raises as `charge`."""
@@ -163,19 +199,16 @@ class Quota:
         self._taken, self.given = taken + 1, self.given + 1
 
     def _save(self, charged: Charged) -> None:
-        store: object = self._node.checkpointer.store
-        try:
-            if isinstance(store, QuotaStore):
-                store.save_quota(charged.model_dump_json().encode())
-        except OSError as error:
-            raise StateError(
-                f"this member's count of steps cannot be saved: {error.strerror}; mend that, and "
-                "start it again"
-            ) from None
+        _store(self._node, charged)
         self._stored = charged
 
     def count(self) -> None:
         """Add all that was charged to the progress, and warn of what is not in the model."""
+        if rejoined := self._rejoined:
+            self._taken = self._counted = self.taken
+            kept = {"earlier": rejoined.earlier, "lost": rejoined.lost, "abandoned": None}
+            present = {"taken": self._taken, "has_plain_steps": self.has_plain_steps}
+            self._save(self._stored.model_copy(update=kept | present))
         taken, batches = self.taken, self._progress.own.batches
         if taken > batches:
             self._progress.count(taken - batches)

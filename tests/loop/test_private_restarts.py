@@ -1,0 +1,198 @@
+"""What a private or limited member spends and says when it is started again, or has a trainer."""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+import pytest
+
+from p2pfl.lan.storage import privacy_mark
+from tests.cli.commands import output
+from tests.compat.test_opacus_of_0_11 import Script, claims, with_lightning
+from tests.loop import test_private_runs
+from tests.loop.programs import Loops, join
+from tests.loop.test_at_most import killed_after, unequal
+from tests.loop.test_private_runs import STEPS, Member, X, Y
+
+torch = pytest.importorskip("torch")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full back")]
+
+UNDERSTATED = "reports less epsilon than is spent"
+
+
+@pytest.fixture
+def join_with(monkeypatch):
+    """A function that sets further options of each `Member`."""
+    return lambda **more: monkeypatch.setattr(test_private_runs, "join", partial(join, **more))
+
+
+def interrupted(member, epochs=2, **terms):
+    with suppress(KeyError), member.join() as swarm:
+        for epoch in swarm.epochs(3, member.loader, wait_for=1, **terms):
+            if epoch == epochs:
+                raise KeyError
+            for batch in epoch:
+                member.train(swarm, batch)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [("Adam", "Adam"), ("SGD", "SGD"), ("Adam", "RMSprop")]
+)
+def test_opacus_goes_on_with_the_moments_that_fit_its_optimizer(first, second):
+    def moments(script):
+        return [
+            sum(x.sum().item() for x in one.values()) for one in script.optimizer.state.values()
+        ]
+
+    def start(name):
+        script, options = Script("a"), {"momentum": 0.9} if name == "SGD" else {}
+        script.optimizer = getattr(torch.optim, name)(script.model.parameters(), 0.1, **options)
+        with script.make_private().join():
+            restored = moments(script)
+            for batch in script.loader:
+                script.step(batch)
+        return restored, moments(script)
+
+    ((saved, restored),) = Loops().together(a=lambda: (start(first)[1], start(second)[0]))
+    assert len(saved) == 2
+    assert restored == (saved if first == second else [])
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+@pytest.mark.parametrize("mode", ["epochs", "gossip", "lockstep"])
+def test_steps_that_the_accountant_lacks_are_named(mode, is_restored, join_with, tmp_path, caplog):
+    member = Member("a", "hooks", tmp_path)
+    join_with(**{"members": 1, "steps": 5} if mode == "lockstep" else {})
+
+    def start(history):
+        assert UNDERSTATED not in caplog.text
+        with member.join() as swarm:
+            member.engine.accountant.history = history if is_restored else []
+            for _ in swarm.steps(5) if mode == "epochs" else range(5):
+                member.train(swarm, (X, Y))
+        return member.engine.accountant.history
+
+    Loops().together(a=lambda: start(start([])))
+    assert ("about 5 steps before this start" in caplog.text) != is_restored
+    assert (UNDERSTATED in caplog.text) == (mode != "epochs" or not is_restored)
+
+
+@pytest.mark.parametrize("kind", ["plain", "hooks"])
+def test_a_fresh_start_gets_its_whole_plan(kind, join_with, tmp_path, caplog):
+    join_with(resume=False)
+    first, second = (Member("a", kind, tmp_path, wait_for=1) for _ in range(2))
+    Loops().together(a=lambda: (interrupted(first, at_most=1), second(at_most=1)))
+    assert (len(first.steps), len(second.steps)) == (8, STEPS)
+    assert not second.status["progress"]["is_partial"]
+    assert ("about 8 steps before this start" in caplog.text) == (kind == "hooks")
+
+
+def test_a_fresh_start_without_a_limit_drops_the_old_one_for_good(join_with, tmp_path):
+    first, second = (Member("a", "plain", tmp_path, wait_for=1) for _ in range(2))
+
+    def program():
+        interrupted(first, at_most=0.5)
+        join_with(resume=False)
+        interrupted(second, epochs=1)
+        join_with()
+        second()
+
+    Loops().together(a=program)
+    assert len(second.steps) == STEPS
+
+
+def test_a_fresh_start_is_told_before_its_first_step_what_the_budget_leaves(
+    join_with, tmp_path, caplog
+):
+    join_with(resume=False)
+    member = Member("a", "own", tmp_path, wait_for=1)
+
+    def program():
+        interrupted(member)
+        assert "does not renew" not in caplog.text
+        interrupted(member, epochs=2)
+        assert len(member.steps) == 8
+        assert "gets at most 4 of its 12 steps" in caplog.text
+        member()
+
+    Loops().together(a=program)
+    assert len(member.steps) == STEPS
+
+
+def crash_beside(other, steps, first, second, after):
+    loops = unequal()
+
+    async def twice():
+        await killed_after(loops, after, steps, first)
+        await loops.run("a", second)
+
+    async def both():
+        await asyncio.gather(twice(), loops.run("b", other))
+
+    loops.play(both)
+
+
+@pytest.mark.parametrize("kind", ["hooks", "own"])
+def test_resume_false_renews_nothing_in_a_run_that_the_others_go_on_with(kind, join_with, tmp_path):
+    join_with(resume=False)
+    a, b = Member("a", kind, tmp_path), Member("b", kind, tmp_path)
+    crash_beside(b, a.steps, a, a, after=6)
+    assert len(a.steps) == len(b.steps) == STEPS
+    assert {one.fact("noise") for one in a.seal.receipts} == {"Opacus" if kind == "hooks" else ""}
+
+
+def with_transformers(folder, script):
+    transformers = pytest.importorskip("transformers")
+    from p2pfl.integrations.transformers import SwarmCallback
+
+    class Trainer(transformers.Trainer):
+        def get_train_dataloader(self):
+            return script.loader
+
+        def training_step(self, model, batch, *_):
+            script.optimizer.zero_grad()
+            (loss := script.loss(batch)).backward()
+            return loss.detach()
+
+    script.make_private()
+    callback = SwarmCallback("loop", name=script.name, quiet=True, wait_for=2)
+    settings = transformers.TrainingArguments(
+        folder, save_strategy="no", use_cpu=True, disable_tqdm=True
+    )
+    Trainer(
+        script.model, settings, optimizers=(script.optimizer, None), callbacks=[callback]
+    ).train()
+    script.swarm = callback.swarm
+
+
+@pytest.mark.parametrize("library", ["lightning", "transformers"])
+@pytest.mark.parametrize("after", [6, STEPS])
+def test_a_fast_trainer_keeps_to_its_plan_despite_a_crash(library, after, tmp_path):
+    train = with_lightning if library == "lightning" else partial(with_transformers, tmp_path)
+    first, second, slow = Script("a"), Script("a"), Script("b")
+    crash_beside(
+        partial(train, slow), first.steps, partial(train, first), partial(train, second), after
+    )
+    assert len(first.steps) + len(second.steps) == len(slow.steps) == STEPS
+    assert torch.equal(second.model[0].weight, slow.model[0].weight)
+    assert claims(slow) == {"Opacus"}
+
+
+@pytest.mark.parametrize(
+    ("kinds", "mark"),
+    [
+        (["hooks", "hooks"], "Opacus"),
+        (["plain", "hooks"], "Opacus in some steps"),
+        (["hooks bypassed", "hooks"], "Opacus in some steps"),
+        (["hooks", "plain"], "none"),
+    ],
+)
+def test_an_export_names_the_noise_of_all_starts(kinds, mark, join_with, tmp_path):
+    join_with(bind="127.0.0.1", mdns=False, state_dir=tmp_path / "state")
+    for kind in kinds:
+        with (member := Member("a", kind, tmp_path)).join() as swarm:
+            member.train(swarm, (X, Y))
+            if "bypassed" in kind:
+                member.optimizer.original_optimizer.step()
+    output("export", tmp_path / "state", tmp_path / "model.safetensors")
+    assert privacy_mark.read(tmp_path / "model.safetensors") == mark
