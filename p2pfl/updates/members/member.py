@@ -279,6 +279,7 @@ class Member(Holder):
                 round_trip_s = self.links.round_trip_s
                 if seconds < FAR_PERIOD * round_trip_s:
                     return
+            seconds -= lag.wait_for_calls_s(gossip, self._sent_at)
             self.pace.on_delivered(seconds, round_trip_s, may_grow=delivery is not Delivery.TO_SOME)
         self._sent_at, self.handoff.delivered = math.inf, self._submitted
         self.handoff.unconfirmed = lag.unconfirmed(gossip)

@@ -123,7 +123,10 @@ class Links:
         near = (
             one for peer, one in self._calls.items() if peer in links and not links[peer].window
         )
-        return max((one.window.round_trip_s for one in near if one.are_through), default=0.0)
+        trips = [one.window.round_trip_s for one in near if one.are_through]
+        callers = (one for one in links.values() if one.is_one_way and one.said.calls)
+        trips += [one.reply_trip_s for one in callers if not one.window]
+        return max(filter(math.isfinite, trips), default=0.0)
 
     def tick(self) -> None:
         """Follow the membership and the topology."""
@@ -288,6 +291,9 @@ class Links:
         calls = sender in self._calls and self._calls[sender].are_through
         most_bytes = 0 if calls or not self._node.throttle.can_afford(0) else request.most_bytes
         reply = self._gossip.message_for(sender, self._node.clock(), most_bytes, calls=calls)
+        link, now = self._gossip.links[sender], self._node.clock()
+        link.reply_trip_s = min(link.reply_trip_s, now - link.replied_at)
+        link.replied_at = -math.inf if calls else now  # calls overlap only on a two-way link
         return SharedUpdates(_encoded(reply)), None
 
     def _take(self, sender: str, payload: Encoded) -> str:
@@ -302,6 +308,10 @@ class Links:
             node.recorder.counters.count_peer_fault(sender, str(error)[:120])
             return str(error)
         self._admission.on_updates(sender, authors)
+        # A neighbour that cannot call waits for the call that confirms them. With a window it does
+        # not, and an early call would cost this node's next update a whole round trip.
+        if authors and not (message.calls or (link := self._gossip.links[sender]).window):
+            link.told = None
         if message.updates and node.status is not None:  # the page draws a link for it
             node.status.on_exchange(sender, SharedUpdates(payload))
         if message.updates or message.seats or message.wanted:

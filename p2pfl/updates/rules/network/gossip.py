@@ -212,6 +212,9 @@ class Gossip:
             asks=facts.asks,
             answers=link.said.asks,
         )
+        link.is_one_way = calls != link.said.calls
+        if most_bytes and (latest := self.log.counts.get(self.stream, 0)) != link.given[0]:
+            link.given = latest, now
         return self._with_lacking(message, peer, most_bytes) if most_bytes else message
 
     def _seats_for(self, link: Link) -> Seats:
@@ -311,7 +314,7 @@ class Gossip:
         link = self.link_to(peer, now)
         if message[:2] > link.said[:2]:
             if rows.get(self.stream, NO_ROW).held > link.rows.get(self.stream, NO_ROW).held:
-                link.lost_calls = 0
+                link.lost_calls, link.confirmed_at = 0, now
             before = link.said
             link.said, link.rows = message._replace(updates=(), offer=None, pieces=b""), rows
             link.stream = key_of(peer), message.start

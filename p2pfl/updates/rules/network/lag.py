@@ -48,6 +48,16 @@ def delivery(gossip: Gossip, now: float) -> Delivery:
     return Delivery.TO_SOME if len(lacking) > len(awaited) or not links else Delivery.TO_ALL
 
 
+def wait_for_calls_s(gossip: Gossip, sent_at: float) -> float:
+    """Return how much sooner the latest update would have arrived if every link had two ways.
+
+    On a one-way link it waits for the next call, however small it is and however fast the line.
+    """
+    links = [one for one in _neighbours(gossip) if one.confirmed_at >= sent_at]
+    sooner = [one.confirmed_at - one.is_one_way * max(one.given[1] - sent_at, 0) for one in links]
+    return max(one.confirmed_at for one in links) - max(sent_at, *sooner) if links else 0.0
+
+
 def unconfirmed(gossip: Gossip) -> int:
     """Return the batches of this node's updates that most neighbours are not known to hold."""
     links = _neighbours(gossip)

@@ -157,6 +157,11 @@ class Link:
         sent: by stream, the newest update in the calls that are under way.
         early: its messages whose updates cannot be added yet. A small call overtakes a large one,
             and would have to be sent again if it were dropped.
+        is_one_way: only one of the two can call the other, as through a firewall.
+        given: the number of this node's latest update in a message to it, and when that first left.
+        confirmed_at: when it last confirmed a further update of this node.
+        replied_at: when this node last answered its call.
+        reply_trip_s: the least time from such a reply to its next call.
         is_served: see `Gossip.needs_company`.
     """
 
@@ -185,6 +190,11 @@ class Link:
     own_window: int | None = None
     sent: dict[Stream, int] = field(default_factory=dict)
     early: list[Message] = field(default_factory=list)
+    is_one_way: bool = False
+    given: tuple[int, float] = (0, -math.inf)
+    confirmed_at: float = -math.inf
+    replied_at: float = -math.inf
+    reply_trip_s: float = math.inf
 
     def holds(self, counts: Mapping[Stream, int]) -> bool:
         """Whether it has confirmed so many updates of each stream."""
