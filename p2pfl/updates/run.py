@@ -404,6 +404,9 @@ class PlannedRun(SealedRun):
         if sealing.final is not None:
             self._end(sealing.final.candidate.ending)
             self.member.gossip.run = 0  # whoever comes now begins another
+            if self._node.peers.reachability.indirect:
+                # Only the relay can tell that the others have the model, and it may soon leave.
+                self._node.documents.hurry(_TICK_S)
             if sealing.phase is Phase.ENDED:  # a quicker member may begin its next run already
                 sealing.ledger.last_run = sealing.ledger.own.run
         elif sealing.phase is Phase.ENDING and (

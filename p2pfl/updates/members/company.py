@@ -80,7 +80,7 @@ class Company:
         self._is_resumed = member.progress.own.batches > 0
         self._is_searching = self._is_resumed and bool(member.progress.others)
         self._may_have_missed_end = not completes
-        self._began_at = node.clock()
+        self._began_at = self._incomplete_at = node.clock()
         self._waits = Waits(node.clock())
         self._namesakes = Namesakes(member.seat, node.peers, is_resumed=self._is_resumed)
         self._known_since: dict[str, int] = {}
@@ -102,8 +102,7 @@ class Company:
             member.gossip.roster.merge(replaced)
             member.wake()
         if not self.has_begun:
-            joined = [one for one in progress.others.values() if self._has_joined(one)]
-            self.has_begun = len(joined) + 1 >= self._sealing.members
+            self.has_begun = self._may_begin(now)
         self._follow_waits()
         self._check_identity()
         self._check_if_too_late()
@@ -170,6 +169,21 @@ class Company:
         # one that is only rumoured drops out again before a host vouches for it
         is_here = work.seat.node in self.present and work.seat.node in self._node.peers.trainers()
         return (work.has_joined and is_here) or (work.batches > 0 and (is_here or is_known))
+
+    def _may_begin(self, now: float) -> bool:
+        """Whether enough members have joined, and this one would not train ahead of them.
+
+        Members behind firewalls count each other as present only seconds after their relay does.
+        So a member that may be their relay lets one of them take the first step.
+        """
+        others, needed = self._member.progress.others.values(), self._sealing.members - 1
+        if sum(map(self._has_joined, others)) < needed:
+            self._incomplete_at = now
+            return False
+        links = (link for peer, link in self._member.gossip.links.items() if peer in self.present)
+        may_relay = needed > 1 and any(link.is_one_way and link.said.calls for link in links)
+        is_first = not any(one.batches for one in others)
+        return not (may_relay and is_first and now - self._incomplete_at < VOUCHING_S)
 
     def _check_identity(self) -> None:
         incompatible = self._node.incompatible
@@ -290,6 +304,8 @@ class Company:
         if (short := self._sealing.members - len(self.present)) <= 0:
             others = self._member.progress.others.values()
             late = [one for one in others if not self._has_joined(one)]
+            if not late:
+                return "waiting for the members behind firewalls to begin"
             return f"waiting for {_names(late)} to fetch the first model"
         here = list_text(sorted(self.members[one] for one in self.present))
         text = f"waiting for {count_text(short, 'more member')}; here: {here}"
