@@ -23,7 +23,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.loop.background.start import IF_JOINT_RUN
 from p2pfl.loop.joining import join
 from p2pfl.loop.run.counter import Counter
-from p2pfl.loop.run.planning import classes_of, plan_of_epochs
+from p2pfl.loop.run.planning import classes_of, plan_of_epochs, warn_of_spawned_workers
 from p2pfl.loop.run.private_plans import trainer_plan
 from p2pfl.loop.run.together import Together
 from p2pfl.loop.trainer.plan import Timetable, TrainerPlan, largest_timetable
@@ -78,6 +78,7 @@ class TrainerRun:
         self.swarm = swarm = join(name, model, optimizer, **options)
         try:
             swarm._session.learner.compare_classes(classes_of(loader))
+            warn_of_spawned_workers(loader)
             self._counter = counter = self._begin(wait_for, at_least)
         except BaseException as error:  # no trainer would close the swarm now
             swarm.__exit__(type(error), error, error.__traceback__)

@@ -36,6 +36,8 @@ from p2pfl.updates.rules.plan.seats import Roster
 log = logging.getLogger(__name__)
 
 BUSY_S = 0.005
+_ROUNDING = 1e-6
+"""A share of the norm: from one seed, two builds of torch draw weights with other last bits."""
 
 
 class Holder:
@@ -157,7 +159,8 @@ class Holder:
             return
         name, rank = self._node.peers.peer(download.source).name, self.gossip.replica.rank
         log.info("took the common model of %s", name)
-        if distance and self._node.learner.is_loop and not rank.work:
+        is_first = self._node.learner.is_loop and not rank.work
+        if is_first and distance > _ROUNDING * math.sqrt(squared(self.gossip.replica.weights)):
             log.warning(
                 "the members' first weights differ, so this one has taken those from %s%s",
                 printable(name),
