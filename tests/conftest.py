@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import os
 import re
@@ -34,6 +35,13 @@ gc.disable()  # importing torch and collecting make a million objects, and hardl
 
 if sys.platform == "win32":
     collect_ignore = ["lan/storage/test_owners.py"]  # Windows has no root
+
+    if hasattr(ctypes.windll.ntdll, "wine_get_version"):
+        # Wine reports success and makes no link; refuse, as Windows does for most users.
+        def _refuse_link(*_, **__):
+            raise PermissionError("Wine has no symbolic links")
+
+        os.symlink = _refuse_link
 
     @pytest.fixture(autouse=True)
     def _own_state_directories(monkeypatch, tmp_path_factory):

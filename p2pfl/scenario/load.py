@@ -259,4 +259,7 @@ def _resolve_tables(task: dict[str, Any], folder: Path) -> None:
 
 
 def _beside(folder: Path, name: Any, is_there: Callable[[Path], bool] = isfile) -> Any:
-    return str(folder / name) if isinstance(name, str) and is_there(folder / name) else name
+    if not (isinstance(name, str) and is_there(folder / name)):
+        return name
+    # a name keeps its spelling if it can, since `load` compares it with what the user has typed
+    return name if folder / name == Path(name) else str(folder / name)

@@ -406,7 +406,8 @@ def test_a_node_says_where_its_page_is_or_how_to_open_it(tmp_path: Path, key_fil
     )
     cert = admitted(tmp_path)[1]
     assert line("[::]:4000", cert=cert, state_dir=str(state)) == (
-        f"page:   p2pfl page https://localhost:4000 --cert {cert} --state-dir '{state}' --open"
+        f"page:   p2pfl page https://localhost:4000 --cert {quote(cert)} "
+        f"--state-dir {quote(str(state))} --open"
     )
 
 

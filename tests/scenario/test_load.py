@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -188,7 +189,7 @@ def test_a_python_file_beside_the_scenario_runs_only_if_allowed(
         monkeypatch.chdir(tmp_path)
     for changes in ([f"task={tmp_path}/task.py"], ['task={name="./gift/../task.py"}']):
         assert load(path, changes).task.name.endswith("/task.py")
-    with pytest.raises(CodeError, match=str(gift / "task.py")):
+    with pytest.raises(CodeError, match=re.escape(str(gift / "task.py"))):
         load(path, ["task=task.py"])  # the one beside the scenario would take its place
 
 
