@@ -4,9 +4,11 @@ VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := .venv-lowest
 NEWEST := .venv-newest
+WINE := .venv-wine
 NEWEST_PYTHON := 3.15
 # one line, since .github/workflows/ci.yml reads it with sed
 WITHOUT_TORCH := $(addprefix tests/,build cli core dashboard lan lockstep node results scenario sim support updates products/join_page products/roster products/study products/sums products/tables)
+TEST_PACKAGES := loky mlxtend psutil pyarrow scikit-learn scipy hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 STAMP := $(VENV)/.installed
 # what the demo needs, which is little, and a part of the whole
 DEMO_STAMP := $(VENV)/.installed-demo
@@ -29,7 +31,7 @@ IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; at = sys.prefix; \
 	sys.exit(at not in text and shlex.quote(at) not in text)' 2>/dev/null
 
 .PHONY: install demo test test-slow test-lowest test-newest test-extended check format fuzz bench docs dist clean
-.PHONY: test-extended-pinned check-lint check-security check-types check-types-windows
+.PHONY: test-windows test-extended-pinned check-lint check-security check-types check-types-windows
 ifneq ($(wildcard $(STAMP) $(DEMO_STAMP)),)
 ifneq ($(shell $(IS_WHOLE) && echo whole),whole)
 .PHONY: $(STAMP) $(DEMO_STAMP)  # installed once, and broken since
@@ -98,13 +100,22 @@ test-newest:  ## the same tests on the newest Python, with the newest libraries;
 	elif command -v micromamba; then micromamba create -q -y -p ./$(NEWEST) -c conda-forge python=$(NEWEST_PYTHON) pip; \
 	else echo "install Python $(NEWEST_PYTHON) or micromamba"; exit 1; fi
 	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --prefer-binary \
-		-e '.[demo,watch]' loky mlxtend psutil pyarrow scikit-learn scipy \
-		hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
+		-e '.[demo,watch]' $(TEST_PACKAGES)
 	$(NEWEST)/bin/pytest -n 3 --dist worksteal --durations=$(SLOWEST) -m 'not slow' $(WITHOUT_TORCH)
 
-test-extended:  ## before a release, one to four hours of CPU: all scenarios, JAX, Keras, pretrained models, the newest Python
+$(WINE)/.installed: pyproject.toml constraints.txt tests/windows/install.sh | install
+	tests/windows/install.sh $(BIN)/python $(WINE) '.[demo,watch]' $(TEST_PACKAGES)
+	@touch $@
+
+test-windows: export WINE_DIR := $(abspath $(WINE))
+test-windows: $(WINE)/.installed  ## the same tests on Windows's Python under Wine, and then Windows beside Linux; as root
+	PYTHONUTF8=1 tests/windows/offline.sh tests/windows/python.sh -m pytest \
+		$(or $(ARGS),-n 3 --dist worksteal -m 'not slow' $(WITHOUT_TORCH)); first=$$?; \
+		$(if $(ARGS),,tests/windows/offline.sh $(BIN)/pytest tests/windows &&) exit $$first
+
+test-extended:  ## before a release, one to four hours of CPU: all scenarios, JAX, Keras, pretrained models, the newest Python, Windows
 	@# a part that fails does not hide the others
-	@$(MAKE) --no-print-directory --keep-going test-newest test-extended-pinned
+	@$(MAKE) --no-print-directory --keep-going test-newest test-windows test-extended-pinned
 
 test-extended-pinned: install
 	@$(PIP_INSTALL) $(PINS) -e '.[frameworks]'
@@ -158,7 +169,7 @@ docs: install  ## the documentation as a site: site/index.html; asks nobody on t
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict && echo "site/index.html"
 
 clean:  ## remove everything that was made
-	rm -rf $(VENV) $(LOWEST) $(NEWEST) runs dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) $(LOWEST) $(NEWEST) $(WINE) runs dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 dist: install  ## a wheel in dist/: all that a device needs besides Python and pip
