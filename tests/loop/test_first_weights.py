@@ -59,6 +59,24 @@ def test_a_loaders_classes_are_compared_unless_they_may_differ(loops, options):
     assert isinstance(first, list) == bool(options)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ours", "theirs", "is_refused"),
+    [
+        ([0, 1, 2], torch.tensor([1, 2]), False),
+        (["cat", "dog", "fox"], ["cat", "dog"], False),
+        (["cat", "dog"], ["dog", "cat"], True),
+        (["0", "1", "2"], ["1", "2"], True),
+    ],
+)
+def test_a_member_may_lack_classes_if_the_others_keep_their_numbers(
+    loops, caplog, ours, theirs, is_refused
+):
+    a, b = partial(begin, "a", network(), ours), partial(begin, "b", network(), theirs)
+    assert isinstance(loops.together(a=a, b=b)[0], str) == is_refused
+    assert "other classes in the loader" in caplog.text
+
+
 def test_a_random_buffer_that_differs_is_named_during_the_wait(loops, caplog):
     models = {"a": network(), "b": network()}
     for model in models.values():

@@ -33,6 +33,8 @@ class Kind(StrEnum):
     """Of the architecture, such as an adapter's scale; must be equal."""
     NAMES = "names"
     """Must be equal, and may have been taken from the data."""
+    LABELS = "labels"
+    """The numbers that occur as labels in the data; a difference is only reported."""
     DRAW = "draw"
     """A tensor of random values; must be equal unless training changes it."""
     CONSTANT = "constant"
@@ -136,7 +138,7 @@ def compare(ours: Settings, theirs: Settings) -> Verdict:
     """
     found: dict[Kind, tuple[Setting, Setting]] = {}
     for one, other in ours.differences(theirs):
-        found.setdefault(one.kind, (one, other))
+        found.setdefault(Kind.LABELS if _lacks_last_classes(one, other) else one.kind, (one, other))
     if pair := found.get(Kind.NAMES) or found.get(Kind.OPTION):
         one, other = pair
         values = f"yours '{one.text}', theirs '{other.text[:_TEXT_MAX]}'"
@@ -147,15 +149,27 @@ def compare(ours: Settings, theirs: Settings) -> Verdict:
     if pair := found.get(Kind.OUTPUTS):
         fix = "build the model alike on both; what a site has of its own belongs in its data"
         return Verdict(False, f"{other_outputs(*pair)}; {fix}")
-    if not (ours.is_trained and theirs.is_trained):
-        return Verdict(may_mix=Kind.DRAW not in found)
-    if pair := found.get(Kind.DRAW) or found.get(Kind.CONSTANT):
+    is_trained = ours.is_trained and theirs.is_trained
+    if Kind.DRAW in found and not is_trained:
+        return Verdict(may_mix=False)
+    if is_trained and (pair := found.get(Kind.DRAW) or found.get(Kind.CONSTANT)):
         fix = (
             "build it alike on both (a fixed seed, if it is random) and give a new state "
             "directory, or exclude it with shared(name) if each node is meant to have its own"
         )
         return Verdict(Kind.DRAW not in found, f"other values in {pair[0].name}; {fix}")
+    if pair := found.get(Kind.LABELS):
+        return Verdict(
+            text=f"other {CLASSES}: yours '{pair[0].text}', theirs '{pair[1].text[:_TEXT_MAX]}'; "
+            "the model is right only if each label means the same class on both"
+        )
     return Verdict()
+
+
+def _lacks_last_classes(one: Setting, other: Setting) -> bool:
+    """Whether one loader's classes are the other's first ones, and so have the same numbers."""
+    shorter, longer = sorted((one.text, other.text), key=len)
+    return one.name == CLASSES and longer.startswith(f"{shorter}, ")
 
 
 def other_outputs(ours: Setting, theirs: Setting, both: str = "yours has {}, theirs {}") -> str:

@@ -262,11 +262,13 @@ class LoopLearner(Learner):
         if not self._capture():
             raise LearnerError("the loop's weights are not finite")
 
-    def compare_classes(self, names: tuple[str, ...]) -> None:
+    def compare_classes(self, names: tuple[Any, ...]) -> None:
         """Have peers compare a loader's classes, unless `join` got some or the head is local."""
         has_own_head = not isinstance(self.weights, ArrayWeights) and self.weights.has_private_head
         if names and not has_own_head and "classes" not in self.layout.facts:
-            self._classes = (Setting(Kind.NAMES, CLASSES, brief(", ".join(names))),)
+            # a name is numbered by its place in the list, while a number is the label itself
+            kind = Kind.NAMES if any(isinstance(one, str) for one in names) else Kind.LABELS
+            self._classes = (Setting(kind, CLASSES, brief(", ".join(map(str, names)))),)
             self._capture()
 
     def stop_mixing(self) -> None:

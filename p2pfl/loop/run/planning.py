@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from fractions import Fraction
@@ -13,7 +14,6 @@ from typing import Any
 
 from p2pfl.core.plan import BATCHES_MAX, Plan, obstacle
 from p2pfl.errors import ConfigError, RunError
-from p2pfl.learning.data.data import Schema
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.updates.rules.plan.seats import MEMBERS_MAX
@@ -127,10 +127,14 @@ def warn_of_spawned_workers(loader: Any) -> None:
         )
 
 
-def classes_of(loader: Any) -> tuple[str, ...]:
+def classes_of(loader: Any) -> tuple[Any, ...]:
     """Return the `classes` of a loader's data set, as those of an `ImageFolder`; else none."""
     loader = getattr(loader, "iterable", loader)
-    return () if isinstance(loader, list | tuple) else Schema.of(loader, None).classes
+    while hasattr(loader, "dataset"):  # a DataLoader or a Subset
+        loader = loader.dataset
+    classes: Any = getattr(loader, "classes", None)
+    classes = classes.tolist() if hasattr(classes, "tolist") else classes
+    return tuple(classes) if isinstance(classes, Iterable) else ()
 
 
 def rows_of(loader: Any) -> int:
