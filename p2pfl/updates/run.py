@@ -37,6 +37,7 @@ from p2pfl.node.training.stop import Finished
 from p2pfl.node.work import Post, Serial, Spawn
 from p2pfl.ports import Checkpoint
 from p2pfl.results.keeper import Keeper
+from p2pfl.results.rules import wording
 from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.sealing import Planned
 from p2pfl.results.sealed_run import SealedRun
@@ -377,6 +378,7 @@ class PlannedRun(SealedRun):
         if not (late or is_complete):
             late = {node.id}
         given_up = self._ending if self._sealing.ledger.own.has_given_up else ""
+        doubt = wording.MAY_BE_SUPERSEDED if company.missed_end.is_possible else ""
         self.sealer.planned = Planned(
             sites=company.members,
             unfinished={one: company.members[one] for one in sorted(late)},
@@ -384,7 +386,7 @@ class PlannedRun(SealedRun):
             apart=company.apart.ids,
             trainers={one.seat.node: one.seat.name for one in work if one.batches},
             model=self._last.digest,
-            shortfall=self.status.shortfall() or given_up,
+            shortfall=", and ".join(filter(None, (doubt, self.status.shortfall() or given_up))),
             facts=self.status.facts() if self._ending else (),
         )
 

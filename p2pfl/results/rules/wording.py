@@ -9,10 +9,19 @@ SPENT = (
     "these data have spent their privacy budget; a next run needs a larger epsilon, or only new "
     "records under another name (that of their table, or privacy.data)"
 )
+MAY_BE_SUPERSEDED = "the run may have ended elsewhere with another model"
+"""Begins the fact `short` in the seal of members that were cut off from the others."""
+
+
+def is_own_copy(seal: Seal) -> bool:
+    """Whether its signers have ended apart from members that may have the run's real result."""
+    return seal.short.startswith(MAY_BE_SUPERSEDED)
 
 
 def model_of(seal: Seal) -> str:
     """Name a sealed model by its id and by those who trained it."""
+    if is_own_copy(seal):
+        return f"only the copy {seal.model_id} of {list_text(sorted(seal.signers.values()))}"
     names = list_text(sorted(set(seal.trainers.values())))
     return f"model {seal.model_id} of {names}" if names else f"the untrained model {seal.model_id}"
 

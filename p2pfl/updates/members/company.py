@@ -20,6 +20,7 @@ from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, duration_text, list_text
 from p2pfl.updates.members.apart import ALL_DONE, Apart
 from p2pfl.updates.members.member import Member
+from p2pfl.updates.members.missed_end import MissedEnd
 from p2pfl.updates.members.namesakes import VOUCHING_S, Namesakes
 from p2pfl.updates.members.quota import is_due
 from p2pfl.updates.members.start import next_run_option
@@ -73,13 +74,13 @@ class Company:
         self.waiting = "starting"
         self.given_up = self.failure = ""
         self.apart = Apart(node, member.gossip, sealing)
+        self.missed_end = MissedEnd(node, member, sealing, completes=completes)
         self._node = node
         self._member = member
         self._sealing = sealing
         self._completes = completes
         self._is_resumed = member.progress.own.batches > 0
         self._is_searching = self._is_resumed and bool(member.progress.others)
-        self._may_have_missed_end = not completes
         self._began_at = self._incomplete_at = node.clock()
         self._waits = Waits(node.clock())
         self._namesakes = Namesakes(member.seat, node.peers, is_resumed=self._is_resumed)
@@ -106,7 +107,7 @@ class Company:
         self._follow_waits()
         self._check_identity()
         self._check_if_too_late()
-        self._tell_if_nobody_answers(now)
+        self.missed_end.observe(is_waiting=bool(self.waiting), has_begun=self.has_begun)
         self._tell_of_old_hosts()
 
     def begin_anew(self) -> None:
@@ -333,30 +334,6 @@ class Company:
                     printable(text),
                     cure if self._node.learner.is_loop else "",
                 )
-
-    def _tell_if_nobody_answers(self, now: float) -> None:
-        """Members that have finished and left are as silent as those that are down for a while."""
-        self._may_have_missed_end &= len(self.present) == 1
-        if self._may_have_missed_end and self.waiting and now - self._began_at >= VOUCHING_S:
-            self._may_have_missed_end = False
-            has_limit = self.has_begun or self._node.learner.is_loop
-            cause = (
-                "the others have ended this run with a partial result, and left. This member waits "
-                "%s, so that you can start them again to complete it"
-                if self._has_ended_partial()
-                else "no other member has joined. This one cannot tell whether they are yet to "
-                "come or have finished, so it waits %s. If they have ended the run already, start "
-                "them again"
-            )
-            text = f"{cause}; or press Ctrl-C, and run `p2pfl export` on their device for the model"
-            minutes = self._sealing.terms.wait_s / 60
-            log.warning(text, f"for {minutes:g} min" if has_limit else "without a limit")
-
-    def _has_ended_partial(self) -> bool:
-        """Whether a host that has stayed holds such a seal, which no later attempt has outdated."""
-        ledger, attempt = self._sealing.ledger, self._member.gossip.replica.attempt
-        ends = (seal.candidate for seal in ledger.seals() if seal.is_partial)
-        return any(ledger.is_current(end) and end.number >= attempt for end in ends)
 
     def _tell_of_old_hosts(self) -> None:
         peers = self._node.peers
