@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import dis
-import inspect
 import sys
-from types import CodeType
 
 from p2pfl.loop.protocol import CloseCause
 
@@ -34,23 +31,3 @@ def cause_of(error: BaseException | None) -> CloseCause:
     if error is None:
         return "call"
     return "exit" if isinstance(error, SystemExit) and not error.code else "error"
-
-
-def consumer() -> tuple[CodeType | None, str]:
-    """Return the code that resumes or closes the calling generator, and its present instruction."""
-    frame = inspect.currentframe()
-    while frame is not None and (
-        frame.f_globals is globals() or frame.f_code.co_flags & inspect.CO_GENERATOR
-    ):
-        frame = frame.f_back
-    if frame is None:
-        return None, ""
-    return frame.f_code, dis.opname[frame.f_code.co_code[frame.f_lasti]]
-
-
-def is_break(program: CodeType | None) -> bool:
-    """Whether the calling generator is being closed by a `break` or `return` of its `consumer`.
-
-    An exception closes it alike, and only the instruction that drops it tells them apart.
-    """
-    return consumer() in ((program, "POP_TOP"), (program, "POP_ITER"))

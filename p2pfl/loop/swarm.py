@@ -136,15 +136,15 @@ class Swarm:
                 member has skipped the rest of its epochs while the others train.
         """
         from p2pfl.loop.run.epochs import Epochs
+        from p2pfl.loop.run.leaving import RunIterator
         from p2pfl.loop.run.private_plans import epochs_of
 
         session = self._session
         session.started()
         plan, batches = epochs_of(session.learner, count, loader, at_least, at_most)
         counter = session.begin_run(plan, wait_for, batches, each_step, each_epoch)
-        return iter(
-            Epochs(counter, session.learner, batches if loader is None else loader, batches)
-        )
+        epochs = Epochs(counter, session.learner, batches if loader is None else loader, batches)
+        return RunIterator(iter(epochs), counter.lifecycle.leaving)
 
     def steps(
         self,
@@ -175,6 +175,7 @@ class Swarm:
         Raises:
             ConfigError, RunError: as `epochs`.
         """
+        from p2pfl.loop.run.leaving import RunIterator
         from p2pfl.loop.run.planning import plan_of_steps
         from p2pfl.loop.run.private_plans import steps_of
         from p2pfl.loop.run.steps import Steps
@@ -182,7 +183,7 @@ class Swarm:
         self._session.started()
         plan = steps_of(self._session.learner, plan_of_steps(count, every, at_least), at_most)
         counter = self._session.begin_run(plan, wait_for, each_step=each_step)
-        return iter(Steps(counter, every and int(every)))
+        return RunIterator(iter(Steps(counter, every and int(every))), counter.lifecycle.leaving)
 
     @memory_errors()
     def step(self, loss: Any = None) -> None:
@@ -383,8 +384,8 @@ class Swarm:
 
         Only scores of the same members are compared. The first is best, and so is the first with
         a newcomer. One that has lost a member is not, until that member has been away for
-        `wait_minutes`. The best score survives a restart. Several calls in one meeting each keep
-        their own best score, by their order.
+        `wait_minutes`. Nor is that of a late member alone. The best score survives a restart.
+        Several calls in one meeting each keep their own best score, by their order.
 
         Args:
             score: a result of `mean`, or a number computed from such results.
@@ -400,7 +401,10 @@ class Swarm:
 
     @property
     def lacking(self) -> tuple[str, ...]:
-        """The names of all members that missed the latest `mean`, or held another model there."""
+        """The names of the members that missed the latest `mean`, or held another model there.
+
+        One whose script never comes to a barrier is not named, since no score will ever have it.
+        """
         if (together := self._session.together) is None:
             return ()
         together.scoreboard.is_lacking_read = True

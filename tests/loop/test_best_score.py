@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -102,13 +102,14 @@ def test_each_call_of_a_meeting_has_its_own_best_and_a_next_run_begins_anew(loop
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("count", "batch", "breaks", "is_refused"),
+    ("count", "batch", "breaks", "is_warned"),
     [(2, 2, False, True), (2, 0, False, False), (2, 2, True, False), (1, 2, False, False)],
 )
-def test_a_meeting_by_a_members_own_batches_is_refused(loops, count, batch, breaks, is_refused):
+def test_a_meeting_by_a_members_own_batches_is_warned_of(
+    loops, caplog, count, batch, breaks, is_warned
+):
     def program():
-        refusal = pytest.raises(ConfigError, match="between the batches of an epoch")
-        with refusal if is_refused else nullcontext(), join(np.zeros(2)) as swarm:
+        with join(np.zeros(2)) as swarm:
             for epoch in swarm.epochs(2, range(10), wait_for=count):
                 for at, _ in enumerate(epoch):
                     swarm.mix(np.ones(2))
@@ -120,6 +121,7 @@ def test_a_meeting_by_a_members_own_batches_is_refused(loops, count, batch, brea
                             break
 
     loops.together(**dict.fromkeys("ab"[:count], program))
+    assert ("between the batches of an epoch" in caplog.text) == is_warned
 
 
 @pytest.mark.slow
@@ -129,3 +131,22 @@ def test_a_members_own_score_is_warned_of(loops, caplog):
     b.inside = lambda swarm, at: swarm.mean(0.75) and swarm.is_best(0.75)
     play(loops, a, b)
     assert caplog.text.count("this member's own score") == 1
+
+
+@pytest.mark.parametrize(
+    ("meets", "lacking"), [((), ()), pytest.param((0,), ("b",), marks=pytest.mark.slow)]
+)
+def test_a_member_whose_script_never_meets_is_not_lacking(loops, caplog, meets, lacking):
+    a, b = members(loops, "ab", count=3, batches=4)
+    b.meets = meets.__contains__
+    play(loops, a, b)
+    assert a.lacking == {0: (), 1: lacking, 2: lacking}
+    assert "b has gone on without" in caplog.text
+
+
+def test_all_are_told_at_the_end_that_one_members_nan_has_kept_the_first_model(loops, capsys):
+    a, b = members(loops, "ab", count=2, batches=4)
+    b.loss = lambda at: math.nan
+    play(loops, a, b)
+    assert a.saved == b.saved == [0]
+    assert capsys.readouterr().err.count("warning: scores of b were not finite") == 2

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.start import OF_EPOCHS
-from p2pfl.loop.failures import consumer, is_break
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.run.planned import Lifecycle
 from p2pfl.loop.run.private_plans import warn_if_unlimited
@@ -243,12 +242,11 @@ class Counter:
         return saved
 
     def give(self, item: T) -> Generator[T, None, None]:
-        """Yield an epoch or a step to the script's `for`, and notice if it leaves by `break`."""
-        program, _ = consumer()
+        """Yield an epoch or a step to the script, and notice if it drops the iterator."""
         try:
             yield item
         except GeneratorExit:
-            self.lifecycle.was_left = is_break(program)
+            self.lifecycle.leaving.is_for_good = True
             raise
         if self.plan.is_by_steps and self._learner.opacus is not None:
             self._learner.opacus.check_whole_batch()
@@ -260,7 +258,7 @@ class Counter:
 
     def cause_to_close(self, cause: CloseCause) -> CloseCause:
         """A script that has left its loop by `break` means to end the run, also if it exits."""
-        if self.lifecycle.was_left and cause in ("exit", "replaced"):
+        if self.lifecycle.leaving.was_break and cause in ("exit", "replaced"):
             return "call"
         if cause == "exit" and self.batches is not None and not self.lifecycle.has_ended:
             log.warning("if this program means to end the run for all, call swarm.close()")

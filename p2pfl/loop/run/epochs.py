@@ -11,7 +11,7 @@ the plain script does not make up for a batch that it skips.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -107,7 +107,7 @@ class Epochs:
 
     # --- epochs ----------------------------------------------------------------------------------
 
-    def __iter__(self) -> Iterator[Epoch]:
+    def __iter__(self) -> Generator[Epoch, None, None]:
         counter, run, number = self._counter, self._lifecycle.run, 0
         saved = counter.begin(self)
         if run.is_resumed:
@@ -271,17 +271,17 @@ class Epochs:
             self._end_if_last()
 
     def _check_meeting_in_epoch(self) -> None:
-        """Refuse a meeting that goes by a member's own count of batches.
+        """Warn of a meeting that goes by a member's own count of batches.
 
         All members reach an epoch's first batch, and any value of `Swarm.progress`. The check
         follows the meeting, since until then the script might have left its loop by `break`.
         """
         counter = self._counter
         if not (counter.is_alone or self._now.given == 1 or counter.is_progress_read):
-            raise ConfigError(
-                "swarm.together() was called between the batches of an epoch, where the other "
-                "members may never come, since each takes another number of them; meet after the "
-                "epoch, or use swarm.steps(count, every=n) to validate every n steps"
+            self._lifecycle.news.warn_once(
+                "swarm.together() was called between the batches of an epoch. Each member takes "
+                "another number of them, so scores may lack a member, and best models may differ; "
+                "meet after the epoch, or use swarm.steps(count, every=n) to validate every n steps"
             )
 
     def _is_due(self, number: int) -> bool:

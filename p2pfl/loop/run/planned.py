@@ -18,6 +18,7 @@ from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.loop.protocol import Checked, CloseCause
+from p2pfl.loop.run.leaving import Leaving
 from p2pfl.loop.run.news import News
 from p2pfl.loop.run.own_steps import OwnSteps
 from p2pfl.loop.run.pacing import Pacing
@@ -42,7 +43,7 @@ class Lifecycle:
 
     Attributes:
         has_last_batch: the program has been given all its batches.
-        was_left: it has left its loop by `break`.
+        leaving: tells whether it has left its loop early.
         has_ended: it has taken its last step.
         has_late_steps: it has trained the result further, as with a loader that draws ahead.
     """
@@ -66,7 +67,8 @@ class Lifecycle:
         self.pacing: Pacing | None = None
         if run.quota is not None:
             self.pacing = Pacing(run.quota, run, self.own, self.news, thread.node.clock)
-        self.has_last_batch = self.was_left = self.has_ended = self.has_late_steps = False
+        self.leaving = Leaving()
+        self.has_last_batch = self.has_ended = self.has_late_steps = False
         self._joined_model = model
         self._thread = thread
         self._learner = learner
@@ -256,7 +258,12 @@ class Lifecycle:
             self.news.say(last_words)
             return
         text = last_words
-        if final is not None and final.is_partial:
+        if final is not None and wording.is_own_copy(final):
+            text += (
+                ". If the others have finished, `p2pfl export` on their device gives the run's "
+                "result; otherwise start all members again to complete the run"
+            )
+        elif final is not None and final.is_partial:
             text += (
                 ". It may have forgotten what the absent knew; start all members again to complete "
                 "the run, or see `p2pfl models` for earlier models"

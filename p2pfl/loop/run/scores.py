@@ -74,6 +74,9 @@ def faults_of(parts: Sequence[Part], names: Mapping[str, str]) -> Iterator[str]:
         name = names.get(part.member, part.member)
         if bad := [score for score in part.scores if not math.isfinite(score.value)]:
             what = "score" if bad[0].name is None else repr(bad[0].name)
-            yield f"the {what} of {name} is {bad[0].value}, so the mean is not finite either"
+            yield (
+                f"the {what} of {name} is {bad[0].value}, so the mean is not finite either, and "
+                "cannot tell the best model; give rows=0 where a member has no such score"
+            )
         if lacking := sorted(map(repr, keys - {score.name for score in part.scores})):
             yield f"{name} has given no {list_text(lacking, 3)}, so that is the mean of the others"

@@ -7,7 +7,7 @@ first step, the last, every multiple of `every`, and the step before that, for `
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from typing import NamedTuple
 
 from p2pfl.errors import RunError
@@ -54,7 +54,7 @@ class Steps:
         self._accumulations = 0
         self._idle = 0  # those since the script's latest step
 
-    def __iter__(self) -> Iterator[int]:
+    def __iter__(self) -> Generator[int, None, None]:
         counter, marks = self._counter, self._marks
         counter.begin(self)
         step = self._first()

@@ -20,6 +20,7 @@ from typing import Any
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.run.counter import Counter
+from p2pfl.loop.run.leaving import MISPLACED_BARRIER
 from p2pfl.loop.run.scoreboard import Scoreboard
 from p2pfl.loop.run.scores import faults_of
 from p2pfl.updates.members.meetings import holding
@@ -77,12 +78,12 @@ class Together:
     def meeting(self) -> Iterator[Any]:
         """See `Swarm.together`."""
         lifecycle, place = self._lifecycle, self._place
-        self._check_place()
+        has_left = self._check_place()
         place.meetings += 1
         first, self.has_same_model = place.call, True
         try:
             with lifecycle.checked():
-                if lifecycle.has_last_batch or lifecycle.was_left:
+                if lifecycle.has_last_batch or has_left:
                     lifecycle.end(keeps_loaded=True)
                 arrival = self._arrive()
                 self._is_ending = self._is_awaited_at_end(arrival)
@@ -109,14 +110,15 @@ class Together:
                 with lifecycle.checked():
                     lifecycle.own.after_meeting()
 
-    def _check_place(self) -> None:
+    def _check_place(self) -> bool:
+        """Refuse a barrier that nobody else would reach; return whether it ends the run."""
         if self.is_open:
             raise ConfigError("swarm.together() is open already; leave out the inner one")
-        if not (self._place.may_meet or self._lifecycle.was_left or self._run.member.is_alone):
-            raise ConfigError(
-                "swarm.together() at a step that the other members may skip; give swarm.steps "
-                "every=n, and meet only if step % n == 0, or at the last step"
-            )
+        is_common_point = self._place.may_meet or self._run.member.is_alone
+        has_left = self._lifecycle.leaving.ends_run_at_barrier(is_common_point=is_common_point)
+        if not (is_common_point or has_left):
+            raise ConfigError(f"{MISPLACED_BARRIER}. After a break, call swarm.result() first")
+        return has_left
 
     def _arrive(self) -> Gathering:
         lifecycle, run = self._lifecycle, self._run
@@ -227,7 +229,7 @@ class Together:
             parts = (*(part for part in parts if part.member != self._me), Part(self._me))
         self.scoreboard.on_mean(parts, names, share)
         self._thread.post(
-            partial(self._run.scores.record, share, published, self.scoreboard.lacking)
+            partial(self._run.scores.record, share, published, self.scoreboard.absent)
         )
         return means
 
@@ -245,9 +247,12 @@ class Together:
         if self._place.was_left_out:
             self._place.on_absence()
             news.warn_once(_MISSED)
+        # the others may have stopped early at a barrier that this member has skipped
+        has_missed_end = self.scoreboard.is_late and self._lifecycle.has_ended and run.value < DONE
         for key, answer in gathering.answers.items():
-            is_excused = answer.parts or answer.was_away or answer.has_ended
+            is_excused = answer.parts or answer.was_away or answer.has_ended or has_missed_end
             if not is_excused and key in run.progress.others:
+                self.scoreboard.skipping.add(key)
                 news.warn_once(
                     f"{run.progress.others[key].seat.name} has gone on without this call of "
                     "swarm.together() or swarm.mean(), so scores lack it, and it decides alone; "
