@@ -35,6 +35,7 @@ from p2pfl.core.wire.messages import Packet, Revocation
 
 if TYPE_CHECKING:
     from p2pfl.core.privacy.budget import Budget
+    from p2pfl.core.update.norm_layers import NormLayers
     from p2pfl.core.update.optimizer_watch import OptimizerWatch
 
 T = TypeVar("T")
@@ -244,6 +245,7 @@ class Learner(Protocol):
             them, both have to wait for the end of `step`.
         moments: shares the second moments of its optimizer, if that has some.
         optimizer_watch: follows the optimizer of a task in a run by epochs.
+        norm_layers: lets such a run freeze its running statistics.
         schedule: is told its learning rates, if its updates do not state their true mean.
         plan: its epochs, if the run is to end with them.
         examiner: of models that are sealed; without one they are only evaluated.
@@ -278,6 +280,7 @@ class Learner(Protocol):
     cues: Cues | None = None
     moments: SharedMoments | None = None
     optimizer_watch: OptimizerWatch | None = None
+    norm_layers: NormLayers | None = None
     schedule: SharedSchedule | None = None
     plan: Plan | None = None
     examiner: Examiner | None = None

@@ -29,6 +29,8 @@ class TrainConfig(WithAuto):
         "share_schedule",
         "share_moments",
         "weighting",
+        "common_steps",
+        "freeze_batchnorm",
     )
 
     cycle_target_s: Positive = Field(
@@ -71,6 +73,16 @@ class TrainConfig(WithAuto):
         True,
         description="in a run by epochs, drop own steps that are so large beside the weights that "
         "they would destroy the model",
+    )
+    common_steps: bool = Field(
+        True,
+        description="in a run by epochs, begin up to every third step at the common model. auto: "
+        "if the members' updates oppose each other",
+    )
+    freeze_batchnorm: bool = Field(
+        True,
+        description="in a run by epochs, normalise by the members' mean statistics from 30 % of "
+        "the run on, and clip gradients then. auto: if their statistics differ",
     )
     evaluate_every_s: Positive = Field(
         2.0,

@@ -98,9 +98,17 @@ def overruled(config: NodeConfig) -> Iterator[str]:
 
 def unused_by(learner: Learner, config: NodeConfig) -> Iterator[str]:
     """Yield a warning for each key that asks for something that this learner lacks."""
+    if learner.plan is None and not learner.is_loop:
+        yield from idle_without_epochs(config)
     if config.shares_moments and learner.moments is None:
         without = "without an Adam optimizer of torch" + ", given to join()" * learner.is_loop
         yield from idle_warnings(config, [("train.share_moments", without)])
+
+
+def idle_without_epochs(config: NodeConfig) -> Iterator[str]:
+    """Yield a warning for each key that concerns only a run by epochs."""
+    keys = "train.common_steps train.freeze_batchnorm"
+    yield from idle_warnings(config, [(keys, "outside a run by epochs")])
 
 
 def idle_in_run_by_epochs(config: NodeConfig, *, is_loop: bool) -> Iterator[str]:

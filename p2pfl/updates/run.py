@@ -48,7 +48,7 @@ from p2pfl.updates.members.meetings import Meetings
 from p2pfl.updates.members.member import Member
 from p2pfl.updates.members.quota import Quota, quota_for
 from p2pfl.updates.members.start import first_replica, own_seat, starting_run
-from p2pfl.updates.replication.handoff import Cycle, Draft, ForGuests, ToNode
+from p2pfl.updates.replication.handoff import Cycle, Draft, ForGuests, OwnStatistics, ToNode
 from p2pfl.updates.replication.holder import BUSY_S
 from p2pfl.updates.replication.inbox import Lock, NoLock
 from p2pfl.updates.replication.last_model import LastModel
@@ -60,6 +60,7 @@ from p2pfl.updates.rules.model.notes import Note
 from p2pfl.updates.rules.network import lag
 from p2pfl.updates.rules.network.pace import crowding
 from p2pfl.updates.rules.plan.progress import DONE
+from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.rules.plan.saved import Saved, as_text, from_text
 from p2pfl.updates.rules.plan.seats import Roster
 
@@ -140,6 +141,7 @@ class PlannedRun(SealedRun):
         )
         self.handoff, replica = member.handoff, member.gossip.replica
         member.gossip.run, member.on_change = run, self._on_change
+        member.add_remedies(Remedies(earlier.remedies))
         self.progress = member.progress
         self.quota = Quota(node, self.progress, charged) if charged else None
         # by name, since a member with a restored backup goes on under a new id
@@ -214,6 +216,10 @@ class PlannedRun(SealedRun):
                 self.advice.share(message)
             case Cycle():
                 self.bridge.record_cycle(*message)
+            case OwnStatistics():
+                self.member.publish_statistics(message)
+            case Remedies():
+                self.member.add_remedies(message)
             case ForGuests(weights):
                 self.guests.mix(weights)
 
@@ -272,7 +278,8 @@ class PlannedRun(SealedRun):
         is_last = snapshot is self._last.snapshot and self._last.digest
         model = is_last or model_digest(self._node.layout.digest, snapshot.weights)
         seats, carry = tuple(gossip.roster.seats.values()), snapshot.carry.astype("<f4").tobytes()
-        text = as_text(Saved(self.number, seats, snapshot.history, model, carry))
+        remedies = gossip.remedies.asked.value
+        text = as_text(Saved(self.number, seats, snapshot.history, model, carry, remedies))
         provenance = replace(
             saved.provenance, progress=text, score_history=self.scores.as_text(), has_mean=False
         )

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+import logging
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -17,8 +18,11 @@ from p2pfl.node.training.trainer import Trainer
 from p2pfl.ports import Update
 from p2pfl.updates.replication.links import RETRY_S
 from p2pfl.updates.rules.local.pieces import Pieces
+from p2pfl.updates.rules.model.common import Move
 from p2pfl.updates.run import PlannedRun
 from p2pfl.updates.training.sharing import Sharing
+
+log = logging.getLogger(__name__)
 
 
 class TaskTrainer(Trainer):
@@ -42,6 +46,7 @@ class TaskTrainer(Trainer):
             watch=node.learner.optimizer_watch,
             rng=run.rng,
             cpu_clock=lambda: 0.0,  # the node's own clock has this thread's time already
+            say=log.info,
         )
 
     async def follow_run(self) -> None:
@@ -53,6 +58,7 @@ class TaskTrainer(Trainer):
         run = self._run
         if self._sharing.is_outdated or not run.handoff.inbox.is_empty:
             self._sharing.receive()
+        self._sharing.prepare_next_step()
         if run.quota is not None:
             run.quota.charge(run.member.gossip.run)
         weights, began = read_only(self._local.z), self.clock()
@@ -116,11 +122,13 @@ class TaskTrainer(Trainer):
 
 @dataclass
 class _VectorWeights:
-    """The `sharing.Weights` of a task: one vector, which ends with the running statistics."""
+    """The `Weights` of a task: one vector, which ends with the running statistics."""
 
     z: Vector
     trained_size: int
+    _offset: Vector | None = None
     is_direct = True
+    has_masters = False
 
     def wait(self) -> None:
         """Return at once, since the learner has handed its update over."""
@@ -133,7 +141,15 @@ class _VectorWeights:
         return self.z.copy()
 
     def load(self, weights: Vector) -> None:
-        self.z[:] = weights
+        self.z[:], self._offset = weights, None
+
+    def set_offset_aside(self, common: Vector, moves: Sequence[Move]) -> None:
+        self._offset = Pieces([self.z[: self.trained_size]]).take_movement(common)
+
+    def add_offset_back(self) -> None:
+        if self._offset is not None:
+            self.z[: self.trained_size] += self._offset
+            self._offset = None
 
     def merge_moments(self) -> None:
         """Do nothing, since the learner merges them at the end of each cycle."""

@@ -12,6 +12,7 @@ from p2pfl.updates.rules.model.common import CommonModel
 from p2pfl.updates.rules.model.products import Matrix
 from tests.accelerator.standin import NAME
 from tests.loop.programs import Loops, join
+from tests.updates.slopes import check_common_steps
 
 
 def values(tensors):
@@ -133,3 +134,8 @@ def test_without_room_for_a_mirror_the_model_is_copied(loops, device, monkeypatc
     a, b = loops.together(a=lambda: member(device, NAME), b=lambda: member(device, "cpu"))
     assert a[2] == b[2]
     assert caplog.text.count("the whole model crosses to the CPU") == 1
+
+
+@pytest.mark.parametrize(("dtype", "moves_to"), [(torch.float32, "cpu"), (torch.bfloat16, None)])
+def test_steps_from_the_common_model_lose_nothing_on_a_device(device, dtype, moves_to):
+    check_common_steps(NAME, dtype, moves_to)

@@ -112,3 +112,23 @@ def test_a_task_drops_wild_steps(caplog):
     assert "has taken wild steps" in caplog.text
     assert seal.is_complete
     assert all(receipt.loss < 2.3 for receipt in seal.receipts)
+
+
+@pytest.mark.slow
+def test_a_task_applies_both_remedies_for_different_data(caplog):
+    nn = pytest.importorskip("torch.nn", reason="torch is not installed")
+    caplog.set_level("INFO", "p2pfl.updates")
+    modes = []
+
+    class Norm(nn.BatchNorm1d):
+        def forward(self, x):
+            if x.requires_grad:
+                modes.append(self.training)
+            return super().forward(x)
+
+    task = task_of("digits", model=lambda: nn.Sequential(nn.Linear(64, 10), Norm(10)))
+    disk, _ = run(task, [0.05, 0.05], train={"common_steps": True, "freeze_batchnorm": True})
+    assert "some steps begin at the common model" in caplog.text
+    assert any(modes)
+    assert not any(modes[len(modes) // 2 :])
+    assert disk.choose().saved.provenance.sealed.seal.mean_score("accuracy") > 0.7

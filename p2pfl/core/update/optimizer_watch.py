@@ -12,11 +12,17 @@ class OptimizerWatch(Protocol):
         decay_factor: on their decoupled weight decay, from the next step on.
         is_adaptive: their steps keep their length however large the gradients are; None if unknown.
         unshared: the name of such an optimizer whose scaling members cannot share; else empty.
+        measures_gradients: have them note the usual norm of their gradients.
+        clips_gradients: have them clip by that norm instead, while BatchNorm is frozen.
+        has_seen_steps: false if all steps so far were compiled, or written by hand.
     """
 
     decay_factor: float
     is_adaptive: bool | None
     unshared: str
+    measures_gradients: bool
+    clips_gradients: bool
+    has_seen_steps: bool
 
     def reset(self) -> None:
         """Have the optimizers forget all gradients so far."""

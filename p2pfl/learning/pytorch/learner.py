@@ -128,6 +128,7 @@ class TorchLearner(Learner):
         if type(self) is TorchLearner and mechanism is None and self._weights.is_exact:
             self.cues = Cues(self.layout.size, time.thread_time)
         self.has_private = self._weights.has_private
+        self.norm_layers = self._weights.norm_layers
         self.summary = f"{self._weights.summary}{self._describe_modes()}; on {self._device}"
         self._forward = Forward(task, module)
         self.plan = self._plan = _plan_of(task, train, mechanism)

@@ -89,13 +89,30 @@ class Mirrored:
 
     def write_common(self, moves: Sequence[Move]) -> None:
         """Overwrite the parameters with the mirror plus these moves."""
+        for parameter, flat in zip(self._parameters, self._mirror_with(moves), strict=True):
+            overwrite(parameter.detach(), flat.view(parameter.shape))
+
+    def _mirror_with(self, moves: Sequence[Move]) -> Iterator[Tensor]:
         assert self._mirror is not None
         terms = self._terms([(move, 1.0) for move in moves])
-        for index, parameter in enumerate(self._parameters):
-            flat = self._mirror[index].clone()
+        for index, mirrored in enumerate(self._mirror):
+            flat = mirrored.clone()
             for term in terms.get(index, ()):
                 term.add_as_common(flat)
-            overwrite(parameter.detach(), flat.view(parameter.shape))
+            yield flat
+
+    def set_offset_aside(self, common: Vector, moves: Sequence[Move]) -> None:
+        """Set the parameters to the common model; the rest takes the offset, so z is unchanged."""
+        targets = self._mirror_with(moves) if self.has_mirror else self._uploaded(common)
+        for index, target in enumerate(targets):
+            parameter, z = self._parameters[index].detach(), self._read(index).clone()
+            parameter.copy_(target.view(parameter.shape))
+            self._rests[index] = z.sub_(parameter.reshape(-1))
+
+    def add_offset_back(self) -> None:
+        """Move as much of the rest into the parameters as their type can hold."""
+        for index in list(self._rests):
+            self._write(index, self._read(index))
 
     def add(self, *moves: Move, own: Move = NO_MOVE, times: float = 0.0) -> None:
         """See `Trained`."""

@@ -12,6 +12,7 @@ from typing import Any
 from torch import Tensor
 
 from p2pfl.learning.pytorch import optimizer_kinds as kinds
+from p2pfl.learning.pytorch.gradient_limit import GradientLimit
 from p2pfl.learning.pytorch.optimizer import unwrapped
 
 
@@ -28,6 +29,7 @@ class TorchOptimizerWatch:
         self.decay_factor = 1.0
         self.is_adaptive = next((kinds.is_adaptive(unwrapped(one)) for one in optimizers()), None)
         self.unshared = ""
+        self.measures_gradients = self.clips_gradients = self.has_seen_steps = False
         self._optimizers = optimizers
         self._shared = shared
         self._groups = weakref.WeakKeyDictionary[Any, _Groups]()
@@ -39,6 +41,9 @@ class TorchOptimizerWatch:
         known, groups = self._groups.get(optimizer), optimizer.param_groups
         if known is None or known.count != len(groups):
             known = self._groups[optimizer] = _Groups(optimizer, self._shared())
+        self.has_seen_steps = True
+        if self.measures_gradients:
+            known.limit.before_step(optimizer, clips=self.clips_gradients)
         if self.decay_factor != 1:
             for at in known.decoupled:
                 self._decays.append((groups[at], decay := groups[at]["weight_decay"]))
@@ -78,6 +83,7 @@ class _Groups:
         held = [(one, at) for one, at in held if id(one) in ids] or held
         places = sorted({at for _, at in held})
         self.count = len(groups)
+        self.limit = GradientLimit()
         self.decoupled = [at for at in places if kinds.has_decoupled_decay(optimizer, groups[at])]
         trained = [one for one, _ in held if one.requires_grad or one.grad is not None]
         self.values = sum(one.numel() for one in trained)

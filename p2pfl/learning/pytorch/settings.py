@@ -14,7 +14,8 @@ from __future__ import annotations
 import logging
 import math
 import re
-from collections.abc import Callable, Collection, Iterator
+import zlib
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 import numpy as np
 import torch
@@ -34,6 +35,7 @@ log = logging.getLogger(__name__)
 _OPTIONS = ("num_attention_heads", "hidden_act", "activation_function", "position_embedding_type")
 _MEASURED = re.compile(r"mean|std|var($|iance|_)|median|count|prior|(^|_)(mu|sigma|min|max)($|_)")
 _LEAST_VALUES = 16
+_BUFFERS_MAX, _HASHED_VALUES = 4, 64
 
 
 class ModuleSettings:
@@ -127,6 +129,25 @@ class ModuleSettings:
             statistics = Setting(Kind.CONSTANT, "the statistics of frozen layers", sketch=sketch)
             found = {statistics: _checksum(values), **found}
         return dict(sorted(found.items(), key=lambda item: item[0].kind is not Kind.DRAW))
+
+
+def buffer_settings(places: Mapping[str, tuple[nn.Module, str]]) -> tuple[Setting, ...]:
+    """Describe the first few kinds of floating buffers, by their names and layers.
+
+    A buffer may hold figures of a member's data, so only a checksum of 16 bits is sent. Its values
+    are rounded first, since processors differ in the last bits of a computed table.
+    """
+    found: dict[str, Setting] = {}
+    for name, (layer, attribute) in places.items():
+        tensor = getattr(layer, attribute)
+        is_plain = is_dense(tensor) and tensor.is_floating_point()
+        is_new = attribute not in found and len(found) < _BUFFERS_MAX
+        if is_plain and is_new and not isinstance(layer, nn.modules.loss._Loss):
+            sample = tensor.detach().flatten()[:: tensor.numel() // _HASHED_VALUES | 1]
+            checksum = zlib.crc32(sample.cpu().bfloat16().float().numpy().tobytes()) & 0xFFFF
+            title = brief(f"the buffer '{name}', so your saved models differ")
+            found[attribute] = Setting(Kind.CONSTANT, title, f"{checksum:04x}")
+    return tuple(found.values())
 
 
 def are_placeholders(labels: list[str]) -> bool:

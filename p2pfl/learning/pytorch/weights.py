@@ -24,7 +24,7 @@ from torch.nn.parameter import is_lazy
 
 from p2pfl.core.parameters import CHUNK, SQRT, Entry, Layout, Vector
 from p2pfl.core.parameters.halves import Estimate, Halves
-from p2pfl.core.parameters.settings import Settings
+from p2pfl.core.parameters.settings import Setting, Settings
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.loader import as_tensor
 from p2pfl.learning.outputs import saved_settings, settings_entry
@@ -43,8 +43,10 @@ from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.local import LocalTensors
 from p2pfl.learning.pytorch.norms import STATISTICS, can_be_held, hold_in_eval_mode
 from p2pfl.learning.pytorch.outputs import module_outputs
-from p2pfl.learning.pytorch.settings import ModuleSettings
+from p2pfl.learning.pytorch.settings import ModuleSettings, buffer_settings
+from p2pfl.learning.pytorch.shared_norms import SharedNorms
 from p2pfl.learning.pytorch.tensors import NamedTensors, abbreviated
+from p2pfl.learning.user_code import warn_if_all_shared
 from p2pfl.ports import State
 from p2pfl.support.pages import page_out
 
@@ -99,6 +101,7 @@ class ModuleWeights:
         self._trained, self._measured, self._private, self._frozen = groups.values()
         if not self._trained:
             raise TaskError("shared() is False for every trained parameter; nothing would travel")
+        warn_if_all_shared(shared, self._tensors.places)
         self._tensors.pin(self._trained)
         entries = [Entry(name, tuple(self[name].shape)) for name in self._trained]
         entries += [
@@ -106,6 +109,7 @@ class ModuleWeights:
             for name in self._measured
         ]
         self.layout = Layout(tuple(entries), self._facts(facts or {}))
+        self.norm_layers = SharedNorms.among([self._tensors.places[n] for n in self._measured])
         travelling = {*self._trained, *self._measured}
         self._local = LocalTensors(self._tensors, self._private, self._frozen, travelling)
         held = [] if keeps_modes else self._statistics_to_hold(shared)
@@ -122,6 +126,7 @@ class ModuleWeights:
         )
         private = [n for n in self._private if n not in held and "num_batches_tracked" not in n]
         self.has_private = bool(private)
+        self._local_by_default = [name for name in private if shared is None or shared(name)]
         self.summary = self._summary(private, held)
 
     def __getitem__(self, name: str) -> Tensor:
@@ -141,6 +146,11 @@ class ModuleWeights:
         private = [one for name, one in parameters.items() if name not in common and one.ndim > 1]
         if outputs := module_outputs(self._module, common, private, try_batch):
             self._settings.add_outputs(outputs)
+
+    def local_buffers(self) -> tuple[Setting, ...]:
+        """Describe the buffers that are saved and not sent, unless `shared` has asked for that."""
+        names = filter(self._tensors.has, self._local_by_default)
+        return buffer_settings({name: self._tensors.places[name] for name in names})
 
     def after_training(self) -> None:
         """Call after each cycle, so that tensors which training changes are no `settings`."""

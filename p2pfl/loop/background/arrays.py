@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import Entry, Layout, Vector
 from p2pfl.core.parameters.settings import Settings
 from p2pfl.errors import TaskError
-from p2pfl.learning.user_code import user_errors
+from p2pfl.learning.user_code import user_errors, warn_if_all_shared
 from p2pfl.ports import MODEL, State, with_prefix
 
 
@@ -43,6 +43,7 @@ class ArrayWeights:
         entries = [Entry(n, self._arrays[n].shape) for n in names if shared is None or shared(n)]
         if not entries:
             raise TaskError("the weights have no floating array to share")
+        warn_if_all_shared(shared, self._arrays)
         self.layout = Layout(tuple(entries), facts)
         self._private = sorted(self._arrays.keys() - {entry.name for entry in entries})
         self.summary = f"{self.layout.size:,} values travel"

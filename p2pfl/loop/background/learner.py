@@ -94,12 +94,14 @@ class LoopLearner(Learner):
         self._rate: Callable[[], float] = lambda: 1.0
         self._captured: State = {}
         self._classes: tuple[Setting, ...] = ()
+        self._buffers: tuple[Setting, ...] | None = None
         self._optimizers: LoopOptimizers | None = None
         self.contract: Contract | None = None
         self.opacus: OpacusWatch | None = None
         if not isinstance(weights, ArrayWeights):
             from p2pfl.loop.watching.contract import Contract
 
+            self.norm_layers = weights.norm_layers
             self.contract = Contract(
                 weights, as_list(optimizer), self.schedule, lambda: not self.has_met_peers
             )
@@ -258,9 +260,15 @@ class LoopLearner(Learner):
         Raises:
             LearnerError: one has become NaN.
         """
-        self.weights.after_training()
+        self._after_joint_steps()
         if not self._capture():
             raise LearnerError("the loop's weights are not finite")
+
+    def _after_joint_steps(self) -> None:
+        """A run with an end promises one model, so its members compare their local buffers too."""
+        self.weights.after_training()
+        if self._buffers is None and not isinstance(self.weights, ArrayWeights):
+            self._buffers = self.weights.local_buffers()
 
     def compare_classes(self, names: tuple[Any, ...]) -> None:
         """Have peers compare a loader's classes, unless `join` got some or the head is local."""
@@ -289,7 +297,7 @@ class LoopLearner(Learner):
         steps, self._steps = self._steps, 0
         if steps:
             self.schedule.on_update()
-            self.weights.after_training()
+            self._after_joint_steps()
         if not self._capture(is_thorough=is_thorough, with_moments=with_moments):
             raise LearnerError("the weights are not finite")
         return steps, float(self._loss)
@@ -379,6 +387,8 @@ class LoopLearner(Learner):
         self.settings = self.weights.settings
         if self._classes:
             self.settings = replace(self.settings, items=self._classes + self.settings.items)
+        if self._buffers:
+            self.settings = replace(self.settings, items=self.settings.items + self._buffers)
         if self._optimizers:
             self._optimizers.capture(must_copy=is_thorough and with_moments)
         return True

@@ -17,6 +17,7 @@ from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import LOAD_S, SYNC_TIMEOUT_S, WATCH_S, NodeThread
 from p2pfl.loop.protocol import Checked, CloseCause
+from p2pfl.node.config_checks import idle_without_epochs
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.pages import page_out
 from p2pfl.support.spool import tell
@@ -71,6 +72,8 @@ class GossipLoop:
         self._told_of_age = -1
         self._first_steps = self._told_at_steps = self._state.own_steps
         self._is_closed = False
+        # told with the first step, since a script may still call `Swarm.epochs` until then
+        self._idle_keys = idle_without_epochs(thread.node.config)
         self.has_unseen_weights = False
 
     @property
@@ -282,6 +285,8 @@ class GossipLoop:
         return self._weights.tree() if isinstance(self._weights, ArrayWeights) else self._model
 
     def _advance(self, steps: int, loss: Any) -> None:
+        for warning in self._idle_keys:
+            log.warning("%s", warning)
         self.on_steps(steps)
         self._learner.advance(self._state, steps, loss)
 

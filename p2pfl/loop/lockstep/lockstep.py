@@ -22,6 +22,7 @@ from p2pfl.config import DeviceConfig
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.parameters import SQRT, Vector
 from p2pfl.core.parameters.initial import UNRELATED
+from p2pfl.core.parameters.running_statistics import StatisticsWatch
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.errors import ConfigError, LearnerError, LockstepError
 from p2pfl.lockstep import wording
@@ -33,6 +34,7 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.loop.lockstep.remainder import Remainder
 from p2pfl.loop.protocol import Checked, CloseCause
+from p2pfl.node.config_checks import idle_without_epochs
 from p2pfl.ports import Evaluation
 from p2pfl.support.spool import tell
 
@@ -123,6 +125,8 @@ def lockstep_config(config: DeviceConfig, share: Share, result: str | None) -> D
             raise ConfigError(f"join: members= {text}")
     if config.train.weighting != "equal" and not config.train.is_auto("weighting"):
         log.warning("train.weighting does nothing in lockstep, where all members count equally")
+    for warning in idle_without_epochs(config):
+        log.warning("%s", warning)
     return config.model_copy(update={"stop": stop.model_copy(update={"members": share.members})})
 
 
@@ -171,6 +175,7 @@ class LockstepLoop:
         self._clock = thread.node.clock
         self._optimizers = [getattr(one, "optimizer", one) for one in share.optimizers]
         self._contract = learner.contract
+        self._statistics = StatisticsWatch(self._weights.layout, thread.node.progress.warn_once)
         self._round = RoundSteps(self._contract, adds_by_default=share.adds_by_default)
         self._remainder = Remainder(self._weights.layout)
         self._start: Vector | None = None  # None while it is x
@@ -455,6 +460,10 @@ class LockstepLoop:
         # a member that left only after this round could keep a slower one waiting for its update
         self._weights.check_layers(is_alone=self._share.members == 1)
         self._remainder.note(self._arrays(), start, edited, data)
+        if (common := start[self._statistics.span]).size:
+            from p2pfl.learning.pytorch.statistics import read_statistics
+
+            self._statistics.record(common, read_statistics(self._weights) - common, self._steps)
         return data
 
     def _arrays(self) -> Iterator[Vector]:

@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 class LentModule:
-    """The `sharing.Weights` of such a loop; the arguments are those of `LentWeights`."""
+    """The `Weights` of such a loop; the arguments are those of `LentWeights`."""
 
     def __init__(self, learner: LoopLearner, common: Vector) -> None:
         assert isinstance(learner.weights, ModuleWeights)
@@ -42,7 +42,9 @@ class LentModule:
         self._copied = LentWeights(learner, common)
         self._mirrored: Mirrored | None = None
         self._placed: object = None
+        self._offset: Vector | None = None  # of a model that is changed in place
         assert learner.contract is not None
+        self.has_masters = learner.contract.has_masters
         self.watch = TorchOptimizerWatch(learner.contract.optimizers, learner.contract.parameters)
         learner.contract.steps.listeners.append(self.watch)
 
@@ -65,7 +67,7 @@ class LentModule:
             if with_statistics and not np.array_equal(before, statistics):
                 write_statistics(weights, statistics)
 
-    def _trained(self) -> Trained | None:
+    def _trained(self) -> Pieces | Mirrored | None:
         """Return None if the model must be copied."""
         parameters = self._weights.parameters()
         if self._placed != (placed := placement(parameters)):
@@ -101,10 +103,32 @@ class LentModule:
     def load(self, weights: Vector) -> None:
         """See `Weights`."""
         was_mirrored, self._mirrored = self._mirrored is not None, None  # frees its memory first
+        self._offset = None
         self._copied.load(weights)
         if was_mirrored:
             with torch.inference_mode(False):
                 self._mirrored = Mirrored(self._weights.parameters(), self._copied.take_rest())
+
+    def set_offset_aside(self, common: Vector, moves: Sequence[Move]) -> None:
+        """See `Weights`."""
+        with torch.inference_mode(False), self._weights.writing():
+            if isinstance(z := self._trained(), Pieces):
+                self._offset = z.take_movement(common)
+            else:
+                (z or self._copied).set_offset_aside(common, moves)
+
+    def add_offset_back(self) -> None:
+        """See `Weights`; the script may have moved or cast its model in the meantime."""
+        offset, self._offset = self._offset, None
+        if self._mirrored is not None and self._placed != placement(self._weights.parameters()):
+            offset = np.zeros(self._mirrored.size, np.float32)
+            self._mirrored.add_rest_to(offset)
+        if offset is not None:
+            with self.lend(with_statistics=False) as (z, _):
+                z.add_dense(offset)
+        else:
+            with torch.inference_mode(False), self._weights.writing():
+                (self._mirrored or self._copied).add_offset_back()
 
     def merge_moments(self) -> None:
         """See `Weights`."""

@@ -7,7 +7,7 @@ no copy; see `lent_module.py`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 import numpy as np
@@ -15,16 +15,17 @@ import numpy as np
 from p2pfl.core.parameters import Vector
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.updates.rules.local.pieces import Pieces
+from p2pfl.updates.rules.model.common import Move
 
 
 class LentWeights:
-    """The `sharing.Weights` of a loop.
+    """The `Weights` of a loop.
 
     Args:
         common: the model that the program holds, but for its rounding.
     """
 
-    is_direct = False
+    is_direct = has_masters = False
 
     def __init__(self, learner: LoopLearner, common: Vector) -> None:
         self._learner = learner
@@ -60,6 +61,17 @@ class LentWeights:
             self._rounded_away = None
         else:
             self._keep_rest(weights, self._weights.load(weights))
+
+    def set_offset_aside(self, common: Vector, moves: Sequence[Move]) -> None:
+        """See `Weights`; the offset is kept as if it had been rounded away."""
+        z, trained = self.read(), self._weights.layout.trained_size
+        z -= self._weights.load(np.concatenate([common[:trained], z[trained:]]), in_place=True)
+        self._rounded_away = z
+
+    def add_offset_back(self) -> None:
+        """See `Weights`."""
+        if self._rounded_away is not None:
+            self.load(self.read())
 
     def _keep_rest(self, meant: Vector, held: Vector) -> None:
         rest = np.subtract(meant, held, out=held)

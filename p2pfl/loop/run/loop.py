@@ -59,6 +59,7 @@ class EpochsLoop:
             if self._thread.is_running:
                 with self._own.dropping_divergence() as sharing:
                     sharing.step(steps, rate)
+                self._own.prepare_next_step()
         lifecycle.news.on_step()
         if counter.batches is not None:
             counter.batches.after_shared()

@@ -42,6 +42,7 @@ class OwnSteps:
 
     Args:
         checked: gives a block in which the model may be written outside a call of `Swarm`.
+        say: prints a line, unless the script has asked for quiet.
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class OwnSteps:
         learner: LoopLearner,
         run: PlannedRun,
         checked: Callable[[], AbstractContextManager[object]],
+        say: Callable[[str], None],
     ) -> None:
         self._thread = thread
         self._node = thread.node
@@ -71,7 +73,9 @@ class OwnSteps:
             watch=self._module.watch if self._module else None,
             rng=run.rng,
             cpu_clock=learner.cpu_clock,
+            say=say,
         )
+        self.statistics = self._sharing.statistics
         self._cycle_began = self._node.clock()
         self._cycle_due = 0.0
         self._failures = 0
@@ -99,6 +103,12 @@ class OwnSteps:
             self._retried_at = self._run.progress.trained.batches
         self.put_back()
         self._last_shown = self._at_meeting = None
+
+    def prepare_next_step(self) -> None:
+        """Apply the run's remedies for different data; see `Sharing.prepare_next_step`."""
+        self._sharing.prepare_next_step()
+        if self._sharing.is_at_common_model and self._meeting is not None:
+            self._met.on_trained()  # it may still equal the last barrier's, but was not loaded
 
     def close(self, *, is_last: bool) -> None:
         """Send a larger update now; the common model must have all earlier ones."""
@@ -188,6 +198,7 @@ class OwnSteps:
         if isinstance(self._weights, ArrayWeights):
             return self._weights.tree(kept.weights)
         self._end_cycle(is_thorough=True, with_moments=False)
+        self.statistics.suspend()
         if self._module and common:
             moves = self._sharing.moves_up_to(common.history.counts)
             self._set_aside = self._module.show_mirror(kept.weights, moves)
@@ -205,6 +216,7 @@ class OwnSteps:
 
     def put_back(self) -> None:
         """Undo `show`."""
+        self.statistics.resume()
         if self._module and (own := self._set_aside) is not None:
             assert not isinstance(self._weights, ArrayWeights)
             with self._weights.keeping_writes():

@@ -63,7 +63,7 @@ class Lifecycle:
         self.wait_s = run.sealer.sealing.terms.wait_s
         self.news = News(thread, run, quiet=quiet)
         self.place = Place(run.meetings.board)
-        self.own = OwnSteps(thread, learner, run, checked)
+        self.own = OwnSteps(thread, learner, run, checked, self.news.say)
         self.pacing: Pacing | None = None
         if run.quota is not None:
             self.pacing = Pacing(run.quota, run, self.own, self.news, thread.node.clock)
@@ -173,6 +173,7 @@ class Lifecycle:
                 if not member.has_stopped:
                     self.own.close(is_last=is_last or member.is_alone)
                 is_last = True
+            self.own.statistics.release()
             self.has_ended = True
             self.news.wait(lambda: run.agreed_model() or run.last_words)
             self.load_agreed()
@@ -226,6 +227,7 @@ class Lifecycle:
                 self._leave(sync=sync)
         finally:
             self.has_ended = True
+            self.own.statistics.release()
             self._thread.stop()
 
     def _seal(self, *, sync: bool) -> None:

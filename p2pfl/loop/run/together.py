@@ -1,6 +1,6 @@
 """The script's side of a meeting, after which all present members hold the same bits.
 
-    arrive   each sends an update, and waits until all have
+    arrive   each sends an update, and waits until all have; then they average running statistics
     hold     each stops adding updates, and says which it has; all then add just those of any
     compare  each says which it has added; if they differ, as after a snapshot, all hold again
     mean     each brings its scores, as often as the script asks
@@ -130,6 +130,8 @@ class Together:
         kept = lifecycle.digest() if lifecycle.has_ended or lifecycle.own.has_loaded() else b""
         own = Part(self._me, run.value, self._place.meetings, lifecycle.own.norm_batches, kept)
         arrival = self._call(None, own)
+        if len(arrival.parts) > 1 and not any(part.origin for part in (own, *arrival.parts)):
+            lifecycle.own.statistics.average_with([part.member for part in arrival.parts])
         if len({part.origin for part in arrival.parts}) > 1:
             lifecycle.news.warn_once(
                 "the members hold different weights in this meeting, since they have loaded "

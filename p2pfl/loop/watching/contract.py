@@ -65,6 +65,7 @@ class Contract:
         self._shared = weights.parameters()
         self._shapes = [one.shape for one in self._shared]
         self._masters = MasterWeights(optimizers, self._shared, weights.parameter_ids())
+        self.has_masters = bool(self._masters.places)
         self._places = self._find_places()
         self._joined = weights.parameter_ids()  # an earlier optimizer may still hold them
         self._rate = self._stated_rate()

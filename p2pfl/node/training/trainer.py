@@ -48,6 +48,7 @@ from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Evaluation, Executor, Learner, Scratch, Update, in_memory
 
 if TYPE_CHECKING:
+    from p2pfl.core.parameters.running_statistics import StatisticsWatch
     from p2pfl.node.training.aggregator import Aggregator
     from p2pfl.node.training.privacy import Spending
 
@@ -99,6 +100,7 @@ class Trainer:
     _callers: frozenset[str] = frozenset()
     _base_is_fresh_until: float = -math.inf
     _aggregator: Aggregator | None = None
+    _statistics: StatisticsWatch | None = None
 
     def __post_init__(self) -> None:
         if self.state.robust is not None:
@@ -107,6 +109,10 @@ class Trainer:
             self._aggregator = Aggregator(
                 self.state, self.neighbours, self.executor, self.recorder, self.clock
             )
+        if (layout := self.learner.layout).size > layout.trained_size:
+            from p2pfl.core.parameters.running_statistics import StatisticsWatch
+
+            self._statistics = StatisticsWatch(layout, self.progress.warn_once)
         self._rollback = Rollback(
             config=self.config,
             state=self.state,
@@ -235,6 +241,8 @@ class Trainer:
         rule.on_update(update.steps, update.learning_rate, update.pushed)
         swarm = SwarmView(self.peers.trainers(), self.masses.are_in_force)
         delta = rule.scale(update.movement or update.delta, swarm)
+        if (watch := self._statistics) is not None:
+            watch.record(state.x[watch.span], delta[watch.span], update.steps)
         self.before_update()
         if self.keeper is not None:
             await self.keeper.before_update()

@@ -15,7 +15,7 @@ from p2pfl.core.parameters.initial import UNRELATED
 from p2pfl.node.components import Components
 from p2pfl.node.gossip_bridge import GossipBridge
 from p2pfl.node.work import Spawn
-from p2pfl.updates.replication.handoff import Draft, Handoff, ToNode
+from p2pfl.updates.replication.handoff import Draft, Handoff, OwnStatistics, ToNode
 from p2pfl.updates.replication.holder import Holder
 from p2pfl.updates.replication.inbox import Inbox, Lock
 from p2pfl.updates.replication.links import RETRY_S
@@ -30,6 +30,7 @@ from p2pfl.updates.rules.network.link import Message
 from p2pfl.updates.rules.network.pace import UpdatePace
 from p2pfl.updates.rules.network.window import FAR_PERIOD
 from p2pfl.updates.rules.plan.progress import SwarmProgress, Work, work_of
+from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.rules.plan.seats import Roster, Seat
 from p2pfl.updates.rules.plan.shortfall import missed_after
 
@@ -122,6 +123,7 @@ class Member(Holder):
     def begin_anew(self, replica: Replica) -> None:
         """Go on with the same weights in another run."""
         self.gossip.replica, self.gossip.roster = replica, Roster([self.seat])
+        self.gossip.remedies = Remedies.NONE
         self._open_next_stream()
 
     async def roll_back(self, weights: Vector, meeting: History) -> None:
@@ -157,9 +159,20 @@ class Member(Holder):
 
     def publish_note(self, note: Note) -> None:
         """Send a note now, in an empty update; it is lost while the model is being replaced."""
+        self._publish_now(Content(note=note))
+
+    def publish_statistics(self, own: OwnStatistics) -> None:
+        """Send this member's part of the mean of the running statistics, in the same way."""
+        part = self.gossip.replica.part_of_mean(self.seat.key, *own)
+        self._publish_now(Content(statistics=part.astype("<f4").tobytes()))
+
+    def add_remedies(self, flags: Remedies) -> None:
+        """Set flags for the rest of the run; the next messages carry them to the others."""
+        self.handoff.remedies = self.gossip.remedies = self.gossip.remedies | flags
+
+    def _publish_now(self, content: Content) -> None:
         if self._entry.stream == self.gossip.stream and not self.gossip.is_catching_up:
             self._entry = self._entry._replace(number=self._entry.number + 1)
-            content = Content(note=note)
             self._publish(self.gossip.replica.decode(Update(self._entry, content)), content)
             self.wake()
 
@@ -215,7 +228,9 @@ class Member(Holder):
     def _on_added(self, change: Change) -> None:
         if change is self._own and self._draft is not None:
             self._published, self._draft, self._own = self._draft.counted, None, None
-        elif change.move.size or change.statistics.size or change.moments:
+        elif (
+            change.move.size or change.moments or (change.statistics.size and change.entry.is_last)
+        ):
             self.inbox.put(change)
             author, both_lags = change.entry.author, change.lag + self._lag
             self.handoff.staleness[author] = lag.staleness(
@@ -247,6 +262,7 @@ class Member(Holder):
     def _follow(self) -> float:
         gossip, node = self.gossip, self._node
         self.handoff.is_alone = len(members := gossip.roster.members) == 1
+        self.handoff.remedies = gossip.remedies
         self.pace.on_members(len(members), sum(one.node < node.id for one in members))
         is_open = gossip.stream in gossip.replica.log.counts
         if not (is_open or self.is_alone or gossip.is_catching_up):

@@ -19,6 +19,7 @@ from p2pfl.updates.rules.model.notes import Counting, Note, Wild
 from p2pfl.updates.rules.model.update import Content
 from p2pfl.updates.rules.network.pace import UpdatePace
 from p2pfl.updates.rules.plan.progress import SwarmProgress, Work
+from p2pfl.updates.rules.plan.remedies import Remedies
 
 
 class Draft(NamedTuple):
@@ -60,7 +61,14 @@ class ForGuests(NamedTuple):
     weights: Vector
 
 
-ToNode: TypeAlias = Draft | Note | Cycle | ForGuests
+class OwnStatistics(NamedTuple):
+    """This member's running statistics, for a mean among the members with these shares."""
+
+    values: Vector
+    shares: dict[str, float]
+
+
+ToNode: TypeAlias = Draft | Note | Cycle | ForGuests | OwnStatistics | Remedies
 
 
 @dataclass(kw_only=True, slots=True)
@@ -98,6 +106,7 @@ class Handoff:
     staleness: dict[str, int] = field(default_factory=dict)  # of each peer's update, in batches
     peer_countings: dict[str, Counting] = field(default_factory=dict)
     received: int = 0  # how many updates of others the common model has got
+    remedies: Remedies = Remedies.NONE  # what the run has decided about different data
     node_cpu_s: float
     guest_request: int = 0  # each new number asks for one `ForGuests`; 0 without guests
 

@@ -19,6 +19,7 @@ from p2pfl.updates.rules.model.replica import Replica
 from p2pfl.updates.rules.model.snapshot import History
 from p2pfl.updates.rules.network.link import Message
 from p2pfl.updates.rules.plan.progress import work_of
+from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.rules.plan.seats import Roster
 
 
@@ -75,6 +76,7 @@ class Host(Holder):
     def _begin(self, run: int) -> None:
         gossip = self.gossip
         gossip.run, gossip.download, gossip.offered = run, None, None
+        gossip.remedies = Remedies.NONE
         if gossip.roster.seats:
             gossip.replica, gossip.roster = _no_model(self._node), Roster()
 

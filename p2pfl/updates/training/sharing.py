@@ -8,27 +8,26 @@ in z for a later update, which is error feedback.
 
 Some updates also carry *measures*: Adam's second moments, and the running statistics of norm
 layers. Nothing here waits for a peer. A member alone makes no updates, so its weights stay those of
-the plain script.
+the plain script. Where the members' data differ, `Sharing.prepare_next_step` applies two remedies.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 
 from p2pfl.core.cycle.pace import SHARE
-from p2pfl.core.exchange.shares import POWERS, Rule
 from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.errors import LearnerError
 from p2pfl.node.components import Components
 from p2pfl.ports import Clock
 from p2pfl.updates.replication.handoff import Draft, ForGuests, Handoff
-from p2pfl.updates.rules.local.author import Author, statistics_of
+from p2pfl.updates.rules.local.author import Author
 from p2pfl.updates.rules.local.deferral import STALE, Deferral
 from p2pfl.updates.rules.local.pieces import Trained
 from p2pfl.updates.rules.local.unsent import Unsent, too_little
@@ -37,40 +36,19 @@ from p2pfl.updates.rules.model.common import Move
 from p2pfl.updates.rules.model.notes import Note
 from p2pfl.updates.rules.model.products import matrices_of
 from p2pfl.updates.rules.model.update import Change, Stream
-from p2pfl.updates.rules.plan.progress import Work, shares_of
+from p2pfl.updates.rules.plan.progress import Work
+from p2pfl.updates.training.common_steps import CommonSteps
 from p2pfl.updates.training.guard import Guard, WildStepsError
-from p2pfl.updates.training.weighing import Weighing
+from p2pfl.updates.training.statistics import RunningStatistics
+from p2pfl.updates.training.vote import Vote
+from p2pfl.updates.training.weighing import Weighing, data_shares
+from p2pfl.updates.training.weights import Weights
 
-_POWERS = POWERS | {Rule.SQRT: 0.5}
-"""A member's share of the data is its rows to this power; other rules have the power 1."""
 _MEASURES_EVERY = 50
 """Adam's second moments and running statistics travel every so many batches, and sooner at first:
 whenever the member's batches have grown by a quarter. Checkpoints need recent statistics."""
 _PRIVATE_STEP_S = 0.25
 """Stands for a private step's duration, which depends on the records and so must size no update."""
-
-
-class Weights(Protocol):
-    """The local weights z, wherever the learner keeps them."""
-
-    @property
-    def is_direct(self) -> bool:
-        """Whether `lend` gives them in place, without copying the model."""
-
-    def wait(self) -> None:
-        """Wait until an accelerator has finished the steps that are queued on it."""
-
-    def lend(self, *, with_statistics: bool) -> AbstractContextManager[tuple[Trained, Vector]]:
-        """Give the parameters and, if asked, the running statistics; changes to both stay."""
-
-    def read(self) -> Vector:
-        """Return a copy, (d,) float32."""
-
-    def load(self, weights: Vector) -> None:
-        """Set all of them from (d,) float32."""
-
-    def merge_moments(self) -> None:
-        """Average the peers' second moments into the optimizer's, now or with the next steps."""
 
 
 class _Locked(NamedTuple):
@@ -101,6 +79,7 @@ class Sharing:
     Args:
         watch: tells what kind of optimizer trains, if that is known.
         cpu_clock: returns for how long the training thread has computed.
+        say: prints a line that is no warning.
     """
 
     def __init__(
@@ -112,6 +91,7 @@ class Sharing:
         watch: OptimizerWatch | None,
         rng: np.random.Generator,
         cpu_clock: Clock,
+        say: Callable[[str], None],
     ) -> None:
         self._node = node
         self._handoff = handoff
@@ -128,6 +108,10 @@ class Sharing:
             self._warn("train.guard does nothing with privacy, where clipping bounds each step")
         self.guard = Guard(handoff, is_on=is_guarded)
         self._weighing = Weighing(handoff, watch, self._warn)
+        vote = partial(Vote, node, handoff, say)
+        self._common_steps = CommonSteps(handoff, weights, vote)
+        self.statistics = RunningStatistics(node, handoff, weights, watch, vote)
+        self.is_at_common_model = False  # the learner holds it in place of z, for one step
         self._generation = handoff.inbox.generation
         self._is_half_written = False
         self._stepped_at = self._sent_at = node.clock()
@@ -145,8 +129,9 @@ class Sharing:
         update is due, so one update may cover many steps.
         """
         self._count(steps, rate)
+        self.statistics.compare_if_due()
         if not self.is_update_due:
-            if self._is_receiving_due():
+            if self.is_at_common_model or self._is_receiving_due():
                 self.receive()
             return
         self._prepare()
@@ -160,6 +145,20 @@ class Sharing:
                 weight = self._weighing.next_weight(model.work, model.shares)
                 draft = self._compress(model, weight, self._handoff.pace.count)
         self._hand_over(self._with_moments(draft, model))
+
+    def prepare_next_step(self) -> None:
+        """Keep BatchNorm frozen, and let some steps begin at the common model, if the run says so.
+
+        Whichever entry point follows adds such a step to z.
+        """
+        self.statistics.keep_frozen()
+        if self._common_steps.is_next(self._weighing.agreement.overall):
+            self._prepare()
+            with self._handoff.inbox.locked(), self._writing():
+                moves = [self._author.last_move, *self._deferral.moves]
+                self._weights.set_offset_aside(self._handoff.common(), moves)
+                self.is_at_common_model = True
+            self._cost_s += self._cpu_clock() - self._cpu_at_start
 
     def receive(self) -> None:
         """Add the updates that have arrived to the local weights, and send nothing."""
@@ -183,7 +182,7 @@ class Sharing:
         if self._handoff.is_alone:
             self._hand_over(self._whole_model()._replace(is_last=is_last))
             return
-        with self._locked(sends_measures=is_last or self._are_measures_due()) as model:
+        with self._locked(sends_measures=is_last) as model:
             self._add_arrivals(model, defers=False)
             self._check_divergence(model, can_wait=False)
             weight = self._weighing.next_weight(model.work, model.shares)
@@ -242,7 +241,8 @@ class Sharing:
 
     def _are_measures_due(self) -> bool:
         handoff = self._handoff
-        return handoff.progress.own.batches >= self._measures_due and handoff.pace.can_measure
+        is_due = handoff.progress.own.batches >= self._measures_due
+        return is_due and handoff.pace.can_measure and not self.statistics.is_comparing
 
     # --- the stages, in their order --------------------------------------------------------------
 
@@ -255,28 +255,39 @@ class Sharing:
         self._steps += not self._handoff.is_alone
 
     def _prepare(self) -> None:
-        """Start timing the cost of sharing, and reload z if it is outdated."""
+        """Start timing the cost of sharing, and make sure that the learner holds a valid z."""
         self._weights.wait()
         self._cpu_at_start = self._cpu_clock()
         if self.is_outdated:
             self.reload()
+        elif self.is_at_common_model:
+            with self._writing():
+                self._weights.add_offset_back()
+                self.is_at_common_model = False
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        """Leave z marked as outdated if the block is interrupted, as by Ctrl-C."""
+        self._is_half_written = True
+        yield
+        self._is_half_written = False
 
     @contextmanager
     def _locked(self, *, sends_measures: bool) -> Iterator[_Locked]:
         """Keep the node from changing the common model, empty the inbox, and lend out z."""
         handoff, layout = self._handoff, self._node.layout
+        has_statistics = layout.size > layout.trained_size
         with handoff.inbox.locked():
             if self.is_outdated:  # the node may have replaced the model just now
                 self._reload()
             work = handoff.progress.work
-            shares = shares_of(work, _POWERS.get(self._node.masses.rule, 1.0))
-            self._is_half_written = True  # stays so if Ctrl-C comes before the end
-            arrivals, dense = handoff.inbox.take()
-            gets_statistics = dense is not None or any(one.entry.is_last for one in arrivals)
-            is_needed = (sends_measures or gets_statistics) and layout.size > layout.trained_size
-            with self._weights.lend(with_statistics=is_needed) as (z, statistics):
-                yield _Locked(z, statistics, arrivals, dense, work, shares, sends_measures)
-            self._is_half_written = False
+            shares = data_shares(self._node, work)
+            with self._writing():
+                arrivals, dense = handoff.inbox.take()
+                gets_statistics = dense is not None or any(one.entry.is_last for one in arrivals)
+                is_needed = has_statistics and (sends_measures or gets_statistics)
+                with self._weights.lend(with_statistics=is_needed) as (z, statistics):
+                    yield _Locked(z, statistics, arrivals, dense, work, shares, sends_measures)
         if sends_measures:
             handoff.send(Note(counting=handoff.own_counting))
             batches = work[handoff.me].batches
@@ -296,7 +307,7 @@ class Sharing:
         """Return what z gets now; a part of each stale update is deferred, to damp oscillation."""
         handoff = self._handoff
         for one in arrivals:
-            self._weighing.record(one.entry.author, one.move)
+            self._weighing.agreement.record(one.entry.author, one.move)
         aged = ((one.move, handoff.staleness.get(one.entry.author, 0)) for one in arrivals)
         return self._deferral.admit(aged, handoff.progress.trained.batches)
 
@@ -323,18 +334,11 @@ class Sharing:
             content, move = self._author.take(model.z, common, nbytes, weight)
         if handoff.has_high_latency and handoff.unconfirmed >= STALE:
             self._author.weigh_half(model.z)
-        self._weighing.record(handoff.me, move)
-        statistics = self._statistics_change(model)
+        self._weighing.agreement.record(handoff.me, move)
+        own = model.statistics if model.sends_measures else model.statistics[:0]
+        statistics = self.statistics.change(own, model.shares)
         content = content._replace(statistics=statistics.astype("<f4").tobytes())
         return self._empty_draft()._replace(content=content, change=(move, statistics))
-
-    def _statistics_change(self, model: _Locked) -> Vector:
-        """Return what moves the common running statistics towards this member's, by its share."""
-        handoff, shares, common = self._handoff, model.shares, self._handoff.common()
-        own = model.statistics if model.sends_measures else model.statistics[:0]
-        # the statistics of an absent member would be those of an earlier model
-        present = sum(shares[key] for key in shares if key == handoff.me or key in handoff.present)
-        return statistics_of(own, common[common.size - own.size :], shares[handoff.me] / present)
 
     def _with_moments(self, draft: Draft | None, model: _Locked) -> Draft | None:
         """Merge the second moments that have arrived, and add this member's to its update."""
@@ -402,6 +406,7 @@ class Sharing:
         handoff = self._handoff
         handoff.inbox.take()
         self._weights.load(handoff.common())
+        self.is_at_common_model = False
         if not self._updates:  # the run begins from another member's weights
             self._unsent = self._nothing_unsent()
         self._generation, self._is_half_written = handoff.inbox.generation, False

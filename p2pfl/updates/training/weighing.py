@@ -4,13 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from p2pfl.core.exchange.shares import POWERS, Rule
 from p2pfl.core.parameters import Vector
 from p2pfl.core.update.optimizer_watch import OptimizerWatch
+from p2pfl.node.components import Components
 from p2pfl.updates.replication.handoff import Handoff
-from p2pfl.updates.rules.local.gain import AdamGain, looks_adaptive, weight_of
-from p2pfl.updates.rules.model.common import Move
+from p2pfl.updates.rules.local.gain import Agreement, adam_gain, looks_adaptive, weight_of
 from p2pfl.updates.rules.model.notes import Counting
-from p2pfl.updates.rules.plan.progress import Work
+from p2pfl.updates.rules.plan.progress import Work, shares_of
+
+_POWERS = POWERS | {Rule.SQRT: 0.5}
+"""A member's share of the data is its rows to this power; other rules have the power 1."""
+
+
+def data_shares(node: Components, work: Mapping[str, Work]) -> dict[str, float]:
+    """Return each member's share of the data, as `train.weighting` counts them."""
+    return shares_of(work, _POWERS.get(node.masses.rule, 1.0))
 
 
 class Weighing:
@@ -27,7 +36,7 @@ class Weighing:
         self._watch = watch
         self._looks_adaptive: bool | None = None
         self._warn = warn
-        self._gain = AdamGain()
+        self.agreement = Agreement()
         self._batches = 0
 
     @property
@@ -44,15 +53,11 @@ class Weighing:
         if not is_stated and self._looks_adaptive is None and (moved := sample()).size:
             self._looks_adaptive = looks_adaptive(moved)
 
-    def record(self, author: str, move: Move) -> None:
-        """Take any member's update."""
-        if self._is_adaptive:
-            self._gain.record(author, move)
-
     def next_weight(self, work: Mapping[str, Work], shares: Mapping[str, float]) -> float:
         """Return the aggregation weight: the factor by which the next update is multiplied."""
         me, batches = self._handoff.me, {key: one.batches for key, one in work.items()}
-        gain = self._gain.next_gain(shares) if self._is_adaptive else 1.0
+        self.agreement.on_own_update()
+        gain = adam_gain(shares, self.agreement.recent) if self._is_adaptive else 1.0
         weight = weight_of(me, shares, batches, gain)
         if (watch := self._watch) is not None:
             # All members decay the same weights alike, so their mean needs no gain.

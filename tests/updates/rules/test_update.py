@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.errors import LearnerError, TaskError, WireError
 from p2pfl.updates.rules.local.author import Author
-from p2pfl.updates.rules.local.gain import AdamGain, weight_of
+from p2pfl.updates.rules.local.gain import GAIN_MAX, Agreement, adam_gain, weight_of
 from p2pfl.updates.rules.local.pieces import Pieces
 from p2pfl.updates.rules.model.common import UNIT, Move
 from p2pfl.updates.rules.model.update import (
@@ -76,16 +76,23 @@ def test_a_member_that_is_behind_counts_more_but_never_over_one():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("signs", "expected"), [((0, 0, 0, 0), 2), ((9, 9, 9, 9), 1), ((9, -9, 9, -9), 4)]
+    ("signs", "agreed", "gain"),
+    [
+        ((9, 9, 9, 9), 4, 1),
+        ((1, 1, 1, 1), 2.5, 1.26),
+        ((0, 0, 0, 0), 1, GAIN_MAX),
+        ((9, -9, 9, -9), 0, GAIN_MAX),
+    ],
 )
-def test_adams_gain_rises_as_the_members_agree_less(signs, expected):
-    rng, gain, at = np.random.default_rng(0), AdamGain(), np.arange(20_000)
+def test_adams_gain_rises_to_its_cap_as_the_members_agree_less(signs, agreed, gain):
+    rng, agreement, at = np.random.default_rng(0), Agreement(), np.arange(20_000)
     for _ in range(40):
         signal = rng.normal(size=at.size)
         for author, sign in zip("abcd", signs, strict=True):
-            gain.record(author, Move(at, np.float32(sign * signal + rng.normal(size=at.size))))
-        found = gain.next_gain(dict.fromkeys("abcd", 0.25))
-    assert found == pytest.approx(expected, rel=0.05)
+            agreement.record(author, Move(at, np.float32(sign * signal + rng.normal(size=at.size))))
+        agreement.on_own_update()
+    assert agreement.overall == pytest.approx(agreed, abs=0.1)
+    assert adam_gain(dict.fromkeys("abcd", 0.25), agreement.recent) == pytest.approx(gain, rel=0.05)
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ With the root, a slow member's data are not drowned by those of the fast ones. F
 
 Adam's steps have the same length however large the gradients are. So under DDP the model moves as
 fast as one member's would, while the mean of the members' steps is the shorter the less they agree.
-The gain makes up for that. It is sqrt(n) for n members with unrelated steps, 1 if they move alike,
-and higher where they pull against each other, as with different classes. The same holds for
-every *adaptive* optimizer, such as RMSprop, Adafactor, Lion and Muon.
+The gain makes up for that, up to `GAIN_MAX`. It is 1 if the members move alike, and would be
+sqrt(n) for n members with unrelated steps. The same holds for every *adaptive* optimizer, such as
+RMSprop, Adafactor, Lion and Muon.
 """
 
 from __future__ import annotations
@@ -23,6 +23,9 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import Vector
 from p2pfl.updates.rules.model.common import Move
 
+GAIN_MAX = 1.4
+"""The gain multiplies the script's learning rate, which may be near the limit of its model. Without
+this cap, the case `graphs` of benchmarks/skew.py ends far lower, or collapses at a higher rate."""
 _BUCKETS = 4093
 """Sums over so many buckets keep the angles between updates to about 2 %."""
 _WINDOW = 4
@@ -30,16 +33,20 @@ _WINDOW = 4
 _SMOOTHING = 0.4
 
 
-class AdamGain:
-    """Measures how far the members' updates agree.
+class Agreement:
+    """Measures |sum of the members' movements|^2 / sum of their |movement|^2.
+
+    That is n for n members that move alike, 1 for unrelated ones, and less for opposed ones.
 
     Attributes:
-        agreement: |sum of the members' movements|^2 / sum of their |movement|^2, smoothed.
+        recent: of the latest updates, smoothed.
+        overall: of all that this process has seen, in which the noise of single batches cancels.
     """
 
     def __init__(self) -> None:
-        self.agreement = 1.0
+        self.recent = self.overall = 1.0
         self._sketches: dict[str, NDArray[np.float64]] = {}
+        self._totals: dict[str, NDArray[np.float64]] = {}
         self._own_updates = 0
 
     def record(self, author: str, move: Move) -> None:
@@ -50,17 +57,27 @@ class AdamGain:
             folded = product.folded()
             sketch[product.matrix.start % (_BUCKETS - folded.size) :][: folded.size] += folded
 
-    def next_gain(self, shares: Mapping[str, float]) -> float:
-        """Return the gain of this member's next update."""
+    def on_own_update(self) -> None:
+        """Bring both figures up to date, once in a window."""
         self._own_updates += 1
-        if self._own_updates % _WINDOW == 0 and self._sketches:
-            sketches, self._sketches = np.stack(list(self._sketches.values())), {}
-            if apart := float(np.square(sketches).sum()):
-                together = float(np.square(sketches.sum(0)).sum())
-                self.agreement += _SMOOTHING * (together / apart - self.agreement)
-        # the length of the mean, over that of one member's steps
-        length = math.hypot(*shares.values()) * math.sqrt(self.agreement)
-        return 1 / min(max(length, *shares.values()), 1)
+        if self._own_updates % _WINDOW == 0 and any(map(np.any, self._sketches.values())):
+            sketches, self._sketches = self._sketches, {}
+            self._totals |= {key: self._totals.get(key, 0) + one for key, one in sketches.items()}
+            self.recent += _SMOOTHING * (_agreement_of(sketches) - self.recent)
+            self.overall = _agreement_of(self._totals)
+
+
+def _agreement_of(sketches: Mapping[str, NDArray[np.float64]]) -> float:
+    stacked = np.stack(list(sketches.values()))
+    apart = float(np.square(stacked).sum())
+    return float(np.square(stacked.sum(0)).sum()) / apart if apart else 1.0
+
+
+def adam_gain(shares: Mapping[str, float], agreement: float) -> float:
+    """Return the gain for members with these shares of the data."""
+    # the length of the mean, over that of one member's steps
+    length = math.hypot(*shares.values()) * math.sqrt(agreement)
+    return 1 / min(max(length, *shares.values(), 1 / GAIN_MAX), 1)
 
 
 def looks_adaptive(moved: Vector) -> bool:

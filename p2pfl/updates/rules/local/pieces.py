@@ -78,6 +78,14 @@ class Pieces:
         for array, start in zip(self._arrays, self._starts, strict=False):
             array += values[start : start + array.size]
 
+    def take_movement(self, common: Vector) -> Vector:
+        """Set z to the common model, and return what `add_dense` needs to undo that."""
+        movement = np.empty(self.size, np.float32)
+        for array, (start, end) in zip(self._arrays, pairwise(self._starts), strict=True):
+            np.subtract(array, common[start:end], out=movement[start:end])
+            array[:] = common[start:end]
+        return movement
+
     def norms(self, common: Vector) -> tuple[float, float]:
         """See `Trained`."""
         work = np.empty(min(self.size, CHUNK), np.float32)

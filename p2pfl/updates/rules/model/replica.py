@@ -7,7 +7,7 @@ Updates are checked and logged as they arrive, and wait until the weights are fr
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ from p2pfl.core.parameters import Vector, chunks, read_only
 from p2pfl.core.wire.messages import Age, Count, Real
 from p2pfl.errors import WireError
 from p2pfl.support.pages import page_out
+from p2pfl.updates.rules.model.averaging import Averaging
 from p2pfl.updates.rules.model.common import CommonModel, Move
 from p2pfl.updates.rules.model.log import UpdateLog
 from p2pfl.updates.rules.model.notes import Note
@@ -89,6 +90,7 @@ class Replica:
         self.waiting.clear()
         self.limit: dict[Stream, int] | None = None
         self._model = CommonModel(self.weights, carry)
+        self._averaging = Averaging()
 
     @property
     def history(self) -> History:
@@ -125,6 +127,13 @@ class Replica:
         """Take the next update of its stream, both decoded and packed."""
         self.log.add(change.entry, data)
         self.waiting.append(change)
+        if self._statistics:
+            self._averaging.record(change)
+
+    def part_of_mean(self, author: str, own: Vector, shares: Mapping[str, float]) -> Vector:
+        """Return what an author must add to the running statistics; see `averaging.py`."""
+        waiting = (one.statistics for one in self.waiting if one.statistics.size)
+        return self._averaging.part(author, own, sum(waiting, self.weights[-own.size :]), shares)
 
     @property
     def can_add(self) -> bool:

@@ -44,6 +44,7 @@ from p2pfl.updates.rules.network.parting import have_parted
 from p2pfl.updates.rules.network.source import best_source, can_finish, gives_way, is_still_wanted
 from p2pfl.updates.rules.network.window import OVERLAP
 from p2pfl.updates.rules.plan.progress import STARTS_PER_INCARNATION
+from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.rules.plan.seats import Roster, Seats, heir_of
 
 _BACKLOG = 2
@@ -78,6 +79,7 @@ class Gossip:
         source: the one whose snapshot it is fetching; else empty.
         offered: the snapshot that it gives; set it when `needs_snapshot`.
         is_throttled: its own limits ask all neighbours to hold their updates back.
+        remedies: all flags that it has set or heard in this run.
     """
 
     def __init__(
@@ -104,6 +106,7 @@ class Gossip:
         self.download: Download | None = None
         self.offered: Snapshot | None = None
         self.is_throttled = False
+        self.remedies = Remedies.NONE
         self._me = me
         self._incarnation = incarnation
         self._room = room
@@ -211,6 +214,7 @@ class Gossip:
             seats=seats,
             asks=facts.asks,
             answers=link.said.asks,
+            remedies=self.remedies.value,
         )
         link.is_one_way = calls != link.said.calls
         if most_bytes and (latest := self.log.counts.get(self.stream, 0)) != link.given[0]:
@@ -329,6 +333,7 @@ class Gossip:
             self._serve_those_with_company()
         try:
             if link.is_served and message.run == self.run > 0:
+                self.remedies |= message.remedies
                 self._take_seats(message.seats)
                 self._take_snapshot(peer, message, now)
                 link.is_parted = self._has_parted_from(link.rows)

@@ -15,7 +15,17 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple, TypeAlias
 
-from p2pfl.core.wire.fields import count_to, flag, many, matches, optional, packed, parsed, raw
+from p2pfl.core.wire.fields import (
+    ADDED,
+    count_to,
+    flag,
+    many,
+    matches,
+    optional,
+    packed,
+    parsed,
+    raw,
+)
 from p2pfl.core.wire.messages import Count
 from p2pfl.errors import WireError
 from p2pfl.updates.rules.model.log import UpdateLog
@@ -24,6 +34,7 @@ from p2pfl.updates.rules.model.replica import Rank
 from p2pfl.updates.rules.model.snapshot import DIGEST_BYTES, Offer, Span
 from p2pfl.updates.rules.model.update import BYTES_MAX, Stream
 from p2pfl.updates.rules.network.window import WINDOW_BITS
+from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.rules.plan.seats import Seats
 
 IDLE_S = 1.0
@@ -71,6 +82,7 @@ class Message(NamedTuple):
         asks: the keys of the members whose updates it may need from the receiver.
         answers: the receiver's `asks`, as far as the sender has heard them.
         is_failing: its latest call to the receiver has failed.
+        remedies: the `Remedies` that it knows of; release 0.12 leaves this field out.
     """
 
     incarnation: Count
@@ -93,6 +105,7 @@ class Message(NamedTuple):
     asks: _Keys = ()
     answers: _Keys = ()
     is_failing: Annotated[bool, flag] = False
+    remedies: Annotated[int, count_to(7), ADDED] = Remedies.OLDER_NODE.value
 
 
 unpack_message = unpacker(Message)

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Annotated, NamedTuple
 
 from p2pfl.core.plan import BATCHES_MAX
-from p2pfl.core.wire.fields import packed, parsed, raw
+from p2pfl.core.wire.fields import ADDED, count_to, packed, parsed, raw
 from p2pfl.core.wire.messages import Count
 from p2pfl.errors import WireError
 from p2pfl.results.rules.trainers import key_of
@@ -32,6 +32,7 @@ class Saved(NamedTuple):
     Attributes:
         model: the digest of its weights; a program may have loaded others since.
         carry: see `CommonModel`; float32.
+        remedies: the `Remedies` that were asked for.
     """
 
     run: Count = 0
@@ -39,6 +40,7 @@ class Saved(NamedTuple):
     history: Annotated[History, parsed(History)] = History(b"", 0, 0, ())
     model: Annotated[bytes, raw(0, 32)] = b""
     carry: Annotated[bytes, packed(1 << 36)] = b""
+    remedies: Annotated[int, count_to(7), ADDED] = 0
 
 
 _unpack = unpacker(Saved)

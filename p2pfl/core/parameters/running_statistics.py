@@ -1,0 +1,67 @@
+"""Tells whether the running statistics of norm layers differ between members.
+
+If they do, each member normalises its training batches in another way than the saved model will.
+Statistics are the last values of a model: for each layer, its means and its standard deviations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import pairwise
+
+import numpy as np
+
+from p2pfl.core.parameters.parameters import SQRT, Layout, Vector
+
+DIFFERENT = 0.08
+"""A larger `spread` harms the result. IID data have up to 0.02 early in a run. Freezing the
+statistics cost a convnet with 0.04 seven points of accuracy, and gained one with 0.18 thirteen."""
+_EPSILON, _MOMENTUM = 1e-5, 0.1  # torch's defaults
+_WINDOW_STEPS = 50
+
+
+def spread(layout: Layout, common: Vector, offset: Vector) -> float:
+    """Return the share of a channel's variance that is due to a member's offset from the others.
+
+    It is averaged over the channels of each layer, and the worst layer counts.
+    """
+    worst, start = 0.0, -layout.trained_size
+    for means, deviations in pairwise(layout.entries):
+        if start >= 0 and deviations.name == means.name.removesuffix("mean") + "var" + SQRT:
+            both = slice(start, start + 2 * means.size)
+            between = np.square(offset[both], dtype=np.float64).reshape(2, -1).sum(0)
+            within = np.square(common[both][means.size :], dtype=np.float64)
+            worst = max(worst, float(np.mean(between / (between + within + _EPSILON))))
+        start += means.size
+    return worst
+
+
+class StatisticsWatch:
+    """Notices different statistics in gossip and lockstep, which keep averaging them.
+
+    There a member's own batches pull the statistics away, and its peers pull them back. So the part
+    of its own movement that does not last shows how far its data are from theirs.
+    """
+
+    def __init__(self, layout: Layout, warn: Callable[[str], None]) -> None:
+        self.span = slice(layout.trained_size, layout.size)
+        self._warn = warn
+        self._layout = layout
+        self._unmixed: Vector | None = None  # where its own steps alone would have led
+        self._steps = self._windows_apart = 0
+        self._pull = 0.0
+
+    def record(self, start: Vector, moved: Vector, steps: int) -> None:
+        """Take the statistics before some steps, and how those steps have moved them."""
+        if self._unmixed is not None and self._steps >= _WINDOW_STEPS:
+            found = spread(self._layout, start, (self._unmixed - start) / self._pull)
+            self._windows_apart = self._windows_apart + 1 if found > DIFFERENT else 0
+            self._unmixed, self._steps, self._pull = None, 0, 0.0
+        self._unmixed = (start if self._unmixed is None else self._unmixed) + moved
+        self._steps += steps
+        self._pull += 1 - (1 - _MOMENTUM) ** steps
+        if self._windows_apart > 1:  # a single window may have a newcomer's catch-up
+            self._warn(
+                "the members' BatchNorm statistics differ, so the result may score poorly; train "
+                "by epochs, which freezes them, or use GroupNorm"
+            )

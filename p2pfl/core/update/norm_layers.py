@@ -1,0 +1,23 @@
+"""What a run by epochs needs of a learner's norm layers, to freeze their running statistics."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class NormLayers(Protocol):
+    """The layers whose running statistics are shared."""
+
+    @property
+    def warm_up_batches(self) -> float:
+        """After so many batches, the statistics have forgotten their initial values."""
+
+    @property
+    def is_untouched(self) -> bool:
+        """Whether the layers are frozen, and nothing has written their statistics since."""
+
+    def freeze(self) -> None:
+        """Have them normalise by their present statistics in training too, and keep those."""
+
+    def release(self) -> None:
+        """Put them into the mode that the program has last asked for."""

@@ -1,0 +1,165 @@
+"""Averages the running statistics of BatchNorm, and freezes them where the members' differ.
+
+In training, each member normalises by its own batches, while the saved model normalises by the
+mean of all members' statistics. If those differ, nobody has trained the model that is saved. So at
+a few points of the run, all average their statistics, and each compares its own with the mean. If
+one finds them different, all normalise by that mean from then on, as in FixBN (arXiv:2303.06530).
+
+The frozen statistics are those of the common model, so checkpoints and late members have them too.
+While they are frozen, gradients are clipped; `learning/pytorch/gradient_limit.py` says why.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+
+import numpy as np
+
+from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters.running_statistics import DIFFERENT, spread
+from p2pfl.core.update.optimizer_watch import OptimizerWatch
+from p2pfl.node.components import Components
+from p2pfl.updates.replication.handoff import Handoff, OwnStatistics
+from p2pfl.updates.rules.local.author import statistics_of
+from p2pfl.updates.rules.model.common import WEIGHT_MAX
+from p2pfl.updates.rules.plan.progress import DONE
+from p2pfl.updates.rules.plan.remedies import Remedies
+from p2pfl.updates.training.vote import Vote
+from p2pfl.updates.training.weighing import data_shares
+from p2pfl.updates.training.weights import Weights
+
+_TENTH = DONE // 10
+_POINTS = 3 * _TENTH, 5 * _TENTH, 7 * _TENTH
+"""The later comparisons are for short runs, and for members that have come late."""
+_UNSEEN = (
+    "this member's steps are compiled or written by hand, so their gradients cannot be clipped; "
+    "clip them yourself, and set train.freeze_batchnorm = true"
+)
+
+
+class RunningStatistics:
+    """Runs in the training thread."""
+
+    def __init__(
+        self,
+        node: Components,
+        handoff: Handoff,
+        weights: Weights,
+        watch: OptimizerWatch | None,
+        vote: Callable[[Remedies, str], Vote],
+    ) -> None:
+        self._node = node
+        self._handoff = handoff
+        self._weights = weights
+        self._layers = node.learner.norm_layers
+        self._watch = watch
+        if watch is not None:
+            watch.measures_gradients = bool(self._layers) and node.config.train.freeze_batchnorm
+        obstacle = "not all shared buffers belong to torch's own norm layers; try GroupNorm"
+        self._vote = vote(Remedies.FREEZE_BATCHNORM, "" if self._layers else obstacle)
+        if self._vote.is_forced and not self._common.size:
+            node.progress.warn_once("train.freeze_batchnorm does nothing without shared statistics")
+        self._point: int | None = None  # the latest that this member has passed
+        self._compared: Vector | None = None  # its statistics there, until all have sent theirs
+        self._frozen: Vector | None = None  # what it has written into the layers
+        self._is_suspended = False
+
+    @property
+    def _common(self) -> Vector:
+        return self._handoff.common()[self._node.layout.trained_size :]
+
+    @property
+    def is_comparing(self) -> bool:
+        """Whether the members are forming a mean, which a `change` would disturb."""
+        return self._compared is not None
+
+    def change(self, own: Vector, shares: Mapping[str, float]) -> Vector:
+        """Return what moves the common statistics towards this member's, by its share."""
+        handoff = self._handoff
+        if self._vote.has_passed or not own.size:
+            return own[:0]
+        # the statistics of an absent member would be those of an earlier model
+        present = sum(shares[key] for key in shares if key == handoff.me or key in handoff.present)
+        return statistics_of(own, self._common, shares[handoff.me] / present)
+
+    def average_with(self, members: Collection[str]) -> Vector | None:
+        """Send and return this member's part of an exact mean; all `members` must do the same."""
+        handoff = self._handoff
+        if self._vote.has_passed or not self._common.size:
+            return None
+        with self._weights.lend(with_statistics=True) as (_, statistics):
+            own = statistics.copy()
+        if not np.abs(own).max() <= WEIGHT_MAX:  # its next update reports that
+            return None
+        if Remedies.OLDER_NODE not in handoff.remedies:
+            shares = data_shares(self._node, handoff.progress.work)
+            among = {key: shares[key] for key in shares if key == handoff.me or key in members}
+            handoff.send(OwnStatistics(own, among))
+        return own
+
+    def compare_if_due(self) -> None:
+        """Compare the statistics at the agreed points; call it before the step's update is made."""
+        if not self._common.size:
+            return
+        handoff, vote, reached = self._handoff, self._vote, self._handoff.progress.own.reached
+        point = max((one for one in _POINTS if one <= reached), default=0)
+        if self._point is None:  # after a restart, it has missed the others' comparison
+            self._point = 0 if vote.is_forced else point
+        if self._compared is not None:
+            others = (one for key, one in handoff.progress.others.items() if key in handoff.present)
+            if reached > self._point + _TENTH or all(one.reached >= self._point for one in others):
+                if vote.is_forced or self._differs(self._compared):
+                    vote.ask()
+                self._compared = None
+        elif point > self._point and vote.is_open and len(handoff.present) > 1:
+            self._compared = self.average_with(handoff.present)
+            if not (vote.is_forced or self._watch is None or self._watch.has_seen_steps):
+                vote.obstacle = _UNSEEN
+        self._point = point
+        vote.follow()
+
+    def _differs(self, own: Vector) -> bool:
+        """Whether this member's statistics are far from the mean, for no reason but its data."""
+        if Remedies.OLDER_NODE in self._handoff.remedies and self._point != _POINTS[-1]:
+            return False  # the common statistics lag behind the training, and most so early on
+        if self._layers and self._handoff.progress.own.batches < self._layers.warm_up_batches:
+            return False
+        return spread(self._node.layout, self._common, own - self._common) > DIFFERENT
+
+    def keep_frozen(self) -> None:
+        """Have the next step normalise by the common statistics, if the run has decided so."""
+        layers, frozen = self._layers, self._frozen
+        # after a restart, one step with the batch's statistics shows the gradient's usual norm
+        if layers is None or not (self._vote.has_passed and self._handoff.progress.trained.batches):
+            self.release()
+        elif frozen is None or not (layers.is_untouched and np.array_equal(frozen, self._common)):
+            with self._handoff.inbox.locked():
+                frozen = self._common.copy()
+            with self._weights.lend(with_statistics=True) as (_, statistics):
+                statistics[:] = frozen
+            layers.freeze()
+            self._set_frozen(frozen)
+
+    def release(self) -> None:
+        """Leave the layers' modes to the script again."""
+        self._is_suspended = False
+        if self._layers is not None and self._frozen is not None:
+            self._layers.release()
+            self._set_frozen(None)
+
+    def _set_frozen(self, statistics: Vector | None) -> None:
+        self._frozen, self._is_suspended = statistics, False
+        if self._watch is not None:
+            self._watch.clips_gradients = statistics is not None
+
+    def suspend(self) -> None:
+        """Release the layers while the script holds another model, which it may recalibrate."""
+        was_frozen = self._frozen is not None
+        self.release()
+        self._is_suspended = was_frozen
+
+    def resume(self) -> None:
+        """Undo `suspend`, but write nothing before a step: the script may have loaded a file."""
+        if self._layers is not None and self._is_suspended:
+            self._layers.freeze()
+            self._set_frozen(self._common[:0])
