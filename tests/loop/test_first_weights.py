@@ -66,6 +66,7 @@ def test_a_loaders_classes_are_compared_unless_they_may_differ(loops, options):
         ([0, 1, 2], torch.tensor([1, 2]), False),
         (["cat", "dog", "fox"], ["cat", "dog"], False),
         (["cat", "dog"], ["dog", "cat"], True),
+        ([1, 2, 10], ["1", "10", "2"], True),
         (["0", "1", "2"], ["1", "2"], True),
     ],
 )

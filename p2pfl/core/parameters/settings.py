@@ -59,6 +59,11 @@ class Setting:
     text: str = ""
     sketch: tuple[float, ...] = ()
 
+    @property
+    def key(self) -> tuple[Kind, str]:
+        """Equal for the settings that are compared; a loader's classes may be names or numbers."""
+        return Kind.NAMES if self.kind is Kind.LABELS else self.kind, self.name
+
     def agrees(self, other: Setting) -> bool:
         """Whether both have the same value, up to rounding."""
         pairs = zip(self.sketch, other.sketch, strict=False)
@@ -112,8 +117,8 @@ class Settings:
 
     def differences(self, theirs: Settings) -> list[tuple[Setting, Setting]]:
         """Pairs of ours and theirs that have one name and different values."""
-        named = {(one.kind, one.name): one for one in theirs.items}
-        pairs = [(one, named.get((one.kind, one.name), one)) for one in self.items]
+        named = {one.key: one for one in theirs.items}
+        pairs = [(one, named.get(one.key, one)) for one in self.items]
         return [(ours, other) for ours, other in pairs if not ours.agrees(other)]
 
 
@@ -138,7 +143,7 @@ def compare(ours: Settings, theirs: Settings) -> Verdict:
     """
     found: dict[Kind, tuple[Setting, Setting]] = {}
     for one, other in ours.differences(theirs):
-        found.setdefault(Kind.LABELS if _lacks_last_classes(one, other) else one.kind, (one, other))
+        found.setdefault(Kind.LABELS if _may_number_alike(one, other) else one.key[0], (one, other))
     if pair := found.get(Kind.NAMES) or found.get(Kind.OPTION):
         one, other = pair
         values = f"yours '{one.text}', theirs '{other.text[:_TEXT_MAX]}'"
@@ -166,10 +171,12 @@ def compare(ours: Settings, theirs: Settings) -> Verdict:
     return Verdict()
 
 
-def _lacks_last_classes(one: Setting, other: Setting) -> bool:
-    """Whether one loader's classes are the other's first ones, and so have the same numbers."""
-    shorter, longer = sorted((one.text, other.text), key=len)
-    return one.name == CLASSES and longer.startswith(f"{shorter}, ")
+def _may_number_alike(one: Setting, other: Setting) -> bool:
+    """Whether two loaders with different `classes` may yet give each class the same label."""
+    fewer, more = sorted((one.text.split(", "), other.text.split(", ")), key=len)
+    if Kind.LABELS in (one.kind, other.kind):
+        return one.kind is other.kind or sorted(fewer) != sorted(more)
+    return one.name == CLASSES and fewer == more[: len(fewer)]
 
 
 def other_outputs(ours: Setting, theirs: Setting, both: str = "yours has {}, theirs {}") -> str:
