@@ -160,7 +160,7 @@ class Session:
 
     @contextmanager
     def checked(self, *, is_step: bool = False) -> Iterator[Loop]:
-        """A block in which the loop may write the model; see `Contract`."""
+        """A block for writing the model; it raises if the script has made that unfit to share."""
         loop, contract = self.started_loop(), self.learner.contract
         if contract is None or not self.is_running:
             yield loop

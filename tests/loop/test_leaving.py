@@ -1,8 +1,8 @@
 """Scripts that stop early, and members that come after the others have stopped."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
-from itertools import islice
 
 import numpy as np
 import pytest
@@ -35,8 +35,10 @@ def in_pieces(members, every):
     with join(np.zeros(2)) as swarm:
         steps = swarm.steps(12, every=every, wait_for=members)
         for _ in range(3):
-            for _ in islice(steps, 3):
+            for taken, _ in enumerate(steps, 1):
                 swarm.mix(np.ones(2))
+                if taken == 3:
+                    break
             with swarm.together():
                 pass
         return swarm.is_over, next(steps)
@@ -56,16 +58,15 @@ def test_a_barrier_that_was_taken_for_the_last_does_not_cut_the_run_short_unsaid
     loops.together(a=program, b=program)
 
 
-def test_a_barrier_in_the_handler_of_a_failure_does_not_end_the_run(loops):
+def test_a_barrier_after_a_caught_failure_does_not_end_the_run(loops):
     def program():
         with join(np.zeros(2)) as swarm:
-            try:
+            with suppress(OSError):
                 for _ in swarm.steps(5):
                     swarm.mix(np.ones(2))
                     raise OSError
-            except OSError:
-                with swarm.together():
-                    return swarm.is_over
+            with swarm.together():
+                return swarm.is_over
 
     assert loops.together(a=program) == [False]
 

@@ -1,8 +1,10 @@
 """The learner whose local steps are those of somebody else's training loop.
 
-The loop trains its own copy of the weights (`working_copy.py`), and waits for no peer. After each
-step it looks at the node's cues: it hands its steps over if the cycle is up or a peer calls, and
-otherwise takes in what exchanges have mixed.
+In every mode it knows the loop's learning rate and loss, and captures what a checkpoint needs.
+
+In gossip, the loop trains its own copy of the weights (`working_copy.py`), and waits for no peer.
+After each step it looks at the node's cues: it hands its steps over if the cycle is up or a peer
+calls, and otherwise takes in what exchanges have mixed.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ class Counter:
             self.activity = Activity(learner.contract, tells_turns=schedules.has_each_step)
             learner.contract.steps.listeners.append(self)
 
-    def on_steps(self, steps: int, rate: float) -> None:
+    def count_steps(self, steps: int, rate: float) -> None:
         """Add the batches behind these optimizer steps to the progress, and step the schedulers."""
         began_at = self._value
         self.count(self.batches.take_trained() if self.batches else 0)
@@ -246,7 +246,7 @@ class Counter:
         try:
             yield item
         except GeneratorExit:
-            self.lifecycle.leaving.is_for_good = True
+            self.lifecycle.leaving.is_dropped = True
             raise
         if self.plan.is_by_steps and self._learner.opacus is not None:
             self._learner.opacus.check_whole_batch()
@@ -258,7 +258,7 @@ class Counter:
 
     def cause_to_close(self, cause: CloseCause) -> CloseCause:
         """A script that has left its loop by `break` means to end the run, also if it exits."""
-        if self.lifecycle.leaving.was_break and cause in ("exit", "replaced"):
+        if self.lifecycle.leaving.has_stopped and cause in ("exit", "replaced"):
             return "call"
         if cause == "exit" and self.batches is not None and not self.lifecycle.has_ended:
             log.warning("if this program means to end the run for all, call swarm.close()")

@@ -1,19 +1,18 @@
 """Notices that a script has left its loop over `Swarm.epochs` or `Swarm.steps` before the end.
 
-Python closes a loop's generator alike after a `break` and after an exception, so the script's next
-call says what it meant. If it asks for a further epoch or step, it has only paused. If it comes to
-a barrier, asks for the result or closes the swarm, it has stopped early.
+After a `break`, the script's next call says what it meant. If it asks for a further epoch or step,
+it has only paused. If it comes to a barrier, asks for the result or closes the swarm, it has
+stopped early, which ends the run for all.
 
-One released behaviour has no next call: a script without a `with` block that breaks and exits ends
-the run for all, while one that exits from inside its loop, as by `sys.exit(1)`, does not. Only for
-that is the bytecode read.
+Released scripts rely on a failure ending nothing: the others train on if one member leaves its loop
+by `sys.exit(1)`, or catches Ctrl-C and validates once more. Such a script makes the same calls as
+after a `break`, and Python closes its generator alike. Only the bytecode tells the two apart.
 """
 
 from __future__ import annotations
 
 import dis
 import inspect
-import sys
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from types import CodeType
@@ -34,27 +33,26 @@ class Leaving:
     """What is known of the script's loop since it got its latest epoch or step.
 
     Attributes:
-        is_outside: its `for` statement has ended, though another may take the iterator up again.
-        is_for_good: it has dropped the iterator too.
-        was_break: a `break` or `return` has ended that statement.
-        has_ended_run: a barrier outside that statement was taken for the script's last.
-        handling: the exception in whose handler the script trains, if any.
+        was_break: a `break` or `return` has ended its `for` statement.
+        is_dropped: no variable keeps the iterator, so no further statement can take it up.
+        has_ended_run: a barrier after that `break` was taken for the script's last.
     """
 
-    is_outside: bool = False
-    is_for_good: bool = False
     was_break: bool = False
+    is_dropped: bool = False
     has_ended_run: bool = False
-    handling: BaseException | None = None
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the script has left its loop on purpose, and cannot go on with it."""
+        return self.was_break and self.is_dropped
 
     def ends_run_at_barrier(self, *, is_common_point: bool) -> bool:
         """Decide whether a barrier that the script calls now follows the last of its training.
 
-        A script that keeps its iterator may go on after a barrier at a point that all members
-        reach. One that is handling a new exception has failed, and must not end the others' run.
+        One that keeps its iterator may go on after a barrier at a point that all members reach.
         """
-        has_left = self.is_for_good or (self.is_outside and not is_common_point)
-        self.has_ended_run |= has_left and sys.exception() in (None, self.handling)
+        self.has_ended_run |= self.has_stopped or (self.was_break and not is_common_point)
         return self.has_ended_run
 
 
@@ -68,9 +66,9 @@ class RunIterator(Iterator[T]):
 
     def __next__(self) -> T:
         leaving = self._leaving
-        if leaving.has_ended_run and not leaving.is_for_good:
+        if leaving.has_ended_run and not leaving.is_dropped:
             raise ConfigError(MISPLACED_BARRIER)
-        leaving.is_outside, leaving.was_break, leaving.handling = False, False, sys.exception()
+        leaving.was_break = False
         return next(self._items)
 
     def __iter__(self) -> Iterator[T]:
@@ -79,7 +77,6 @@ class RunIterator(Iterator[T]):
             try:
                 yield item
             except GeneratorExit:
-                self._leaving.is_outside = True
                 self._leaving.was_break = _consumer() in ((script, "POP_TOP"), (script, "POP_ITER"))
                 raise
 

@@ -17,7 +17,7 @@ class EpochsLoop:
     """The `Loop` of a script from its call of `Swarm.epochs` or `Swarm.steps` on.
 
     Args:
-        on_steps: lets virtual time pass for the script's steps, in a simulation.
+        pass_virtual_time: lets virtual time pass for the script's steps, in a simulation.
         has_unseen_weights: a script with arrays has yet to be given those of the checkpoint.
     """
 
@@ -26,7 +26,7 @@ class EpochsLoop:
         counter: Counter,
         thread: NodeThread,
         learner: LoopLearner,
-        on_steps: Callable[[int], None],
+        pass_virtual_time: Callable[[int], None],
         *,
         has_unseen_weights: bool,
     ) -> None:
@@ -38,7 +38,7 @@ class EpochsLoop:
         self._own = counter.lifecycle.own
         self._thread = thread
         self._learner = learner
-        self._on_steps = on_steps
+        self._pass_virtual_time = pass_virtual_time
         self._has_unseen_weights = has_unseen_weights
 
     # --- training --------------------------------------------------------------------------------
@@ -47,25 +47,25 @@ class EpochsLoop:
         """Count the optimizer's latest steps into the run, and share them by `Sharing.step`."""
         counter, lifecycle = self._counter, self._lifecycle
         if counter.activity is not None:
-            counter.activity.on_turn(is_call=True)  # before the node writes into the model
+            counter.activity.on_turn(is_call=True)  # first, or our writes would pass for steps
         with lifecycle.checked(is_step=True):
             if lifecycle.has_ended:
                 self._step_after_end(steps)
                 return
-            self._on_steps(steps)
-            self._own.on_step()
+            self._pass_virtual_time(steps)
+            self._own.restore_local_weights()
             rate = self._learner.count(steps, loss)
-            counter.on_steps(steps, rate)
+            counter.count_steps(steps, rate)
             if self._thread.is_running:
-                with self._own.dropping_divergence() as sharing:
+                with self._own.sharing() as sharing:
                     sharing.step(steps, rate)
                 self._own.prepare_next_step()
-        lifecycle.news.on_step()
+        lifecycle.news.print_progress()
         if counter.batches is not None:
             counter.batches.after_shared()
 
     def _step_after_end(self, steps: int) -> None:
-        self._counter.on_steps(steps, 0.0)
+        self._counter.count_steps(steps, 0.0)
         self._lifecycle.has_late_steps = True
         self._lifecycle.news.warn_once("the run is over: further steps do not enter its result")
 

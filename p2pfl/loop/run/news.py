@@ -43,7 +43,7 @@ class News:
         self._began_at = self._clock()
         self._due = self._began_at + SILENT_S
 
-    def on_step(self) -> None:
+    def print_progress(self) -> None:
         """Print the progress, ever more rarely."""
         if self._run.progress.others and not self._has_company:
             self._has_company = True

@@ -97,7 +97,7 @@ class OwnSteps:
             self._weights.write(self._weights.read() + self._owed)
             self._owed = None
 
-    def on_step(self) -> None:
+    def restore_local_weights(self) -> None:
         """Put the local weights back into the model, in case it shows others."""
         if self._retried_at is None:
             self._retried_at = self._run.progress.trained.batches
@@ -105,7 +105,7 @@ class OwnSteps:
         self._last_shown = self._at_meeting = None
 
     def prepare_next_step(self) -> None:
-        """Apply the run's remedies for different data; see `Sharing.prepare_next_step`."""
+        """Where the members' data differ, freeze BatchNorm or go to the common model, if due."""
         self._sharing.prepare_next_step()
         if self._sharing.is_at_common_model and self._meeting is not None:
             self._met.on_trained()  # it may still equal the last barrier's, but was not loaded
@@ -113,7 +113,7 @@ class OwnSteps:
     def close(self, *, is_last: bool) -> None:
         """Send a larger update now; the common model must have all earlier ones."""
         self.put_back()
-        with self.dropping_divergence() as sharing:
+        with self.sharing() as sharing:
             sharing.send_at_end(is_last=is_last)
             self._end_cycle(is_thorough=True)
 
@@ -135,7 +135,7 @@ class OwnSteps:
         self._met.on_trained()
 
     @contextmanager
-    def dropping_divergence(self) -> Iterator[Sharing]:
+    def sharing(self) -> Iterator[Sharing]:
         """Give the `Sharing` for one call; if the training has diverged, reload the common model.
 
         Afterwards, a few times a second, the node gets the loss and what a checkpoint needs.
@@ -251,7 +251,7 @@ class OwnSteps:
     def between_steps(self) -> Iterator[Sharing]:
         """Give the `Sharing` outside a step; arrays get what has arrived with their next `mix`."""
         before = self._weights.read() if isinstance(self._weights, ArrayWeights) else None
-        with self.dropping_divergence() as sharing:
+        with self.sharing() as sharing:
             yield sharing
         if before is not None:
             added = self._weights.read() - before

@@ -1,8 +1,8 @@
-"""Everything that passes between the training thread and the node's thread during a step.
+"""What the training thread and the node's thread pass each other in order to share a step.
 
 Each field has one writer, so the other thread reads it without a lock. Only the inbox and the
 weights of the common model need one. A task does its sharing in the node's thread, which then
-plays both parts.
+plays both parts. Barriers and the end wait for the node instead, and checkpoints read the learner.
 """
 
 from __future__ import annotations
