@@ -74,7 +74,8 @@ def load(
         values["task"]["name"] = "digits-numpy"  # a model of the same size
     # a file beside the scenario that shadows the typed one does not inherit its permission
     name = task.get("name") if isinstance(task, dict) else task
-    is_typed = name == (wanted.get("name") if isinstance(wanted, dict) else wanted)
+    wanted = wanted.get("name") if isinstance(wanted, dict) else wanted
+    is_typed = isinstance(wanted, str) and Path(str(name)) == Path(wanted)
     allow_code |= path.suffix == ".py"
     return validated(values, str(path), allow_code=allow_code, allow_task=is_typed)
 
@@ -259,7 +260,4 @@ def _resolve_tables(task: dict[str, Any], folder: Path) -> None:
 
 
 def _beside(folder: Path, name: Any, is_there: Callable[[Path], bool] = isfile) -> Any:
-    if not (isinstance(name, str) and is_there(folder / name)):
-        return name
-    # a name keeps its spelling if it can, since `load` compares it with what the user has typed
-    return name if folder / name == Path(name) else str(folder / name)
+    return str(folder / name) if isinstance(name, str) and is_there(folder / name) else name

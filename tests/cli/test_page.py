@@ -402,12 +402,12 @@ def test_a_node_says_where_its_page_is_or_how_to_open_it(tmp_path: Path, key_fil
     assert line("127.0.0.1:4000", page=False) == ""
     state = tmp_path / "my state"
     assert line("[::]:4000", key_file=key_file, state_dir=str(state)) == (
-        f"page:   p2pfl page https://localhost:4000 --state-dir {quote(str(state))} --open"
+        f"page:   p2pfl page https://localhost:4000 --state-dir {quote(state.as_posix())} --open"
     )
     cert = admitted(tmp_path)[1]
     assert line("[::]:4000", cert=cert, state_dir=str(state)) == (
-        f"page:   p2pfl page https://localhost:4000 --cert {quote(cert)} "
-        f"--state-dir {quote(str(state))} --open"
+        f"page:   p2pfl page https://localhost:4000 --cert {quote(Path(cert).as_posix())} "
+        f"--state-dir {quote(state.as_posix())} --open"
     )
 
 

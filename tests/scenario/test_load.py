@@ -185,10 +185,10 @@ def test_a_python_file_beside_the_scenario_runs_only_if_allowed(
     path = written(gift)
     for change in ("task=../task.py", "task.name=../task.py"):  # typed, and no file of the gift
         monkeypatch.chdir(gift)
-        assert load("small.toml", [change]).task.name == "../task.py"
+        assert Path(load("small.toml", [change]).task.name) == Path("../task.py")
         monkeypatch.chdir(tmp_path)
-    for changes in ([f"task={tmp_path}/task.py"], ['task={name="./gift/../task.py"}']):
-        assert load(path, changes).task.name.endswith("/task.py")
+    for changes in ([f"task={tmp_path}/task.py"], [f'task={{name="../{tmp_path.name}/task.py"}}']):
+        assert Path(load(path, changes).task.name).samefile(tmp_path / "task.py")
     with pytest.raises(CodeError, match=re.escape(str(gift / "task.py"))):
         load(path, ["task=task.py"])  # the one beside the scenario would take its place
 

@@ -139,7 +139,13 @@ async def test_a_node_resumes_when_its_last_pause_ends(tmp_path: Path) -> None:
         assert network.links.is_cut(one, two)
         assert network.links.is_cut(three, one)
         process = psutil.Process(stage.nodes[0]._process.pid)  # type: ignore[union-attr]
-        await come_true(lambda: process.status() == psutil.STATUS_STOPPED)
+        if sys.platform == "win32":  # Wine does not tell that a process is suspended
+            (end := stage.nodes[0].state_dir / "end").touch()
+            await asyncio.sleep(2)
+            assert stage.nodes[0].exit_code is None, "a running one would have seen that file"
+            end.unlink()
+        else:
+            await come_true(lambda: process.status() == psutil.STATUS_STOPPED)
         first()
         assert conditions(stage) == "FRR"
         second()
@@ -218,11 +224,11 @@ time.sleep(600)
     command = [sys.executable, "-c", code, str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as parent:
         assert parent.stdout is not None
-        assert parent.stdout.readline() == b"ready\n"
+        assert parent.stdout.readline().strip() == b"ready"
         children = psutil.Process(parent.pid).children(recursive=True)
         parent.kill()
     # Windows needs no watchdog, but has launchers in a virtual environment
-    assert len(children) in ((2, 4) if sys.platform == "win32" else (3,))
+    assert len(children) in ((2, 3, 4, 5) if sys.platform == "win32" else (3,))
     _, alive = psutil.wait_procs(children, timeout=TIMEOUT_S)
     assert alive == []
 

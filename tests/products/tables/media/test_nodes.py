@@ -60,7 +60,7 @@ def test_a_second_start_embeds_nothing_and_the_mistakes_show_a_wrong_label(model
     out = model.with_name("mistakes.html")
     assert json_output("stats", model, "--mistakes", out)["rows"] == 41
     assert backbones.embedded == 41
-    assert re.findall(r"\w+/[\w-]+\.png", out.read_text())[:1] == ["red/wrong.png"]
+    assert re.findall(r"(\w+)[/\\]([\w-]+)\.png", out.read_text())[:1] == [("red", "wrong")]
     assert "exists" in refusal("stats", model, "--mistakes", out)
     assert "image (image, by stand-in)" in output("stats", model)
 

@@ -74,7 +74,7 @@ def test_dataframes_and_parquet_equal_the_file(tmp_path, csv_file):
 @pytest.mark.parametrize(
     ("data", "words"),
     [
-        (None, "cannot be read: No such file"),
+        (None, "cannot be read: (No such file|.*[Ff]ile (not found|specified))"),
         (gzip.compress(CLEAN.encode())[:-20], "damaged or cut off"),
         (b"PK\x03\x04 and no more", "damaged or cut off"),
         (b"\xd0\xcf\x11\xe0 and no more", "cannot be read as a workbook"),
