@@ -137,10 +137,12 @@ class Swarm:
         """
         from p2pfl.loop.run.epochs import Epochs
         from p2pfl.loop.run.leaving import RunIterator
+        from p2pfl.loop.run.planning import warn_of_spawned_workers
         from p2pfl.loop.run.private_plans import epochs_of
 
         session = self._session
         session.started()
+        warn_of_spawned_workers(loader)
         plan, batches = epochs_of(session.learner, count, loader, at_least, at_most)
         counter = session.begin_run(plan, wait_for, batches, each_step, each_epoch)
         epochs = Epochs(counter, session.learner, batches if loader is None else loader, batches)

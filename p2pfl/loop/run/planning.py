@@ -44,7 +44,6 @@ def begin_run(
     stop = thread.until.model_copy(update={"members": int(wait_for or 1), "minutes": None})
     rows = learner.samples or rows_of(loader)
     learner.compare_classes(classes_of(loader))
-    warn_of_spawned_workers(loader)
 
     async def begin() -> PlannedRun:
         learner.plan, learner.samples = plan, rows
