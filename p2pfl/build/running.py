@@ -102,6 +102,7 @@ class RunningNode:
         node, has_stopped = self.node, self._task.done()
         served = describe_served(node.result(sealed=has_stopped))
         status = describe(node) | {"served": served, "error": None}
+        status["refused_reload"] = node.progress.refused_reload or None
         if not node.config.privacy.is_on:  # peers may not be told, but the program is
             status["rows"] = node.learner.samples
         if has_stopped and (error := _end_of(self._task)[1]) is not None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import p2pfl
 from p2pfl.core.events import CHANCE, FALL, STALENESS_EDGES, Evaluated
@@ -17,10 +17,12 @@ from p2pfl.core.links.links import Basis
 from p2pfl.core.replication.status import StatusEntry
 from p2pfl.core.wire import Value
 from p2pfl.node import member_status, weighting
-from p2pfl.node.components import Components
 from p2pfl.ports import Evaluation
 from p2pfl.support.text import LINE_MAX
 from p2pfl.support.units import size_text
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
 
 NO_DATA = "no data"
 """The state of a member without data."""
@@ -130,6 +132,8 @@ def describe(node: Components) -> dict[str, Any]:
     of_score = node.keeper.public_warnings() if node.keeper else {}
     result = node.result()
     weighted, shares = weighting.describe(node)
+    # Members can read this status, and a single private record may cause a refusal.
+    refusal = "" if node.config.privacy.is_on else node.progress.refused_reload
     idle_stage = "data_share" if node.masses.are_in_force else None
     return {
         **read_fields(node),
@@ -150,7 +154,7 @@ def describe(node: Components) -> dict[str, Any]:
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
         "result": {"model": result.name, "reason": result.reason, "age": steps_of(result.age)},
         "rows": node.learner.samples if node.config.tells_samples else None,
-        "refused_reload": node.progress.refused_reload or None,
+        "refused_reload": refusal or None,
         "update_rule": [stage for stage in node.mode.update_rule if stage != idle_stage],
         "update_share": state.rule.factors.share,
         "weighting": weighted,

@@ -10,6 +10,7 @@ import pytest
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.events import Exchanged, ModelChanged, PeerJoined, Scored
 from p2pfl.learning.numpy_learner import MLP
+from p2pfl.node.status import describe
 from tests.build import test_service
 from tests.build.test_service import DATA, Failing, first, points
 
@@ -66,6 +67,17 @@ async def test_a_refused_reload_shows_until_good_data_come(start):
         node.reload()
         await until(lambda: not node.status()["refused_reload"])
         assert node.status()["rows"] == 70
+
+
+@pytest.mark.slow
+async def test_only_the_program_learns_that_private_data_were_refused(start, tmp_path):
+    privacy = {"directory": str(tmp_path / "budgets"), "steps": 3, "hours": 0, "members": 1}
+    async with start(task=(task := points()), epsilon=4, privacy=privacy) as node:
+        task.test_data = X, Y + 5
+        node.reload()
+        await until(lambda: node.status()["refused_reload"])
+        assert "class" not in node.status()["refused_reload"]
+        assert describe(node.node)["refused_reload"] is None
 
 
 @pytest.mark.slow
