@@ -79,7 +79,7 @@ class Serving:
         reason = result.reason if name is None else _BY_NAME
         name = result.name if name is None else name
         kept_at = node.keeper.kept_at(name) if node.keeper else None
-        version = kept_at or (state.age, state.own_steps, state.mixes, state.lineage)
+        version = kept_at or (state.version, state.age, has_stopped)
         known, began = self._copies.get(name), time.monotonic()
         if known and known.version == version:
             taken_at = known.model.taken_at if kept_at else time.time()

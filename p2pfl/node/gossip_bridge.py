@@ -87,6 +87,10 @@ class GossipBridge:
         self._state.adopt_age(max(self._state.age, age))
         return self._state.age
 
+    def on_changed(self) -> None:
+        """Record that the common model has changed, so that no earlier copy is taken for it."""
+        self._state.on_written()
+
     def on_replaced(self) -> None:
         """Record that unrelated weights have replaced the model, so that a script is warned."""
         self._state.lineage += 1

@@ -230,6 +230,11 @@ class Replica:
         """Take the age of weights that the caller has changed itself."""
         self.age = age
 
+    @property
+    def version(self) -> int:
+        """A number that rises whenever the weights change."""
+        return self._version
+
     def on_written(self) -> None:
         """Take note that the caller has changed the weights itself."""
         self._version += 1

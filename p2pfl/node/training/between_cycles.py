@@ -9,6 +9,7 @@ import asyncio
 import logging
 import math
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from p2pfl.config import NodeConfig
 from p2pfl.core import events
@@ -18,12 +19,14 @@ from p2pfl.core.parameters import Vector, read_only
 from p2pfl.core.results.provenance import LATEST, MEAN
 from p2pfl.core.update.rest import Rest
 from p2pfl.errors import ConfigError, LearnerError, TaskError
-from p2pfl.node.hooks import Keeping
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.work import copy_of, frozen_copy
 from p2pfl.ports import Clock, Evaluation, Executor, Learner, Scratch
 from p2pfl.support.pages import page_out
+
+if TYPE_CHECKING:
+    from p2pfl.node.hooks import Keeping
 
 log = logging.getLogger(__name__)
 
@@ -165,6 +168,7 @@ class BetweenCycles:
         if (began := self.clock()) < (reloads.affordable_at if is_wanted else reloads.due):
             return False
         progress.is_reload_wanted = False
+        samples = learner.samples
         steps_left = learner.budget.steps_left if learner.budget else 0
         try:
             change = await self.executor(learner.reload)
@@ -182,6 +186,12 @@ class BetweenCycles:
             return False
         progress.data_change = change or progress.data_change
         if learner.budget is None:
+            if learner.plan is not None and learner.samples != samples:
+                progress.warn_once(
+                    "the number of rows has changed, but a run by epochs keeps the length of an "
+                    "epoch and this member's weight from its start; without epochs, the weight "
+                    "follows the data"
+                )
             self._on_other_data(are_new=is_declared or learner.reloaded.has_new_rows)
             # Members can read this, and the change may name a file or count a single row.
             self.recorder.notice("data", "the data were read again")
@@ -197,7 +207,7 @@ class BetweenCycles:
 
     def _note_refusal(self, why: str) -> None:
         self._fault_once("data", why and f"{why}; the previous data stay")
-        is_secret = why and self.learner.budget is not None
+        is_secret = why and self.learner.budget is not None  # a program may publish its status
         self.progress.refused_reload = "this node's log says why" if is_secret else why
 
     def _fault_once(self, kind: events.FaultKind, detail: str) -> None:

@@ -226,6 +226,7 @@ class Member(Holder):
         return True
 
     def _on_added(self, change: Change) -> None:
+        self._bridge.on_changed()
         if change is self._own and self._draft is not None:
             self._published, self._draft, self._own = self._draft.counted, None, None
         elif (
@@ -248,6 +249,7 @@ class Member(Holder):
                 listener(author, note)
 
     def _on_replaced(self, distance: float) -> None:
+        self._bridge.on_changed()
         self.inbox.on_replaced()
         self._draft = self._own = None
         if distance > UNRELATED * math.sqrt(squared(self.gossip.replica.weights)):
