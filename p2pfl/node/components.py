@@ -16,7 +16,6 @@ from p2pfl.node.exchange.calls import Calls
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.responder import Responder
-from p2pfl.node.hooks import Keeping, Run
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.rpc import Rpc
@@ -30,6 +29,7 @@ from p2pfl.node.training.progress import Progress
 from p2pfl.ports import Clock, Learner, Scratch, Transport
 
 if TYPE_CHECKING:
+    from p2pfl.node.hooks import Keeping, Run
     from p2pfl.node.mode import Mode
 
 

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Busy, RoundSync, ShareUpdates
-from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.work import Spawn
 
@@ -23,6 +22,7 @@ if TYPE_CHECKING:
     from p2pfl.lockstep.links import RoundLinks
     from p2pfl.lockstep.member import Member
     from p2pfl.lockstep.mode import LockstepMode
+    from p2pfl.node.components import Components
     from p2pfl.results.keeper import Keeper
     from p2pfl.results.sealed_run import SealedRun
     from p2pfl.results.sealer import Sealer

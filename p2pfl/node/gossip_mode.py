@@ -11,14 +11,14 @@ import numpy as np
 from p2pfl.core.results.provenance import UNKNOWN, Provenance
 from p2pfl.core.wire import Value
 from p2pfl.node import mode_parts
-from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.node.hooks import Run, Service
 from p2pfl.node.training.trainer import Trainer
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint, Clock, Executor
 
 if TYPE_CHECKING:
+    from p2pfl.node.components import Components
+    from p2pfl.node.hooks import Service
     from p2pfl.node.mode import Routine
 
 
@@ -64,10 +64,6 @@ class GossipMode:
         """See `Mode`."""
         return self._node.state.rule.names
 
-    @property
-    def _run(self) -> Run | None:
-        return self._node.current_run
-
     def attach(self, name: str, service: Service) -> None:
         """Have a service run beside the training, in a task of this name."""
         self.capabilities |= service.capabilities
@@ -75,11 +71,13 @@ class GossipMode:
         self.loops = {**self.loops, name: service.run}
 
     def _before_update(self) -> None:
-        if self._run is not None and self._run.is_early():
+        run = self._node.current_run
+        if run is not None and run.is_early():
             self._node.progress.cycles_of_run = 0  # or it might end before the others have trained
 
     def _is_halted(self) -> bool:
-        return self._run is not None and self._run.halts_training()
+        run = self._node.current_run
+        return run is not None and run.halts_training()
 
     async def train(self) -> None:
         """Take cycles until a stop condition holds."""
@@ -87,7 +85,8 @@ class GossipMode:
 
     def stays(self, reason: str) -> bool:
         """Return whether the node stays to end its run with the others."""
-        return self._run is not None and self._run.stays(reason)
+        run = self._node.current_run
+        return run is not None and run.stays(reason)
 
     async def catch_up(self, peer: str, age: int) -> None:
         """Download the peer's model if it is far ahead of this node's."""
@@ -97,8 +96,9 @@ class GossipMode:
         """Tell who has trained the model, and when they last did so together."""
         keeper = self._node.keeper
         provenance = await keeper.before_checkpoint() if keeper else self._node.result().provenance
-        if self._run is not None:
-            return self._run.provenance(provenance)
+        run = self._node.current_run
+        if run is not None:
+            return run.provenance(provenance)
         if (resumed := self._resumed).progress:  # a loop may not have called `epochs` again yet
             return replace(
                 provenance,
@@ -118,4 +118,5 @@ class GossipMode:
 
     def describe(self) -> dict[str, Any] | None:
         """Tell the state of the run; a node that does not seal has none."""
-        return None if self._run is None else self._run.describe()
+        run = self._node.current_run
+        return None if run is None else run.describe()

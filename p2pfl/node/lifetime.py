@@ -14,13 +14,12 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.core import events
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.generations import steps_of
 from p2pfl.core.parameters import LARGE_VALUES
-from p2pfl.node.components import Components
 from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.peering import Peering
 from p2pfl.node.peers.trust import ProofQueue
@@ -33,6 +32,9 @@ from p2pfl.ports import (
     Executor,
     RevocationList,
 )
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
 
 _UPKEEP_S = 0.2
 _SETTLING_S = 1.0

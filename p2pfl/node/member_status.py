@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.events import Outcome
 from p2pfl.core.membership.members import UNKNOWN, Member
 from p2pfl.core.membership.reachability import Indirect
 from p2pfl.core.wire.messages import Status
-from p2pfl.node.components import Components
 from p2pfl.node.peers.rpc import ANOTHER_NODE
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
 
 OUTBOUND_ONLY = "outbound-only"
 HOST = "cannot call us"

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from p2pfl.core.wire import Value
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.node.components import Components
-from p2pfl.node.mode import Routine
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, Executor
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
+    from p2pfl.node.mode import Routine
 
 
 def exchange_capabilities(node: Components) -> int:

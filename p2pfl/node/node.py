@@ -35,7 +35,6 @@ from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.partners import Partners
 from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.gossip_mode import GossipMode
-from p2pfl.node.hooks import Run
 from p2pfl.node.lifetime import Lifetime, PeerTasks
 from p2pfl.node.mode_parts import trainer_arguments
 from p2pfl.node.peers.documents import DocumentGossip
@@ -74,6 +73,7 @@ from p2pfl.ports import (
 
 if TYPE_CHECKING:
     from p2pfl.core.links.data_plan import DataPlan
+    from p2pfl.node.hooks import Run
     from p2pfl.node.mode import Mode
 
 

@@ -5,13 +5,15 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.exchange.shares import POWERS, Rule, Stake, intended_shares
 from p2pfl.core.wire.messages import Packet
-from p2pfl.node.components import Components
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
 
 log = logging.getLogger(__name__)
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import CopyModel
-from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.peers.rpc import WeightsRider
 from p2pfl.node.work import Serial, Spawn
@@ -21,6 +20,9 @@ from p2pfl.results.keeper import Keeper
 from p2pfl.results.run_status import describe_run
 from p2pfl.results.sealer import Sealer
 from p2pfl.support.text import printable
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
 
 
 class SealedRun:

@@ -212,8 +212,9 @@ class LinkPolicy:
 
     def on_payload(self, peer: str, sent: Encoded, seconds: float) -> None:
         """An exchange was answered with a payload."""
-        self._times.of(peer).whole.on_reply(seconds)
-        self._on_transfer(peer, sent, round_trip_nbytes(sent.codec, sent.size), seconds)
+        link = self._times.of(peer)
+        link.whole.on_reply(seconds)
+        self._on_transfer(peer, link, sent, round_trip_nbytes(sent.codec, sent.size), seconds)
 
     def on_timeout(self, peer: str, sent: Encoded, seconds: float) -> None:
         """An exchange timed out, which lowers the link's rate unless it is a mere loss."""
@@ -224,15 +225,17 @@ class LinkPolicy:
             link.headroom = 0
             self._times.on_congestion(peer, both, seconds)
         elif is_large:
-            self._on_transfer(peer, sent, both, seconds)
+            self._on_transfer(peer, link, sent, both, seconds)
 
     def on_refusal(self, peer: str, sent: Encoded, seconds: float) -> None:
         """An exchange was answered without a payload."""
-        if not self._times.of(peer).rates and seconds > _SLOW_REFUSAL_S:
-            self._on_transfer(peer, sent, sent.nbytes, seconds)
-
-    def _on_transfer(self, peer: str, sent: Encoded, nbytes: int, seconds: float) -> None:
         link = self._times.of(peer)
+        if not link.rates and seconds > _SLOW_REFUSAL_S:
+            self._on_transfer(peer, link, sent, sent.nbytes, seconds)
+
+    def _on_transfer(
+        self, peer: str, link: links.PeerRtt, sent: Encoded, nbytes: int, seconds: float
+    ) -> None:
         cpu_s = _CPU_MARGIN * self._cpu_s(link, sent.codec, sent.size)
         is_trial = self._is_untried and (sent.codec != "float32" or sent.size < self._size)
         self._is_untried = False

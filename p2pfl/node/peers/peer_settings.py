@@ -68,7 +68,8 @@ class PeerSettings:
 
     def on_packet(self, packet: Packet) -> None:
         """Note the sender's settings; without any, the last ones hold until it restarts."""
-        self._warn_of_withheld_names()
+        if self._learner.budget or self._learner.has_own_noise:
+            self._warn_of_withheld_names()
         known = self._peers.get(packet.sender)
         if known is not None and known.incarnation != packet.incarnation:
             del self._peers[packet.sender]
@@ -84,8 +85,7 @@ class PeerSettings:
     def _warn_of_withheld_names(self) -> None:
         """Say once that nobody compares a private member's labels, unless they are stated."""
         learner = self._learner
-        is_private = learner.budget or learner.has_own_noise
-        if self._has_warned_of_names or not is_private or "classes" in learner.layout.facts:
+        if self._has_warned_of_names or "classes" in learner.layout.facts:
             return
         if names := [one.text for one in learner.settings.items if one.kind is Kind.NAMES]:
             self._has_warned_of_names = True

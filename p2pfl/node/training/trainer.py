@@ -37,7 +37,6 @@ from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.stage import SwarmView
 from p2pfl.errors import LearnerError
 from p2pfl.node.exchange.calls import Calls
-from p2pfl.node.hooks import Keeping
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.between_cycles import BetweenCycles
@@ -49,6 +48,7 @@ from p2pfl.ports import Clock, Evaluation, Executor, Learner, Scratch, Update, i
 
 if TYPE_CHECKING:
     from p2pfl.core.parameters.running_statistics import StatisticsWatch
+    from p2pfl.node.hooks import Keeping
     from p2pfl.node.training.aggregator import Aggregator
     from p2pfl.node.training.privacy import Spending
 
