@@ -288,9 +288,11 @@ def test_what_would_send_or_spend_more_is_refused(kind, script, error, message, 
 
 
 @pytest.mark.parametrize("seed", [None, 42, 2**40 + 42])
-def test_noise_from_any_seed_gets_a_warning(seed, caplog):
+@pytest.mark.parametrize("secure_mode", [False, True])
+def test_noise_from_any_seed_gets_a_warning(seed, secure_mode, caplog):
     script, generator = Script("a").make_private(), torch.Generator()
     script.optimizer.generator = generator.manual_seed(seed) if seed else generator
+    script.optimizer.secure_mode = secure_mode
     Loops().together(a=lambda: script.join().close())
     assert caplog.text.count("secure_mode=True") == 1
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import inspect
 import logging
 import math
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
@@ -38,8 +39,11 @@ def private_optimizers(optimizers: Iterable[Any]) -> list[Any]:
 def _accounted_steps(optimizer: Any) -> int:
     """Return the steps that the accountant knows of; only the optimizer's hook refers to it."""
     hook = optimizer.step_hook
-    owner = inspect.getclosurevars(hook).nonlocals.get("self") if inspect.isfunction(hook) else None
-    return sum(steps for *_, steps in getattr(owner, "history", ()))
+    try:
+        owner = inspect.getclosurevars(hook).nonlocals["self"]
+        return sum(steps for *_, steps in owner.history) if hasattr(owner, "get_epsilon") else 0
+    except (AttributeError, LookupError, TypeError, ValueError):  # a script's own hook, or none
+        return 0
 
 
 class OpacusConfig(DeviceConfig):
@@ -86,7 +90,8 @@ class OpacusWatch:
         self._seed: int | None = None
         self._is_first_step = True
         # without the generator that `PrivacyEngine` adds, this mode still draws from a seed
-        self._is_secure = optimizer.secure_mode and optimizer.generator is not None
+        has_csprng = optimizer.generator is not None and "torchcsprng" in sys.modules
+        self._is_secure = optimizer.secure_mode and has_csprng
         self._add_noise = optimizer.add_noise
         has_max_norm = any(getattr(one, "max_norm", None) for one in module.modules())
         if has_max_norm or learner.layout.size > learner.layout.trained_size:
