@@ -141,6 +141,38 @@ def test_resume_false_renews_nothing_in_a_run_that_the_others_go_on_with(kind, j
     assert {one.fact("noise") for one in a.seal.receipts} == {"Opacus" if kind == "hooks" else ""}
 
 
+@pytest.mark.parametrize(("kind", "epochs"), [("plain", 3), ("hooks", 3), ("hooks", 6)])
+def test_resume_false_lifts_no_limit_of_a_shared_run(kind, epochs, join_with, tmp_path, caplog):
+    join_with(resume=False)
+    a, b = Member("a", kind, tmp_path), Member("b", kind, tmp_path)
+    crash_beside(b, a.steps, partial(a, at_most=0.5), partial(a, epochs=epochs), after=4)
+    assert len(a.steps) == 6
+    assert "limit of 6 batches holds" in caplog.text
+    assert b.status["progress"]["share"] == 1
+
+
+def test_the_limit_of_a_shared_run_ends_with_it(join_with, tmp_path):
+    join_with(resume=False)
+    a, b = Member("a", "hooks", tmp_path), Member("b", "hooks", tmp_path)
+    Loops().together(a=lambda: (a(epochs=1), a()), b=lambda: (b(epochs=1), b()))
+    assert len(a.steps) == len(b.steps) == 4 + STEPS
+
+
+@pytest.mark.parametrize("has_epsilon", [False, True])
+def test_a_step_hook_of_the_script_is_not_taken_for_an_accountant(has_epsilon, tmp_path):
+    class Hooked(Member):
+        def add_opacus(self):
+            super().add_opacus()
+            self.history = {"loss": []}
+            if has_epsilon:
+                self.get_epsilon = self.engine.get_epsilon
+            self.optimizer.attach_step_hook(lambda _: self.history["loss"].append(self.score()))
+
+    member = Hooked("a", "hooks", tmp_path, wait_for=1)
+    Loops().together(a=member)
+    assert len(member.history["loss"]) == STEPS
+
+
 def with_transformers(folder, script):
     transformers = pytest.importorskip("transformers")
     from p2pfl.integrations.transformers import SwarmCallback

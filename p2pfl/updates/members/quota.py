@@ -39,6 +39,7 @@ class Charged(BaseModel):
         lost: the ranges of charged batches that are not in the model.
         has_plain_steps: some were taken without Opacus.
         earlier: the batches of earlier runs, and of attempts at this one that were abandoned.
+        is_alone: the run is known to have had no other member, who could go on with it.
         abandoned: the attempt that this start has left by `resume=False`; it is not stored.
     """
 
@@ -51,6 +52,7 @@ class Charged(BaseModel):
     lost: tuple[tuple[NonNegativeInt, NonNegativeInt], ...] = ()
     has_plain_steps: bool = False
     earlier: NonNegativeInt = 0
+    is_alone: bool = False
     abandoned: Charged | None = Field(None, exclude=True)
 
 
@@ -93,11 +95,24 @@ def quota_for(node: Components, run: int) -> Charged | None:
     plan, budget, quota = node.learner.plan, node.learner.budget, _load(node)
     assert plan is not None
     earlier = quota.earlier + quota.taken if quota else 0
-    new = Charged(layout=node.layout.digest, run=run, most=plan.most, earlier=earlier)
+    new = Charged(
+        layout=node.layout.digest, run=run, most=plan.most, earlier=earlier, is_alone=True
+    )
     if quota is None or quota.layout != new.layout or quota.run < run or not quota.most:
         quota = new
     elif node.learner.starts_anew and (budget is None or budget.steps_left >= plan.most):
-        quota, new.abandoned = new, quota
+        is_lifted = not plan.most or (node.config.is_private and plan.most > quota.most)
+        if is_lifted and not quota.is_alone:
+            # A member states its limit once, before it can hear whether the others have gone on.
+            new.most = quota.most
+            log.warning(
+                "other members may go on with run %d, so its limit of %d batches holds despite "
+                "resume=False; to begin without it, give all members a new state_dir",
+                run,
+                quota.most,
+            )
+        new.is_alone, new.abandoned = quota.is_alone, quota
+        quota = new
         if not new.most:  # or a later restart would find the abandoned limit
             _store(node, new)
     elif not plan.most:
@@ -189,6 +204,8 @@ class Quota:
         Raises:
             StateError: that could not be saved.
         """
+        if self._stored.is_alone and self._progress.others:
+            self._save(self._stored.model_copy(update={"is_alone": False}))
         taken, stored = self.taken, self._stored
         has_ledger = self._node.learner.budget is not None  # which saves each step itself
         if not self.given or run != stored.run or not (has_ledger or taken < stored.taken):
