@@ -4,6 +4,7 @@ import asyncio
 import math
 import re
 import shutil
+import threading
 from bisect import bisect
 from statistics import NormalDist
 
@@ -12,6 +13,7 @@ import pytest
 
 import p2pfl
 from p2pfl.core.privacy.budget import Budget
+from p2pfl.errors import LearnerError
 from p2pfl.lan.storage import privacy_mark
 from tests.cli.commands import json_output, output
 from tests.lan.storage.test_protection import TASK
@@ -29,6 +31,7 @@ class Site:
         take, admit = Budget.take, Budget.admit
 
         def counted_take(budget):
+            self.gate()
             taken = take(budget)
             self.sigmas.append(budget.sigma)
             return taken
@@ -43,10 +46,9 @@ class Site:
         monkeypatch.setattr(Budget, "take", counted_take)
         monkeypatch.setattr(Budget, "admit", counted_admit)
 
-    def spent(self, but_last=0):
+    def spent(self):
         """Gaussian releases compose to one; Balle and Wang, 2018, Theorem 8, give its epsilon."""
-        sigmas = self.sigmas[: len(self.sigmas) - but_last]
-        mu, phi = math.hypot(*(1 / sigma for sigma in sigmas)), NormalDist().cdf
+        mu, phi = math.hypot(*(1 / sigma for sigma in self.sigmas)), NormalDist().cdf
 
         def minus_delta(eps):
             return math.exp(eps) * phi(-mu / 2 - eps / mu) - phi(mu / 2 - eps / mu)
@@ -54,18 +56,30 @@ class Site:
         return bisect(range(150_000), -DELTA, key=lambda n: minus_delta(n / 1e4)) / 1e4
 
     async def start(self, *, stop_after=math.inf, next_run=False, **privacy):
-        """Train to the end, or for about so many steps; return the status."""
+        """Train to the end, or for so many releases; return the status."""
         privacy |= {"members": 1, "hours": 0, "directory": str(self.root / "budgets")}
         local = {"bind": "127.0.0.1", "mdns": False, "state_dir": self.state, "members": 1}
         options = {"privacy": privacy, "next_run": next_run, "change_protection": True}
         last = len(self.sigmas) + stop_after
+        loop, is_stopping = asyncio.get_running_loop(), threading.Event()
+        reached = loop.create_future()
+
+        def gate():
+            """Hold back the next step, so that the machine's speed cannot change the history."""
+            if len(self.sigmas) >= last:
+                if not is_stopping.is_set():
+                    loop.call_soon_threadsafe(reached.set_result, None)
+                assert is_stopping.wait(60)
+                raise LearnerError("the test has stopped this node")
+
+        self.gate = gate
         async with (
             p2pfl.start_node(task=str(self.root / "task.py"), **local, **options) as node,
             asyncio.TaskGroup() as tasks,
         ):
             stopped = tasks.create_task(node.stopped())
-            while not stopped.done() and len(self.sigmas) < last:
-                await asyncio.wait([stopped], timeout=0.005)
+            await asyncio.wait([stopped, reached], return_when=asyncio.FIRST_COMPLETED)
+            is_stopping.set()
             await node.stop()
         return node.status()
 
@@ -76,10 +90,10 @@ class Site:
     def reported(self):
         return json_output("report", self.state)["sites"][0]["facts"]
 
-    def assert_is_spent(self, stated, but_last=0):
+    def assert_is_spent(self, stated):
         """It may be rounded up to two decimals, but never down."""
         epsilon = float(re.search(r"[\d.]+", str(stated))[0])
-        assert self.spent(but_last) - 1e-4 <= epsilon <= self.spent() + 0.0101
+        assert self.spent() - 1e-4 <= epsilon <= self.spent() + 0.0101
 
 
 @pytest.mark.parametrize("seed", seeds(slow=2, extended=14))
@@ -98,8 +112,7 @@ async def test_every_stated_epsilon_is_that_of_the_steps_taken(seed, tmp_path, m
         )
         site.assert_is_spent(status["privacy"]["spent"])
         site.assert_is_spent(status["privacy"]["text"])
-        # a stop may abandon a step that is charged only after the last checkpoint was written
-        site.assert_is_spent(site.exported("--model", "latest"), but_last=event != "end")
+        site.assert_is_spent(site.exported("--model", "latest"))
         models = json_output("models", site.state)["models"]
         if event == "end" and {one["id"] for one in models if "sealed" in one["names"]} - seals:
             site.assert_is_spent(site.reported()["epsilon"])
@@ -120,7 +133,7 @@ async def test_every_stated_epsilon_is_that_of_the_steps_taken(seed, tmp_path, m
 async def test_a_lower_limit_does_not_hide_what_the_model_has(label, tmp_path, monkeypatch, caplog):
     site = Site(tmp_path, monkeypatch, by_epochs=True)
     await site.start(epsilon=8, steps=12, data="same", stop_after=6)
-    least, most = site.spent(but_last=1), site.spent() + 0.01
+    least, most = site.spent(), site.spent() + 0.01
     if label == "other":
         (tmp_path / "task.py").write_text(TASK.replace("(0, 1,", "(2, 3,") + "epochs = 2")
     await site.start(epsilon=1, steps=12, data=label)
@@ -138,4 +151,21 @@ async def test_after_a_lost_ledger_neither_report_nor_export_claims_one(tmp_path
     await site.start(epsilon=1, steps=12, next_run=True)
     output("report", site.state, "--out", page := tmp_path / "report.html")
     assert "may not have paid for all its steps" in page.read_text("utf-8")
-    assert site.exported() == "unknown"
+    assert "Without added noise" in page.read_text("utf-8")
+    assert "overall scores during training" not in page.read_text("utf-8")
+    assert site.exported() == site.reported()["epsilon"] == "unknown"
+
+
+@pytest.mark.slow
+async def test_an_older_copy_of_the_ledger_is_noticed_and_remembered(tmp_path, monkeypatch, caplog):
+    site = Site(tmp_path, monkeypatch, by_epochs=True)
+    await site.start(epsilon=3, steps=8, stop_after=2)
+    backup = shutil.copytree(tmp_path / "budgets", tmp_path / "backup")
+    await site.start(epsilon=3, steps=8, stop_after=2)
+    assert "older copy" not in caplog.text
+    shutil.copytree(backup, tmp_path / "budgets", dirs_exist_ok=True)
+    await site.start(epsilon=3, steps=8, stop_after=2)
+    status = await site.start(epsilon=3, steps=8)
+    assert caplog.text.count("older copy") == 1
+    assert "may have spent more" in status["privacy"]["text"]
+    assert site.exported() == site.reported()["epsilon"] == "unknown"

@@ -272,6 +272,7 @@ def _open_state_directory(
     if lasting.protected is None:
         lasting.protected = role.open(path, state.node, ready.access, ready.budget, lasting.stack)
     if ready.budget is not None:
+        ready.budget.state_directory = path
         ready.budget.record_start(learner.layout.facts, lasting.protected.history)
         ready.budget.budget.inherited = guarantee_of(lasting.protected.mark)
         role.spend(ready.budget)

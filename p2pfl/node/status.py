@@ -82,6 +82,8 @@ def _privacy(node: Components) -> dict[str, Any]:
         f"epsilon {round_up(budget.spent):g} of {budget.config.epsilon:g} spent, "
         f"{budget.steps_left} steps left; {spending.activity}"
     )
+    if budget.inherited is None:
+        text += "; earlier steps may have spent more"
     return budget.config.model_dump(include={"epsilon", "delta"}) | figures | {"text": text}
 
 

@@ -47,8 +47,8 @@ class Site:
 
     @property
     def has_noise(self) -> bool:
-        """Whether it is private, or its script has added noise with Opacus."""
-        return self.is_private or self.facts.get("noise") == "Opacus"
+        """Whether all its steps are known to have noise, from its budget or from Opacus."""
+        return self.facts["noise"] == "Opacus" if "noise" in self.facts else self.is_private
 
     @property
     def shares_statistics(self) -> bool:

@@ -331,7 +331,7 @@ def _why_unscored(report: Report) -> str:
 
 def why_unscored(site: Site) -> str:
     """Why a site has no scores."""
-    if site.has_noise and not site.has_public_test:
+    if (site.has_noise or site.is_private) and not site.has_public_test:
         return "differential privacy keeps scores at the site"
     if not site.shares_statistics:
         return "scores are withheld by choice (--no-share-stats)"
@@ -542,7 +542,7 @@ def disclosure(site: Site, subject: Subject) -> str:
         left.append("the number of records")
     if site.has_public_test:
         left.append("scores on public test data")
-    elif not site.has_noise:
+    elif not (site.has_noise or site.is_private):
         left.append("the number of records, and the model's overall scores during training")
     text = "; ".join(left)
     return f"{text[0].upper()}{text[1:]}."

@@ -202,7 +202,7 @@ class Answers:
             epsilon, delta = budget.stated()
             facts |= {"epsilon": f"{epsilon:g}", "delta": f"{delta:g}", "test": privacy.test}
             if budget.inherited is None:
-                facts["noise"] = "in some steps"
+                facts |= {"epsilon": "unknown", "noise": "in some steps"}
         else:
             facts[WEIGHTING] = self.weighting.value
             if config.is_private:

@@ -30,6 +30,7 @@ from p2pfl.core.privacy.budget import NO_HASHES, Budget, Cohort, Hashes, Ledger,
 from p2pfl.core.privacy.privacy import round_up
 from p2pfl.errors import StateError
 from p2pfl.lan.forks import close_on_fork
+from p2pfl.lan.storage import ledger_count
 from p2pfl.lan.storage.identity import default_path, file_name
 from p2pfl.support import shell
 from p2pfl.support.atomic_write import atomic_write
@@ -164,6 +165,7 @@ class BudgetFile:
         report: the path of the text file.
         label: as given.
         id: tells this ledger from one that was begun anew under the same label.
+        state_directory: that of the node which spends it; see `ledger_count.py`.
 
     Raises:
         StateError: the ledger is damaged, missing though it was used, in use, or not writable.
@@ -175,6 +177,7 @@ class BudgetFile:
         self.report = self._path.with_suffix(".txt")
         self._config = config
         self.label = label
+        self.state_directory: Path | None = None
         self._is_start = True
         self._layout_facts: Mapping[str, str] = {}
         self._history = ""
@@ -370,6 +373,8 @@ class BudgetFile:
         ):
             with atomic_write(self._path.with_suffix(suffix), private=True) as file:
                 file.write(content)
+        if self.state_directory is not None:
+            ledger_count.keep(self.state_directory, self.id, ledger)
 
     def _facts(self, ledger: Ledger) -> dict[str, Any]:
         config = self._config

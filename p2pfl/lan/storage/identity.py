@@ -6,6 +6,7 @@
     checkpoint*.safetensors   checkpoint_file.py
     journal.sqlite            journal.py
     protection.json           protection.py
+    ledger-count.json         ledger_count.py
     quota.json                checkpoint_file.py
     run-data.json             p2pfl/build/next_run.py
     approved-study/           p2pfl/products/study/approval.py

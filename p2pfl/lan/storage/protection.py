@@ -26,7 +26,7 @@ from pydantic import BaseModel, ConfigDict
 from p2pfl.config import DeviceConfig, PrivacyConfig
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation
-from p2pfl.lan.storage import journal, privacy_mark
+from p2pfl.lan.storage import journal, ledger_count, privacy_mark
 from p2pfl.lan.storage.checkpoint_file import FROZEN
 from p2pfl.lan.storage.identity import JOURNAL, QUESTIONS
 from p2pfl.support.atomic_write import atomic_write, sync_directory
@@ -231,6 +231,13 @@ def protect(
         )
     if marks and _is_other_budget(before, now, config):
         marks.add(privacy_mark.UNKNOWN)
+    if budget is not None and ledger_count.is_rolled_back(path, budget.id, budget.budget.ledger):
+        marks.add(privacy_mark.UNKNOWN)
+        log.warning(
+            "the ledger of '%s' is an older copy that lacks steps of this node, so more epsilon is "
+            "spent than it says, and the node's models state none from now on",
+            budget.label,
+        )
     protected = _protected(set() if is_exposed else marks, budget, config)
     now = now.model_copy(update={"mark": protected.mark, "changes": changes})
     try:
