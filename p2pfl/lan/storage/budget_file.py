@@ -210,6 +210,10 @@ class BudgetFile:
         """Release the lock; no further step can be taken."""
         self._lock.close()
 
+    def is_rolled_back(self, state_directory: Path) -> bool:
+        """Whether the node of this directory has seen a later version of the ledger."""
+        return ledger_count.is_rolled_back(state_directory, self.id, self.budget.ledger)
+
     def describe(self) -> list[str]:
         """What is guaranteed, what is left and what is not covered, a sentence each."""
         budget = self.budget

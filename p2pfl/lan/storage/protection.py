@@ -26,7 +26,7 @@ from pydantic import BaseModel, ConfigDict
 from p2pfl.config import DeviceConfig, PrivacyConfig
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation
-from p2pfl.lan.storage import journal, ledger_count, privacy_mark
+from p2pfl.lan.storage import journal, privacy_mark
 from p2pfl.lan.storage.checkpoint_file import FROZEN
 from p2pfl.lan.storage.identity import JOURNAL, QUESTIONS
 from p2pfl.support.atomic_write import atomic_write, sync_directory
@@ -231,7 +231,7 @@ def protect(
         )
     if marks and _is_other_budget(before, now, config):
         marks.add(privacy_mark.UNKNOWN)
-    if budget is not None and ledger_count.is_rolled_back(path, budget.id, budget.budget.ledger):
+    if budget is not None and budget.is_rolled_back(path):
         marks.add(privacy_mark.UNKNOWN)
         log.warning(
             "the ledger of '%s' is an older copy that lacks steps of this node, so more epsilon is "
