@@ -27,7 +27,7 @@ DOCUMENTS = tuple(
 PROGRAMS = ("p2pfl", "make", "python", "pip", "git", "sudo", "curl", "tensorboard", "prometheus")
 """What a command begins with, where nothing else says that it is one."""
 
-LANGUAGES = {"console", "diff", "sh", "toml", "python", "py", "text", "json", "yaml"}
+LANGUAGES = {"bat", "console", "diff", "sh", "toml", "python", "py", "text", "json", "yaml"}
 OUTPUT = 'title="Output"'
 
 _NAMED = re.compile(r"# ([\w-]+\.\w+)(, continued)?\n")

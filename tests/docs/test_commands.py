@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import tomllib
 from pathlib import Path
 
 import click
@@ -114,6 +115,20 @@ def test_every_code_block_has_a_language_and_hides_no_command(document: str) -> 
             hidden = [line for line in block.content.splitlines() if line.startswith("$ ")]
             hidden += [line for line in block.content.splitlines() if _is_command(line)]
             assert not hidden, f"{where}: {hidden} stand in a block that is not run"
+        if block.language == "bat":
+            _check_windows_commands(block.content)
+
+
+def _check_windows_commands(text: str) -> None:
+    """They cannot run here, so each must have a known form, and name only what exists."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    in_venv = r"\.venv\\Scripts\\(p2pfl demo|python -m pip install .+|python -X utf8 -m pytest .+)"
+    for line in text.splitlines():
+        assert re.fullmatch(rf"py -m venv \.venv|{in_venv}", line), line
+    for path in re.findall(r"tests/\S+|\S+\.txt", text):
+        assert (ROOT / path).exists(), path
+    for extras in re.findall(r"\.\[(.+?)]", text):
+        assert set(extras.split(",")) <= project["optional-dependencies"].keys()
 
 
 def _is_command(line: str) -> bool:

@@ -108,6 +108,7 @@ NODE_TOLD = {
         throttle.quiet_hours=['22:00-07:00'] throttle.only_on_ac=true repair_topology=false
         throttle.only_when_load_below=0.5 privacy.directory=a stop.target_accuracy=0.5
         stop.wait_minutes=1 stop.sites=['a'] stop.next_run=true stop.run_number=2 gossip.part=0.5
+        train.common_steps=false train.freeze_batchnorm=false
     """,
     ROBUST: """
         robust.window=3 robust.byzantine_fraction=0.1 gossip.staleness_exponent=1
