@@ -303,8 +303,7 @@ class TorchLearner(Learner):
                     optimizer.follow_plan(done - 1)
                     rates.append(optimizer.rate(shared))
                     backward = self._closure(f"local step {done} of {steps}")
-                    self._watch.before_step(optimizer.inner)
-                    losses.append(optimizer.step(backward))
+                    losses.append(optimizer.step(backward, self._watch.before_step))
                     self._watch.after_step(optimizer.inner)
                     if descend is not None:
                         # it may be far too long for a rate above those at which it was learnt

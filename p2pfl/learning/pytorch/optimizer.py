@@ -73,10 +73,18 @@ class Optimizer:
         if self._needs_closure and scaler.is_enabled():
             raise TaskError(f"{describe(self.inner)} cannot train in float16; use bfloat16")
 
-    def step(self, backward: Callable[[], Loss]) -> Loss:
-        """Take one step and return the loss before it; `backward` computes loss and gradients."""
+    def step(
+        self, backward: Callable[[], Loss], before_step: Callable[[Any], None] = lambda _: None
+    ) -> Loss:
+        """Take one step and return the loss before it.
+
+        Args:
+            backward: computes loss and gradients.
+            before_step: is called once with `inner`, when the unscaled gradients are ready.
+        """
         if self._is_plain:
             loss = backward()
+            before_step(self.inner)
             self.inner.step()
             self._steps += 1
             return loss
@@ -84,9 +92,12 @@ class Optimizer:
 
         def closure() -> Loss:
             losses.append(backward())
-            if self._clip_norm is not None and self._has_gradients():
+            if self._has_gradients():
                 self._scaler.unscale_(self.inner)
-                nn.utils.clip_grad_norm_(self._parameters, self._clip_norm)
+                if self._clip_norm is not None:
+                    nn.utils.clip_grad_norm_(self._parameters, self._clip_norm)
+            if len(losses) == 1:  # LBFGS calls its closure many times
+                before_step(self.inner)
             return losses[-1]
 
         if self._needs_closure:

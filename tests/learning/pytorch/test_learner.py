@@ -204,6 +204,16 @@ def test_a_clipped_step_is_as_long_as_rate_times_norm(how):
     assert np.linalg.norm(delta(learner(**how), 1)) == pytest.approx(0.001, rel=1e-3)
 
 
+@pytest.mark.parametrize("how", [{}, {"precision": "float16"}, {"clip_norm": 100.0}])
+def test_the_limit_for_frozen_batchnorm_clips_the_gradient_of_the_present_step(how):
+    factor = 0.01
+    made = learner(loss=lambda outputs, y: factor * cross_entropy(outputs, y), **how)
+    made.optimizer_watch.measures_gradients = True
+    usual = np.linalg.norm(delta(made, 1))
+    factor, made.optimizer_watch.clips_gradients = 0.5, True
+    assert np.linalg.norm(delta(made, 1)) / usual == pytest.approx(2, rel=0.01)
+
+
 @pytest.mark.parametrize(
     "optimizer",
     [
