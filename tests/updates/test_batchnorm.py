@@ -136,6 +136,26 @@ def test_restarted_and_late_members_go_on_with_the_frozen_statistics(restarted):
         assert {*site.frozen, site.met[-1]} == {first["a"].frozen[0]}
 
 
+@pytest.mark.parametrize(("unseen_steps", "refuses"), [(3, False), (999, True)])
+def test_a_late_member_freezes_only_once_its_steps_can_be_clipped(unseen_steps, refuses):
+    loops, a, late = Loops(), Site("a", 0), Site("c", 30)
+    seen_step = late.optimizer.step
+    late.optimizer.step = lambda: late.steps > unseen_steps and seen_step()
+    loops.host("a", 0.2), loops.host("b", 0.2), loops.host("c", 0.1)
+
+    async def join_late():
+        await until(lambda: a.frozen, 60)
+        await loops.run("c", late)
+
+    async def script():
+        await asyncio.gather(loops.run("a", a), loops.run("b", Site("b", 10)), join_late())
+
+    loops.play(script)
+    assert len(late.frozen) == (0 if refuses else late.steps - unseen_steps - 1)
+    assert any("cannot be clipped" in one for one in late.warnings) == refuses
+    assert any("BatchNorm is not frozen" in one for one in a.warnings) == refuses
+
+
 @pytest.mark.parametrize("mode", [{}, {"members": 2, "steps": 170}], ids=["gossip", "lockstep"])
 @pytest.mark.parametrize("level", [0, 1])
 def test_modes_that_freeze_nothing_warn_of_different_statistics(mode, level, caplog):

@@ -31,6 +31,9 @@ from p2pfl.updates.training.weights import Weights
 _TENTH = DONE // 10
 _POINTS = 3 * _TENTH, 5 * _TENTH, 7 * _TENTH
 """The later comparisons are for short runs, and for members that have come late."""
+_SKIPPED_MAX = 16
+"""A `GradScaler` may skip the first steps while it halves its scale from 2**16. No hook sees those
+either, and a refusal cannot be taken back."""
 _UNSEEN = (
     "this member's steps are compiled or written by hand, so their gradients cannot be clipped; "
     "clip them yourself, and set train.freeze_batchnorm = true"
@@ -63,6 +66,11 @@ class RunningStatistics:
         self._compared: Vector | None = None  # its statistics there, until all have sent theirs
         self._frozen: Vector | None = None  # what it has written into the layers
         self._is_suspended = False
+        self._steps = 0
+
+    @property
+    def _cannot_clip(self) -> bool:
+        return not (self._vote.is_forced or self._watch is None or self._watch.has_seen_steps)
 
     @property
     def _common(self) -> Vector:
@@ -113,8 +121,10 @@ class RunningStatistics:
                 self._compared = None
         elif point > self._point and vote.is_open and len(handoff.present) > 1:
             self._compared = self.average_with(handoff.present)
-            if not (vote.is_forced or self._watch is None or self._watch.has_seen_steps):
-                vote.obstacle = _UNSEEN
+        self._steps += 1
+        is_late = vote.has_passed and self._steps > _SKIPPED_MAX  # it has missed the comparison
+        if self._cannot_clip and (self.is_comparing or is_late):
+            vote.obstacle = _UNSEEN
         self._point = point
         vote.follow()
 
@@ -130,7 +140,8 @@ class RunningStatistics:
         """Have the next step normalise by the common statistics, if the run has decided so."""
         layers, frozen = self._layers, self._frozen
         # after a restart, one step with the batch's statistics shows the gradient's usual norm
-        if layers is None or not (self._vote.has_passed and self._handoff.progress.trained.batches):
+        is_ready = self._handoff.progress.trained.batches and not self._cannot_clip
+        if layers is None or not (self._vote.has_passed and is_ready):
             self.release()
         elif frozen is None or not (layers.is_untouched and np.array_equal(frozen, self._common)):
             with self._handoff.inbox.locked():
@@ -154,7 +165,7 @@ class RunningStatistics:
 
     def suspend(self) -> None:
         """Release the layers while the script holds another model, which it may recalibrate."""
-        was_frozen = self._frozen is not None
+        was_frozen = self._is_suspended or self._frozen is not None
         self.release()
         self._is_suspended = was_frozen
 
