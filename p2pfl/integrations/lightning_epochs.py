@@ -73,6 +73,7 @@ class LightningEpochs:
         self._passes = LightningPasses(trainer, plan.epoch_steps, overrides)
         self.scores = LightningScores(trainer, self.run, overrides)
         overrides.add(trainer.fit_loop.epoch_loop, "_should_check_val_fx", self._take_validation)
+        overrides.add(trainer.fit_loop.epoch_loop.val_loop, "on_run_start", self._start_validation)
         for callback in filter(is_averaging, trainer.callbacks):
             follow_common_model(callback, self.run, overrides)
         self._follow()
@@ -192,6 +193,11 @@ class LightningEpochs:
         if is_owed and self.scores:
             self.scores.before_validation()
         return bool(self._trainer.enable_validation) and (is_owed or is_stopping(self._trainer))
+
+    def _start_validation(self, start: Callable[[], None]) -> None:
+        """Lightning notes the layers' modes here to restore them, so they must not be frozen."""
+        self.run.release_norms()
+        start()
 
     # --- epochs ----------------------------------------------------------------------------------
 

@@ -128,6 +128,25 @@ def test_all_stop_early_at_the_same_evaluation(loops, tmp_path, caplog, library)
     assert not warnings_in(caplog)
 
 
+@pytest.mark.parametrize("decides", [False, True])
+def test_batchnorm_stays_frozen_through_validations_and_trains_after_fit(loops, tmp_path, decides):
+    class WithNorm(callbacks.Callback):
+        def setup(self, trainer, module, stage):
+            module.norm, module.modes = torch.nn.BatchNorm1d(2, affine=False), []
+
+        def on_before_backward(self, trainer, module, loss):
+            module.norm(torch.eye(2))
+            module.modes.append(module.norm.training)
+
+    large, small = unlike(loops, tmp_path, LIGHTNING, train={"freeze_batchnorm": True})
+    for fit in large, small:
+        fit.options["callbacks"] = [WithNorm(), *(fit.options["callbacks"] if decides else ())]
+    loops.together(large=large, small=small)
+    for model in large.model, small.model:
+        assert not any(model.modes[model.modes.index(False) :])
+        assert model.norm.training
+
+
 def test_weights_that_a_hook_loads_after_an_early_stop_stay(loops, tmp_path):
     class LoadBest(callbacks.Callback):
         def on_train_end(self, trainer, module):

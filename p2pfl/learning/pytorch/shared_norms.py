@@ -42,7 +42,8 @@ class SharedNorms:
     def freeze(self) -> None:
         """See `NormLayers`."""
         for layer in self._layers:
-            if not isinstance(vars(layer).get("train"), _StayInEvalMode):
+            # Lightning assigns the mode, without a call of `train`
+            if layer.training or not isinstance(vars(layer).get("train"), _StayInEvalMode):
                 vars(layer)["train"] = _StayInEvalMode(layer)
             layer.training = False
         self._as_frozen = self._state()
@@ -52,7 +53,7 @@ class SharedNorms:
         self._as_frozen = None
         for layer in self._layers:
             if isinstance(vars(layer).get("train"), _StayInEvalMode):
-                layer.training = vars(layer).pop("train").asked_mode
+                layer.training = vars(layer).pop("train").asked_mode or layer.training
 
     def _state(self) -> list[tuple[bool, int]]:
         pairs = ((layer, getattr(layer, name)) for layer in self._layers for name in STATISTICS)

@@ -166,6 +166,7 @@ class TrainerRun:
     def before_batch(self) -> None:
         """Go back to the own model; with a limit on steps, wait for the next one and charge it."""
         self.put_back()
+        self._lifecycle.own.statistics.resume()
         if self._is_in_step:  # gradients accumulate
             return
         self._is_in_step = True
@@ -232,6 +233,10 @@ class TrainerRun:
         self._meeting.enter_context(self._together.meeting())
         self._is_behind = not self._together.has_same_model or self._lifecycle.place.was_left_out
         self._shown = None if self.is_over else self._weights.read()
+
+    def release_norms(self) -> None:
+        """Give frozen norm layers the trainer's own modes back, at most until the next batch."""
+        self._lifecycle.own.statistics.suspend()
 
     def show(self) -> None:
         """Put the swarm's present model into the trainer's, to evaluate or save it."""
