@@ -13,6 +13,7 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 from p2pfl.sim.threads import sleep
+from p2pfl.updates.training.sharing import Sharing
 from tests.loop.programs import join
 from tests.tiers import slow_cases
 
@@ -227,6 +228,27 @@ def test_a_best_file_that_is_loaded_some_steps_later_stays_for_the_test(loops, b
         return is_tested, site.model[0].weight.equal(best["0.weight"])
 
     assert pair(loops, program) == [(True, True)] * 2
+
+
+@pytest.mark.slow
+def test_a_best_file_is_recognised_after_a_step_that_began_at_the_same_model(loops, monkeypatch):
+    monkeypatch.setattr(Sharing, "is_update_due", False)  # the common model stays the barrier's
+
+    def program(rank):
+        site, best = Site(rank), None
+        with site.join(train={"common_steps": True}) as swarm:
+            for step in swarm.steps(50, every=10, wait_for=2):
+                if step == 10:
+                    with swarm.together():
+                        best = copy.deepcopy(site.model.state_dict())
+                began_at_best = best and site.model[0].weight.equal(best["0.weight"])
+                site.train(), swarm.step()
+                if began_at_best:
+                    break
+            site.model.load_state_dict(best)
+        return began_at_best, site.model[0].weight.equal(best["0.weight"])
+
+    assert loops.together(a=partial(program, 0), b=partial(program, 1)) == [(True, True)] * 2
 
 
 def test_after_the_end_late_steps_are_undone_and_unequal_loads_are_told(loops, caplog):

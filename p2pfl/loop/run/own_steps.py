@@ -83,6 +83,7 @@ class OwnSteps:
         self._set_aside: Vector | DeviceCopy | None = None
         self._at_meeting: Vector | DeviceCopy | None = None  # z, until the next step
         self._met = MetModels(learner.contract)
+        self._is_common_step = False
         self._meeting: History | None = None  # of the latest
         self._owed: Vector | None = None  # what a meeting has added to the program's arrays
         self._last_shown: Checkpoint | None = None  # a report after `mixed` is still of that one
@@ -107,8 +108,11 @@ class OwnSteps:
     def prepare_next_step(self) -> None:
         """Where the members' data differ, freeze BatchNorm or go to the common model, if due."""
         self._sharing.prepare_next_step()
-        if self._sharing.is_at_common_model and self._meeting is not None:
-            self._met.on_trained()  # it may still equal the last barrier's, but was not loaded
+        was_common, self._is_common_step = self._is_common_step, self._sharing.is_at_common_model
+        # The common model may still equal the last barrier's, but was not loaded. One step later,
+        # only a load can bring that model back.
+        if (self._is_common_step or was_common) and self._meeting is not None:
+            self._met.on_trained()
 
     def close(self, *, is_last: bool) -> None:
         """Send a larger update now; the common model must have all earlier ones."""
